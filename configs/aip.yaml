@@ -6,7 +6,7 @@
 #limits:
 #  density: 500                           # Agents that share a process, unless a plan sets another number. [1 to 10000]
 #  mailbox_max: 1000                      # Messages that wait for one agent. When there are more, senders wait. [1 to 100000]
-#  threads_max: 16                        # Synchronous capabilities that run at the same time in a process. [1 to 256]
+#  threads_max: 16                        # Synchronous calls at a time in a process; after 5 s, of one capability. [1 to 256]
 #  spawn_per_agent_max: 10000             # Children that one agent may spawn. [0 to 200000]
 #  payload_bytes_max: 8388608             # The largest message, and the largest answer. [1024 to 8388608]
 #  checkpoint_bytes_max: 16777216         # The largest checkpoint, within payload_bytes_max. [1024 to 16777216]

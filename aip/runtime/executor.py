@@ -3,6 +3,9 @@
 Python cannot end a thread. So a call that is given up (its time is over, its caller has left) frees its place at once: its code
 goes on beside, and the next call gets a further thread. At most `LEFT_MAX` threads are left behind. A call that finds no thread
 after that, or none until its own time is nearly over, fails with the names of the agents whose code holds them.
+
+A capability that hangs must not stop the others (O3). So a call that has run for `OVERDUE_S` keeps its place only among the calls
+of its own capability, and a capability is refused once it has left `LEFT_EACH_MAX` threads behind.
 """
 
 from __future__ import annotations
@@ -14,8 +17,10 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import WeakValueDictionary
 
 from ..errors import DeadlineExceeded, Undelivered
+from ..ids import type_of
 from ..settings import Limits
 from .agent_error import agent_error
 from .ports import Audit
@@ -26,13 +31,16 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LEFT_MAX = 64  # Each keeps its stack and all that its code holds; so many are no accident.
+LEFT_EACH_MAX = 32  # Of one capability. With its running calls that stays below `LEFT_MAX`, by default.
+OVERDUE_S = 5.0
+OVERDUE_MAX = 64  # Further calls keep their places.
 NAMED_MAX = 5
 GIVE_UP_S = 1.0  # A call without a thread fails so long before its deadline, while its caller still waits.
 
 
 def executor_of(limits: Limits) -> ThreadPoolExecutor:
-    """An executor with room for threads whose callers have left."""
-    return ThreadPoolExecutor(limits.threads_max + LEFT_MAX, thread_name_prefix="capability")
+    """An executor with room for threads that are overdue, or whose callers have left."""
+    return ThreadPoolExecutor(limits.threads_max + OVERDUE_MAX + LEFT_MAX, thread_name_prefix="capability")
 
 
 class Tasks:
@@ -105,6 +113,7 @@ class NoThread(Undelivered):
 @dataclass(slots=True, eq=False)
 class _Work:
     turn: RunningTurn | None
+    own_places: asyncio.Semaphore  # Those of its capability.
     left: bool = False
 
 
@@ -113,6 +122,8 @@ class Threads:
         self._limit = limits.threads_max
         self._executor = executor
         self._places = asyncio.Semaphore(limits.threads_max)
+        self._own_places: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = WeakValueDictionary()
+        self._overdue: set[_Work] = set()
         self._at_work: dict[_Work, None] = {}
 
     def __iter__(self) -> Iterator[RunningTurn]:
@@ -129,7 +140,10 @@ class Threads:
 
         `check` raises what has come meanwhile: there may have been a wait for the thread.
         """
-        work = _Work(turn)
+        capability = ("", "") if turn is None else (type_of(turn.agent), turn.envelope.capability)
+        if (own_places := self._own_places.get(capability)) is None:
+            own_places = self._own_places[capability] = asyncio.Semaphore(self._limit)
+        work = _Work(turn, own_places)
         context = contextvars.copy_context()
 
         def perform() -> T:
@@ -144,27 +158,51 @@ class Threads:
             finally:
                 del self._at_work[work]
 
-        await self._place(turn)
+        await self._take(own_places, turn)
         try:
-            left = [work for work in list(self._at_work) if work.left]
-            if len(left) >= LEFT_MAX:
-                raise NoThread(
-                    f"{len(left)} threads are still held by calls that were given up, the limit: {_named(left)}"
-                )
-            return await asyncio.get_running_loop().run_in_executor(self._executor, perform)
+            await self._take(self._places, turn)
+        except BaseException:
+            own_places.release()
+            raise
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(OVERDUE_S, self._step_aside, work)
+        try:
+            self._check_left(work)
+            return await loop.run_in_executor(self._executor, perform)
         finally:
             work.left = True
+            timer.cancel()
+            own_places.release()
+            if work in self._overdue:
+                self._overdue.remove(work)
+            else:
+                self._places.release()
+
+    def _step_aside(self, work: _Work) -> None:
+        if (
+            self._limit > 1 and len(self._overdue) < OVERDUE_MAX
+        ):  # A limit of one is for code that is not thread-safe.
+            self._overdue.add(work)
             self._places.release()
 
-    async def _place(self, turn: RunningTurn | None) -> None:
-        if not self._places.locked():
-            await self._places.acquire()
+    def _check_left(self, work: _Work) -> None:
+        left = [one for one in list(self._at_work) if one.left]
+        own = [one for one in left if one.own_places is work.own_places]
+        for held, most in ((left, LEFT_MAX), (own, LEFT_EACH_MAX)):
+            if len(held) >= most:
+                raise NoThread(
+                    f"{len(held)} threads are still held by calls that were given up, the limit: {_named(held)}"
+                )
+
+    async def _take(self, places: asyncio.Semaphore, turn: RunningTurn | None) -> None:
+        if not places.locked():
+            await places.acquire()
             return
         left_s = float("inf") if turn is None else turn.remaining_s()
         patience_s = left_s - min(GIVE_UP_S, left_s / 10) if left_s < float("inf") else None
         try:
             async with asyncio.timeout(patience_s):
-                await self._places.acquire()
+                await places.acquire()
         except TimeoutError:
             raise DeadlineExceeded(
                 f"all {self._limit} threads for blocking code were busy all the time, with {_named(self._at_work)}",

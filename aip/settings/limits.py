@@ -34,7 +34,11 @@ class LimitSettings(Section):
     ] = BY_DEFAULT.mailbox_max
     threads_max: Annotated[
         int,
-        Field(ge=1, le=256, description="Synchronous capabilities that run at the same time in a process."),
+        Field(
+            ge=1,
+            le=256,
+            description="Synchronous calls at a time in a process; after 5 s, of one capability.",
+        ),
     ] = BY_DEFAULT.threads_max
     spawn_per_agent_max: Annotated[
         int, Field(ge=0, le=200_000, description="Children that one agent may spawn.")

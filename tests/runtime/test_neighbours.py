@@ -419,3 +419,40 @@ async def test_a_flood_of_tells_to_a_reentrant_agent_makes_its_sender_wait(
     monkeypatch.setattr(Sink, "heard", 0)
     async with aip.testing.platform(Sink, Flood) as p:
         assert await p.call("flood/a", "pour", count=10_000) <= 3_000
+
+
+async def test_a_capability_that_hangs_holds_up_only_its_own_calls(
+    blocked: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """O6."""
+    monkeypatch.setattr(executor, "OVERDUE_S", 0.01)
+    async with aip.testing.platform(Blocking, limits=TWO_THREADS) as p:
+        (cell,) = p.cells.values()
+        calls = await begin(p, 2)
+        calls += [asyncio.ensure_future(p.call(f"blocking/n{number}", "block")) for number in range(20)]
+        for _ in range(5):
+            assert await p.call("blocking/other", "quick") == "done"
+        assert len(cell.threads) == 2
+        blocked.set()
+        await asyncio.gather(*calls)
+        blocked.clear()
+        monkeypatch.setattr(executor, "OVERDUE_S", 600.0)
+        calls = await begin(p, 2)
+        with pytest.raises(DeadlineExceeded):  # No place was freed twice.
+            await p.call("blocking/other", "quick", timeout_s=0.2)
+        blocked.set()
+        await asyncio.gather(*calls)
+
+
+async def test_a_capability_that_leaves_threads_behind_is_refused_before_the_others(
+    blocked: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """O6."""
+    monkeypatch.setattr(executor, "LEFT_EACH_MAX", 2)
+    async with aip.testing.platform(Blocking, limits=TWO_THREADS) as p:
+        for call in (calls := await begin(p, 2)):
+            call.cancel()
+        await asyncio.wait(calls)
+        with pytest.raises(executor.NoThread, match=r"blocking/slow: block \(2\)"):
+            await p.call("blocking/other", "block")
+        assert await p.call("blocking/other", "quick") == "done"
