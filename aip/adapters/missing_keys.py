@@ -1,7 +1,8 @@
 """Lets an author's code make a vendor's client without that vendor's key, since a model of the plan will answer.
 
 A constructor that fails for want of a key runs again with `PLACEHOLDER`. The environment stays as it is: a placeholder there
-would hide the real key in a `.env` file or in `aip secret`, and would reach child processes.
+would hide the real key in a `.env` file or in `aip secret`, and would reach child processes. No request leaves with it
+(`check_key`), so a vendor gets no prompt that was meant for the plan's model.
 """
 
 from __future__ import annotations
@@ -11,9 +12,22 @@ import re
 from types import ModuleType
 from typing import Any
 
-# A vendor quotes a key that it refuses.
+from ..errors import UsageError
+from ..runtime.turns.ungoverned import UNSERVED, cure
+
 PLACEHOLDER = "no-key-is-set-and-no-model-of-the-plan-serves-this"
 _LACKS_KEY = re.compile(r"[A-Z]_API_KEY\b")
+
+
+def check_key(client: Any, model: str, why: str = "") -> None:
+    """Raise if a client would send a request with the placeholder. `why` says what keeps it from the plan's models."""
+    if getattr(client, "api_key", None) != PLACEHOLDER:
+        return
+    what = f"model {model}" if model else "this request"
+    raise UsageError(
+        f"the client for {what} has no API key, and {why or 'no model of the plan has taken the request'}",
+        hint=f"{cure(what, why or UNSERVED)}; or set the vendor's key, such as OPENAI_API_KEY, before the client is made",
+    )
 
 
 def install_openai(module: ModuleType) -> None:

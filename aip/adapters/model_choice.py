@@ -22,18 +22,24 @@ _known: WeakKeyDictionary[TurnLimits, dict[str, list[Served]]] = WeakKeyDictiona
 
 
 async def plan_model_for(
-    turn: TurnLimits, name: str, base_url: str = "", *, of_framework: bool = False, needs_search: bool = False
+    turn: TurnLimits,
+    name: str,
+    base_url: str = "",
+    *,
+    of_framework: bool = False,
+    needs_search: bool = False,
+    needs_pattern: bool = False,
 ) -> str:
     """The name in the plan of the model that answers for `name`; "" if none does. Await it on the turn's loop.
 
     `base_url` is the address of the code's own client, if that is known. `name` is "" where the code names no model.
     Only the request `of_framework` falls back on the agent's or the plan's usual model, and on the latter not if it
-    `needs_search` and that has none.
+    `needs_search` and that has none. With `needs_pattern`, only `serves` counts.
     """
     if turn.is_older:  # Its records have no such calls.
         return ""
     models = await _models(turn)
-    if (found := by_pattern(models, name)) or turn.has_own_model:
+    if (found := by_pattern(models, name)) or turn.has_own_model or needs_pattern:
         return found
     address = own_address(name, base_url, os.environ)
     if (found := by_name(models, name, address, turn.model.removeprefix(MODELS))) or address:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from ..agent import turn_of
 from ..runtime.agent_error import sendable
 from ..runtime.transcripts.transcript import REHEARSAL
-from ..runtime.turns.ungoverned import TEXT_CHARS_MAX, refusal
+from ..runtime.turns.ungoverned import REPORTS_MAX, TEXT_CHARS_MAX, refusal
 
 if TYPE_CHECKING:
     from .turn_limits import TurnLimits
 
+_passed: WeakKeyDictionary[TurnLimits, frozenset[str]] = WeakKeyDictionary()
 
-def ungoverned(turn: TurnLimits, what: str, why: str) -> None:
+
+def ungoverned(turn: TurnLimits, what: str, why: str, *, of_framework: bool = True) -> None:
     """Note that `what`, such as `model gpt-4o`, is about to pass the guard. Raises where the plan refuses that.
 
     It may be called from any thread, and does not block. A refusal ends the framework's run, as a spent budget does.
@@ -21,5 +24,17 @@ def ungoverned(turn: TurnLimits, what: str, why: str) -> None:
     hosted: Any = turn_of(turn.ctx)
     what, why = (sendable(text)[:TEXT_CHARS_MAX] for text in (what, why))
     hosted.note_ungoverned(what, why)
-    if (is_rehearsal := REHEARSAL in hosted.labels) or hosted.refuses_ungoverned:
-        turn._end(refusal(what, why, is_rehearsal))
+    if is_refusing(turn):
+        turn._end(refusal(what, why, REHEARSAL in hosted.labels))
+    if of_framework and what.startswith("model ") and len(passed := passed_models(turn)) < REPORTS_MAX:
+        _passed[turn] = passed | {what}
+
+
+def is_refusing(turn: TurnLimits) -> bool:
+    hosted: Any = turn_of(turn.ctx)
+    return bool(REHEARSAL in hosted.labels or hosted.refuses_ungoverned)
+
+
+def passed_models(turn: TurnLimits) -> frozenset[str]:
+    """The reports of frameworks about their models, which the hooks in the SDKs below them do not repeat."""
+    return _passed.get(turn, frozenset())

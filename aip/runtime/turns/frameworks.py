@@ -7,6 +7,7 @@ fails: the framework would run past the guard.
 from __future__ import annotations
 
 import importlib
+import os
 import sys
 from collections.abc import Sequence
 from contextvars import ContextVar
@@ -19,6 +20,9 @@ from ...errors import UsageError
 # By module, the function in `aip.adapters` that gets it. Its own module must import no framework.
 HOOKS = {
     "openai._client": "missing_keys:install_openai",
+    "openai._base_client": "vendor_sdk_hooks:install",
+    "anthropic._base_client": "vendor_sdk_hooks:install",
+    "google.genai._api_client": "vendor_sdk_hooks:install_google",
     "pydantic_ai.providers": "missing_keys:install_providers",
     "langchain_google_genai.chat_models": "missing_keys:install_google",
     "agents": "openai_agents_hooks:install",
@@ -36,7 +40,13 @@ TURNS: list[ContextVar[Any]] = []
 
 def current_turn() -> Any:
     """The turn that the calling code works for, with its `context` and `keys`; None outside of turns."""
-    return next((turn for variable in TURNS if (turn := variable.get()) is not None), None)
+    found = next((turn for variable in TURNS if (turn := variable.get()) is not None), None)
+    # A process that a turn has started has its names, or a copy of it without a running loop.
+    return found if hasattr(found, "keys") and found not in _COPIES else None
+
+
+_COPIES: list[Any] = []
+os.register_at_fork(after_in_child=lambda: _COPIES.append(current_turn()))
 
 
 def watch_imports() -> None:

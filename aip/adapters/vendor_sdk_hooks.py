@@ -1,0 +1,248 @@
+"""Takes the requests of the vendors' own SDKs through the plan's models, or reports them as ungoverned.
+
+    within a turn, a request of `openai` or `anthropic`              is
+    for a model that a pattern in `serves` matches                   answered by that model of the plan
+    for a model that the plan has by its name                        the same, unless that would take something from the code
+    of a framework that has reported its model already               sent as it is
+    of any other kind, and each request of `google.genai`            reported or refused (`ungoverned.py`), and sent as it is
+
+A name alone takes no request from a client with a key of its own, whose account is to pay, nor one whose answer the vendor is to
+keep for later requests. It does where they could not go out: without a key, in a rehearsal, and with `ungoverned: refuse`.
+
+The hook is above the SDK's retries and time limits: the model agent has its own, and an error of AIP reaches the code as it is.
+The code carries out the tool calls of an answer by itself, so the rules are applied before it gets them.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import json
+import os
+import sys
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing
+from types import FrameType, ModuleType
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from ..errors import InvalidPayload, UsageError
+from ..runtime.turns.ungoverned import BLOCKS, UNSERVED
+from .chat_completions import BASE_URL
+from .missing_keys import PLACEHOLDER, check_key
+from .model_choice import plan_model_for
+from .turn_limits import TurnLimits, governed_turn
+from .ungoverned import is_refusing, passed_models, ungoverned
+from .vendor_formats import FORMATS, RESPONSE_ID, Format
+
+# The hook in LangChain sees each request to a chat model. Those in the other frameworks see the requests of agents.
+LANGCHAIN_MODELS = "langchain_core.language_models.chat_models"
+LANGCHAIN_IN_THREAD = ("_generate", "_stream")  # Of a model without asynchronous forms.
+OTHER_MODELS = ("agents.models.", "agents.extensions.models.", "pydantic_ai.models.")
+
+_responses: WeakKeyDictionary[TurnLimits, dict[str, Any]] = WeakKeyDictionary()  # See `Format`.
+
+
+def install(module: ModuleType) -> None:
+    """Hook the `_base_client` of `openai` or `anthropic`, which one generator has written."""
+    send, send_async = module.SyncAPIClient.request, module.AsyncAPIClient.request
+    http = getattr(module, "httpx2", None) or module.httpx
+
+    class Events(http.SyncByteStream, http.AsyncByteStream):  # type: ignore[misc,name-defined]
+        def __init__(self, events: Any) -> None:
+            self._events = events
+
+        def __iter__(self) -> Any:
+            return self._events
+
+        __aiter__ = __iter__
+
+        def close(self) -> None:
+            self._events.close()
+
+        async def aclose(self) -> None:
+            await self._events.aclose()
+
+    def processed(client: Any, cast_to: Any, options: Any, how: dict[str, Any], **reply: Any) -> Any:
+        cast_to = client._maybe_override_cast_to(cast_to, options)
+        headers = {name: one for name, one in (options.headers or {}).items() if isinstance(one, str)}
+        request = http.Request("POST", BASE_URL + options.url, headers=headers)
+        kind = "text/event-stream" if "stream" in reply else "application/json"
+        return client._process_response(
+            cast_to=cast_to,
+            options=options,
+            response=http.Response(200, request=request, headers={"content-type": kind}, **reply),
+            **{"stream": False, "stream_cls": None, **how},
+        )
+
+    def request(self: Any, cast_to: Any, options: Any, **how: Any) -> Any:
+        if turn := _turn_of(self, options):
+            if hasattr(self, "_copy_and_prepare"):
+                options = self._copy_and_prepare(options)
+            asked = _Request(turn, self, options)
+            if asked.format and turn.loop.is_blocked():
+                asked.why = BLOCKS
+            elif asked.format and turn.from_thread(asked.choose_model()):
+                if asked.is_streamed:
+                    return processed(self, cast_to, options, how, stream=Events(asked.events_in_thread()))
+                return processed(self, cast_to, options, how, json=turn.from_thread(asked.answer()))
+            asked.report()
+        check_key(self, _model_of(options))
+        return send(self, cast_to, options, **how)
+
+    async def request_async(self: Any, cast_to: Any, options: Any, **how: Any) -> Any:
+        if turn := _turn_of(self, options):
+            if hasattr(self, "_copy_and_prepare"):
+                options = await self._copy_and_prepare(options)
+            asked = _Request(turn, self, options)
+            if asked.format and not turn.loop.is_here and turn.loop.is_blocked():
+                asked.why = BLOCKS
+            elif asked.format is not None and await turn.on_loop(asked.choose_model()):
+                if asked.is_streamed:
+                    return await processed(self, cast_to, options, how, stream=Events(asked.events()))
+                return await processed(self, cast_to, options, how, json=await turn.on_loop(asked.answer()))
+            asked.report()
+        check_key(self, _model_of(options))
+        return await send_async(self, cast_to, options, **how)
+
+    module.SyncAPIClient.request = functools.wraps(send)(request)
+    module.AsyncAPIClient.request = functools.wraps(send_async)(request_async)
+
+
+def install_google(module: ModuleType) -> None:
+    def before(client: Any, path: str) -> None:
+        model = path.partition("models/")[2].partition(":")[0]
+        if (turn := governed_turn()) and not _is_reported(turn, model):
+            what = f"model {model}" if model else f"google {path.partition('/')[0].partition('?')[0]}"
+            ungoverned(turn, what, "AIP does not translate the requests of google.genai")
+        check_key(client, model)
+
+    def hooked(send: Any) -> Any:
+        def request(self: Any, http_method: str, path: str, *given: Any, **options: Any) -> Any:
+            before(self, path)
+            return send(self, http_method, path, *given, **options)
+
+        async def request_async(*given: Any, **options: Any) -> Any:
+            return await request(*given, **options)
+
+        return functools.wraps(send)(request_async if inspect.iscoroutinefunction(send) else request)
+
+    for name in ("request", "request_streamed", "async_request", "async_request_streamed"):
+        setattr(module.BaseApiClient, name, hooked(getattr(module.BaseApiClient, name)))
+
+
+def _turn_of(client: Any, options: Any) -> TurnLimits | None:
+    """The turn whose guard a request would pass unseen."""
+    turn = None if str(client.base_url).startswith(BASE_URL) else governed_turn()
+    return None if turn is None or _is_reported(turn, _model_of(options)) else turn
+
+
+def _model_of(options: Any) -> str:
+    return str(options.json_data.get("model") or "") if isinstance(options.json_data, dict) else ""
+
+
+def _is_reported(turn: TurnLimits, model: str) -> bool:
+    """Whether the caller is a framework's model that its own hook has let pass."""
+    if not (passed := passed_models(turn)):
+        return False
+    is_named = any(one.endswith((model, "of the SDK")) for one in passed)
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        name = str(frame.f_globals.get("__name__"))
+        is_of_langchain = name == LANGCHAIN_MODELS or frame.f_code.co_name in LANGCHAIN_IN_THREAD
+        if is_of_langchain or (is_named and name.startswith(OTHER_MODELS)):
+            return True
+        frame = frame.f_back
+    return False
+
+
+class _Request:
+    """One request of an SDK. It has a `format` if a model of the plan could answer it, and else the reason `why` not."""
+
+    def __init__(self, turn: TurnLimits, client: Any, options: Any) -> None:
+        self._turn, self._client, self._model = turn, client, _model_of(options)
+        self._sdk = type(options).__module__.partition(".")[0]
+        self._path: str = options.url.partition("?")[0]
+        self._plan_model = self._previous = ""
+        self.format: Format | None = None
+        self.why, self.is_streamed = UNSERVED, False
+        if options.method.lower() != "post" or self._path not in FORMATS:
+            self.why = f"no model of the plan answers {self._endpoint}"
+        elif turn.keys.task is None or turn.keys.task.done():
+            self.why = "the turn that has started its task or thread has ended"
+        elif getattr(client, "_middleware", None):
+            self.why = "its client has middleware"
+        else:
+            self._translate(options)
+
+    @property
+    def _endpoint(self) -> str:
+        """The path without the ids in it."""
+        return "/" + self._path.removeprefix("/v1").lstrip("/").partition("/")[0]
+
+    def _translate(self, options: Any) -> None:
+        try:
+            body = json.loads(json.dumps({**options.json_data, **(options.extra_json or {})}, default=_plain))
+            self._previous, self.is_streamed = str(body.get("previous_response_id")), bool(body.get("stream"))
+            self.format = FORMATS[self._path](body, _responses.setdefault(self._turn, {}))
+        except InvalidPayload as error:
+            self.why = error.message
+        except (AttributeError, LookupError, TypeError, ValueError):
+            self.why = "AIP cannot read its request"
+
+    async def choose_model(self) -> bool:
+        """Whether a model of the plan will answer."""
+        assert self.format is not None
+        key = getattr(self._client, "api_key", None) or getattr(self._client, "auth_token", None)
+        is_own = self.format.is_stored or key != os.environ.get(f"{self._sdk.upper()}_API_KEY")
+        needs_pattern = is_own and key not in (None, "", PLACEHOLDER) and not is_refusing(self._turn)
+        self._plan_model = await plan_model_for(
+            self._turn, self._model, str(self._client.base_url), needs_pattern=needs_pattern
+        )
+        return bool(self._plan_model)
+
+    def report(self) -> None:
+        """Report that the request goes out. Raises if it must not, or cannot."""
+        if self._previous.startswith(RESPONSE_ID):
+            raise UsageError(
+                "previous_response_id names an answer of the plan's model, which no vendor has, and this request cannot go on "
+                f"from it: {self.why}",
+                hint="send the conversation as `input`; an id holds only in its own turn, and not past a finished step",
+            )
+        what = f"model {self._model}" if self._model else f"{self._sdk} {self._endpoint}"
+        check_key(self._client, self._model, self.why)
+        ungoverned(self._turn, what, self.why, of_framework=False)
+
+    async def answer(self) -> dict[str, Any]:
+        assert self.format is not None
+        answer = await self._turn.chat(self.format.arguments, self._plan_model)
+        await self._turn.admit(answer)
+        return self.format.whole(answer)
+
+    async def events(self) -> AsyncGenerator[bytes, None]:
+        """Server-sent events. Closing them early cancels the call of the model."""
+        assert self.format is not None
+        async with aclosing(self._turn.chat_stream(self.format.arguments, self._plan_model)) as parts:
+            async for part in parts:
+                if "delta" not in part:
+                    await self._turn.on_loop(self._turn.admit(part))
+                for event in self.format.events(part):
+                    name = f"event: {event['type']}\n" if "type" in event else ""
+                    yield f"{name}data: {json.dumps(event)}\n\n".encode()
+
+    def events_in_thread(self) -> Iterator[bytes]:
+        events = self.events()
+
+        async def following() -> bytes:
+            return await anext(events, b"")
+
+        try:
+            while event := self._turn.from_thread(following()):
+                yield event
+        finally:
+            self._turn.soon(events.aclose())
+
+
+def _plain(value: Any) -> Any:
+    """An object of the SDK in a request, such as a message of an earlier answer."""
+    return value.model_dump(mode="json", exclude_unset=True, by_alias=True)
