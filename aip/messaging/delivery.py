@@ -15,6 +15,7 @@ from ..errors import AIPError, Cancelled, PlatformUnavailable, to_record
 from ..runtime.journal.records import Record
 from . import approvals, timers, views
 from .messages import ENDED, Line, Message, Messages, Progress, State, Written
+from .suspects import Suspects
 
 ALARM = "alarm"  # Among the pending work: the wait for the next message that is held or scheduled.
 ALARM_S_MAX = 60.0  # A clock may be set, and a machine may sleep.
@@ -50,6 +51,7 @@ class Delivery:
         self._rng = rng
         self._start_task = start_task
         self._sleep = sleep
+        self._suspects = Suspects(clock, sleep, start_task)
         self._served: set[Line] = set()
         self._is_held = self._is_cut = False
         self._pending: dict[str, asyncio.Future[Any]] = {}  # By message: its attempt, or the pause before it.
@@ -209,9 +211,23 @@ class Delivery:
                 if (pause_s := progress.due_at - self._clock()) > 0:
                     await self._unless_cancelled(message.id, self._sleep(pause_s))
                 else:
-                    await self._attempt(message, progress)
+                    await self._attempt_in_turn(message, progress)
         finally:
             self._served.discard(line)
+
+    async def _attempt_in_turn(self, message: Message, progress: Progress) -> None:
+        try:
+            if (turn := self._suspects.enter(message, progress)) is not None:
+                await self._unless_cancelled(message.id, turn)
+                if (
+                    turn.cancelled()
+                    or self._is_held
+                    or self._messages.head(message.line) != (message, progress)
+                ):
+                    return
+            await self._attempt(message, progress)
+        finally:
+            self._suspects.leave(message)
 
     async def _unless_cancelled(self, id: str, work: Awaitable[T]) -> asyncio.Future[T]:
         """Wait for the end of work on a message, which `cancel` brings about early."""

@@ -1,0 +1,143 @@
+"""Messages to processes that one of them ends, on a virtual clock (O7)."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from aip.errors import AgentLost
+from aip.messaging import ENDED, Delivery, Message, Messages, State
+from aip.messaging.suspects import APART_S
+from aip.simulation.clock import VirtualLoop
+
+RESTART_S = 3.0
+
+
+class World:
+    """One process for each pool. A message whose id begins with `bad` ends it."""
+
+    def __init__(self, seed: int) -> None:
+        self.now = asyncio.get_running_loop().time
+        self.messages, self.rng = Messages(), random.Random(seed)
+        self.delivery = Delivery(self.messages, lambda *_: None, self.send, clock=self.now, rng=self.rng)
+        self.running: dict[asyncio.Future[None], str] = {}
+        self.crashes: list[float] = []
+        self.lost: Counter[str] = Counter()
+        self.began: dict[str, float] = {}
+
+    def accept(self, id: str, pool: str = "shop") -> None:
+        message = Message(id, "a/b", f"clerk@{pool}/{id}", "do", b"\x80", self.now())
+        self.delivery.write(*self.messages.accept(message))
+        self.delivery.serve(message.line)
+
+    def crash(self) -> None:
+        self.crashes.append(self.now())
+        for ended, id in self.running.items():
+            if not ended.done():
+                self.lost[id] += 1
+                ended.set_result(None)
+
+    async def send(self, message: Message, answers: bytes) -> bytes:
+        id = message.id
+        self.began[id] = self.now()
+        if "@shop" not in message.recipient:
+            return b"\xc0"
+        if self.crashes:
+            await asyncio.sleep(self.crashes[-1] + RESTART_S - self.now())
+        self.running[ended := asyncio.get_running_loop().create_future()] = id
+        try:
+            await asyncio.wait([ended], timeout=1_000 if id == "slow" else self.rng.uniform(0.5, 3))
+            if id.startswith("bad") and not ended.done():
+                self.crash()
+        finally:
+            del self.running[ended]
+        if ended.done():
+            raise AgentLost("its process has ended")
+        return b"\xc0"
+
+    async def ends(self) -> Counter[State]:
+        while not self.delivery.is_idle:
+            await asyncio.sleep(1)
+        await asyncio.sleep(1)
+        assert not self.delivery._suspects._pools
+        return Counter(progress.state for _, progress in self.messages.listed() if progress.state in ENDED)
+
+
+def play(story: Callable[[World], Awaitable[None]], seed: int = 0) -> None:
+    async def main() -> None:
+        await story(World(seed))
+
+    loop = VirtualLoop(random.Random(seed))
+    loop.run_until_complete(main())
+    loop.close()
+
+
+@pytest.mark.parametrize("beside", [0, 5, 200])
+@pytest.mark.parametrize("seed", range(5))
+def test_an_input_that_ends_its_process_fails_alone_and_hits_no_later_message(seed: int, beside: int) -> None:
+    async def story(world: World) -> None:
+        for id in ("bad", *(f"beside-{number}" for number in range(beside))):
+            world.accept(id)
+        while not world.crashes:
+            await asyncio.sleep(0.1)
+        for number in range(150):
+            world.accept(f"later-{number}")
+            await asyncio.sleep(1)
+        assert await world.ends() == {State.DONE: 150 + beside, State.FAILED: 1}
+        assert world.lost.pop("bad") == len(world.crashes)
+        assert all(id.startswith("beside") and count <= 3 for id, count in world.lost.items())
+        waits_s = [
+            world.began[one.id] - one.accepted_at for one, _ in world.messages.listed() if "later" in one.id
+        ]
+        assert max(waits_s) < APART_S
+
+    play(story, seed)
+
+
+def test_the_messages_of_a_killed_process_go_on_together() -> None:
+    async def story(world: World) -> None:
+        for number in range(500):
+            world.accept(f"m-{number}")
+        await asyncio.sleep(0.1)
+        world.crash()
+        assert await world.ends() == {State.DONE: 500}
+        assert max(world.began.values()) < RESTART_S
+
+    play(story)
+
+
+def test_a_slow_suspect_keeps_its_own_pool_waiting_for_a_while_and_no_other() -> None:
+    async def story(world: World) -> None:
+        world.accept("slow")
+        await asyncio.sleep(0.1)
+        world.crash()
+        await asyncio.sleep(5)
+        for id, pool in (("next", "shop"), ("cancelled", "shop"), ("elsewhere", "bank")):
+            world.accept(id, pool)
+        await asyncio.sleep(1)
+        assert world.began.keys() == {"slow", "elsewhere"}
+        world.delivery.cancel("cancelled")
+        await asyncio.sleep(APART_S)
+        assert world.began.keys() == {"slow", "elsewhere", "next"}
+        assert await world.ends() == {State.DONE: 3, State.CANCELLED: 1}
+
+    play(story)
+
+
+def test_a_broker_that_stops_begins_no_waiting_message() -> None:
+    async def story(world: World) -> None:
+        world.accept("lost")
+        await asyncio.sleep(0.1)
+        world.crash()
+        await asyncio.sleep(2)
+        world.accept("next")
+        await asyncio.sleep(0.1)
+        world.delivery.hold()
+        assert await world.ends() == {State.DONE: 1}
+        assert "next" not in world.began
+
+    play(story)
