@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
-from ray_kit import kill9, until
+from ray_kit import kill9, pids, until
 from scripted_server import Say, Stall, scripted
 
 from aip.actors.launch.ray_head import free_port
@@ -100,6 +100,23 @@ def test_a_conversation_goes_on_across_an_approval_and_new_code_until_it_is_kill
         finally:
             if any(run in order["target"] for order in platform.orders()):
                 platform.lift(f"run/{run}")
+            platform.cancel(run)
+
+
+def test_a_turn_goes_on_whose_broker_is_killed_before_it_hears_of_a_tool_call(
+    platform: Platform, tmp_path: Path
+) -> None:
+    """D8, Q2."""
+    with scripted(Say("", calls=(("refund", {"usd": 80}),), after_s=2)) as model:
+        run = serve(platform, tmp_path, "orphaned", model.url)
+        try:
+            turn = platform.chat.send("Refund it", agent="orphaned.support")
+            broker = pids(platform)["broker"]
+            until(lambda: model.requests)
+            kill9(broker)
+            until(lambda: platform.message(turn["turn"])["state"] == "held")
+            platform.chat.delete(turn["conversation"])
+        finally:
             platform.cancel(run)
 
 

@@ -45,13 +45,14 @@ NOTHING: Mapping[int, str] = {}
 class Outbox:
     """Items that wait for one destination."""
 
-    __slots__ = ("busy", "in_flight", "is_orphaned", "queue", "tries")
+    __slots__ = ("busy", "in_flight", "is_given_up", "is_orphaned", "queue", "tries")
 
     def __init__(self) -> None:
         self.queue: deque[Item] = deque()
         self.busy = False
         self.in_flight: Sequence[Item] = ()  # The items of the frame whose fate is not known yet.
         self.is_orphaned = False  # Its destination has left the membership meanwhile.
+        self.is_given_up = False  # Its destination is no member, and has accepted no connection.
         self.tries = 0  # In a row, without an answer.
 
     def next_items(self, items_max: int, bytes_max: int) -> list[Item]:
@@ -178,6 +179,12 @@ class FrameSender:
             outbox.busy = True
             self._pumps[destination] = self._tasks.start(self._pump(destination, outbox))
 
+    def probe(self, destination: str, item: Item) -> Outbox:
+        """Send an item unless others are under way. The outbox will tell whether the destination is gone."""
+        if destination not in self._pumps:
+            self.send(destination, item)
+        return self.outboxes[destination]
+
     async def _pump(self, destination: str, outbox: Outbox) -> None:
         """Send frame after frame until the outbox is empty."""
         limits = self._limits
@@ -226,6 +233,7 @@ class FrameSender:
             assert isinstance(item, Envelope)
             self._router.route(item)
         if outbox.tries >= NON_MEMBER_TRIES_MAX and self._locator.generation(destination) is None:
+            outbox.is_given_up = True
             for envelope in self.take_back(destination):
                 self._router.route(envelope)
 

@@ -11,11 +11,12 @@ from typing import Any
 
 from ...agent import Agent, Capability, Context, unknown_capability
 from ...agent.files import answer_with_files, load_files
-from ...errors import ApprovalNeeded, DeadlineExceeded
+from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded
 from .. import codec
 from ..codec import all_parts
 from ..delivery.calls import receipt_check
-from ..envelope import Kind, Part
+from ..delivery.frames import Outbox
+from ..envelope import Kind, Part, Taken
 from ..guard import approval
 from ..terms import Terms
 from ..waits import CANCEL, cancelled
@@ -24,6 +25,8 @@ from .own_effect import of_capability
 from .review import Review
 from .state_labels import StateLabels
 from .turn import CellTurn, note_refusal
+
+READER_LOOK_S = 1.5  # A frame to a client that is gone is given up within it.
 
 
 def context_of(turn: CellTurn) -> Context:
@@ -174,15 +177,37 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
         async for part in parts:
             if envelope.kind == Kind.STREAM:
                 while number - turn.credited >= cell.limits.stream_window:
-                    turn.wake.clear()
-                    await turn.wake.wait()
+                    await _wait_for_reader(turn, turn.wake)
                 data = codec.encode(promised(part), cell.limits)
                 cell.router.send(envelope.origin, Part(envelope.id, number, data))
                 while needs_receipt(data) and turn.credited <= number:
-                    turn.wake.clear()
-                    await turn.wake.wait()
+                    await _wait_for_reader(turn, turn.wake)
             number += 1
     return codec.encode(number)
+
+
+async def _wait_for_reader(turn: CellTurn, wake: asyncio.Event) -> None:
+    """Wait for credit. The membership tells of a cell's end (`Cell.moved`), but a client's shows only in a failed frame."""
+    cell, reader, loop = turn.cell, turn.envelope.origin, asyncio.get_running_loop()
+
+    def look(probed: Outbox | None) -> None:
+        nonlocal timer
+        if probed is not None and probed.is_given_up:
+            turn.stop(Cancelled("the caller's process ended"))
+        else:
+            timer = loop.call_later(
+                READER_LOOK_S, look, cell.router.frames.probe(reader, Taken(turn.envelope.id))
+            )
+
+    wake.clear()
+    if reader == cell.name or cell.locator.generation(reader) is not None:
+        await wake.wait()
+        return
+    timer = loop.call_later(READER_LOOK_S, look, None)
+    try:
+        await wake.wait()
+    finally:
+        timer.cancel()
 
 
 def _unchecked(part: Any) -> Any:
