@@ -189,6 +189,7 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
 async def _wait_for_reader(turn: CellTurn, wake: asyncio.Event) -> None:
     """Wait for credit. The membership tells of a cell's end (`Cell.moved`), but a client's shows only in a failed frame."""
     cell, reader, loop = turn.cell, turn.envelope.origin, asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def look(probed: Outbox | None) -> None:
         nonlocal timer
