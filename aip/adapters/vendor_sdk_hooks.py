@@ -4,7 +4,7 @@
     for a model that a pattern in `serves` matches                   answered by that model of the plan
     for a model that the plan has by its name                        the same, unless that would take something from the code
     of a framework that has reported its model already               sent as it is
-    of any other kind, and each request of `google.genai`            reported or refused (`ungoverned.py`), and sent as it is
+    of any other kind, and of `google.genai` or `litellm`            reported or refused (`ungoverned.py`), and sent as it is
 
 A name alone takes no request from a client with a key of its own, whose account is to pay, nor one whose answer the vendor is to
 keep for later requests. It does where they could not go out: without a key, in a rehearsal, and with `ungoverned: refuse`.
@@ -20,7 +20,7 @@ import inspect
 import json
 import os
 import sys
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
 from types import FrameType, ModuleType
 from typing import Any
@@ -38,7 +38,7 @@ from .vendor_formats import FORMATS, RESPONSE_ID, Format
 # The hook in LangChain sees each request to a chat model. Those in the other frameworks see the requests of agents.
 LANGCHAIN_MODELS = "langchain_core.language_models.chat_models"
 LANGCHAIN_IN_THREAD = ("_generate", "_stream")  # Of a model without asynchronous forms.
-OTHER_MODELS = ("agents.models.", "agents.extensions.models.", "pydantic_ai.models.")
+OTHER_MODELS = ("agents.models.", "agents.extensions.models.", "pydantic_ai.models.", "litellm.")
 
 _responses: WeakKeyDictionary[TurnLimits, dict[str, Any]] = WeakKeyDictionary()  # See `Format`.
 
@@ -110,25 +110,42 @@ def install(module: ModuleType) -> None:
 
 
 def install_google(module: ModuleType) -> None:
-    def before(client: Any, path: str) -> None:
+    def before(client: Any, http_method: str, path: str, *_: Any, **__: Any) -> None:
         model = path.partition("models/")[2].partition(":")[0]
-        if (turn := governed_turn()) and not _is_reported(turn, model):
-            what = f"model {model}" if model else f"google {path.partition('/')[0].partition('?')[0]}"
-            ungoverned(turn, what, "AIP does not translate the requests of google.genai")
         check_key(client, model)
-
-    def hooked(send: Any) -> Any:
-        def request(self: Any, http_method: str, path: str, *given: Any, **options: Any) -> Any:
-            before(self, path)
-            return send(self, http_method, path, *given, **options)
-
-        async def request_async(*given: Any, **options: Any) -> Any:
-            return await request(*given, **options)
-
-        return functools.wraps(send)(request_async if inspect.iscoroutinefunction(send) else request)
+        _report("google.genai", model, path.partition("/")[0].partition("?")[0])
 
     for name in ("request", "request_streamed", "async_request", "async_request_streamed"):
-        setattr(module.BaseApiClient, name, hooked(getattr(module.BaseApiClient, name)))
+        _call_before(module.BaseApiClient, name, before)
+
+
+def install_litellm(module: ModuleType) -> None:
+    def before(model: str = "", *_: Any, **__: Any) -> None:
+        _report("litellm", str(model), "request")
+
+    for name in ("completion", "acompletion", "embedding", "aembedding"):
+        _call_before(module, name, before)
+
+
+def _call_before(owner: Any, name: str, before: Callable[..., None]) -> None:
+    send = getattr(owner, name)
+
+    def request(*given: Any, **options: Any) -> Any:
+        before(*given, **options)
+        return send(*given, **options)
+
+    async def request_async(*given: Any, **options: Any) -> Any:
+        return await request(*given, **options)
+
+    setattr(
+        owner, name, functools.wraps(send)(request_async if inspect.iscoroutinefunction(send) else request)
+    )
+
+
+def _report(sdk: str, model: str, endpoint: str) -> None:
+    if (turn := governed_turn()) and not _is_reported(turn, model):
+        what = f"model {model}" if model else f"{sdk} {endpoint}"
+        ungoverned(turn, what, f"AIP does not translate the requests of {sdk}")
 
 
 def _turn_of(client: Any, options: Any) -> TurnLimits | None:

@@ -389,3 +389,25 @@ async def test_a_process_that_a_turn_starts_keeps_its_client() -> None:
 
     async with platform(running(program), writer()) as p:
         assert await p.call("app/a", "in_thread", timeout_s=100) == ["from the vendor"] * 2
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_litellm_is_reported_once(
+    vendor: Server, monkeypatch: pytest.MonkeyPatch, is_async: bool
+) -> None:
+    monkeypatch.setenv("LITELLM_LOCAL_MODEL_COST_MAP", "True")  # Else its import downloads prices.
+    litellm = pytest.importorskip("litellm")
+
+    async def program(ctx: aip.Context) -> None:
+        if is_async:
+            await litellm.acompletion(model="openai/gpt-4o", messages=HELLO)
+        else:
+            await asyncio.to_thread(litellm.completion, "openai/gpt-4o", HELLO)
+
+    async with platform(running(program), writer(), ungoverned="refuse") as p:
+        with pytest.raises(UngovernedRefused):
+            await p.call("app/a", "plain")
+    async with platform(running(program), writer()) as p:
+        await p.call("app/a", "plain")
+        assert reported(p) == [("model openai/gpt-4o", "AIP does not translate the requests of litellm")]
+    assert len(vendor.requests) == 1

@@ -23,6 +23,7 @@ HOOKS = {
     "openai._base_client": "vendor_sdk_hooks:install",
     "anthropic._base_client": "vendor_sdk_hooks:install",
     "google.genai._api_client": "vendor_sdk_hooks:install_google",
+    "litellm.main": "vendor_sdk_hooks:install_litellm",
     "pydantic_ai.providers": "missing_keys:install_providers",
     "langchain_google_genai.chat_models": "missing_keys:install_google",
     "agents": "openai_agents_hooks:install",
