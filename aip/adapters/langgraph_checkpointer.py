@@ -30,6 +30,8 @@ from langgraph.checkpoint.base import (
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.types import Send
 
+from .turn_limits import current_turn_limits
+
 THREADS_MAX = 64  # Each checkpoint of the agent carries all of them.
 # The same; a checkpoint may have 16 MiB, and the thread at work is kept whatever its size.
 BYTES_MAX = 4 * 2**20
@@ -211,6 +213,19 @@ class ThreadSaver(BaseCheckpointSaver[str]):
     async def adelete_thread(self, thread_id: str) -> None:
         self._threads.drop(thread_id)
         await self._save(self._threads.to_state())
+
+    # A synchronous graph within a tool or a node inherits this checkpointer, in its thread.
+
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        return current_turn_limits().from_thread(self.aget_tuple(config))
+
+    def put(self, *given: Any, **options: Any) -> RunnableConfig:
+        return current_turn_limits().from_thread(self.aput(*given, **options))
+
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        current_turn_limits().from_thread(self.aput_writes(config, writes, task_id, task_path))
 
     def get_next_version(self, current: str | None, channel: None) -> str:
         """The next version. Versions sort as text, and only one writer makes them."""

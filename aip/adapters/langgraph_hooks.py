@@ -22,7 +22,8 @@ import asyncio
 import functools
 import itertools
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
@@ -32,7 +33,9 @@ from ..runtime.durable.asked import NODE, READ_IN_STEPS
 from ..runtime.durable.recorder import StepsDiverged
 from .context_changes import closure_of, is_authors
 from .langgraph_rewind import FRESH, rewound
+from .recorded_call import SEND
 from .turn_limits import Run, TurnLimits, governed_turn, timeless_digest
+from .turn_loop import CutOff
 
 GRAPH = "__aip_graph"  # In `configurable`. LangGraph copies no key with two underscores into checkpoints.
 _INTERRUPT_ID = re.compile(r"[0-9a-f]{32}")
@@ -145,23 +148,58 @@ def install_nodes(module: ModuleType) -> None:
     def run_with_retry(task: Any, *given: Any, **options: Any) -> Any:
         if (graph := graph_run(task.config)) is None:
             return run(task, *given, **options)
-        if not graph.is_recorded:
-            with graph.run.entered(), graph.run.turn.unchanged_context():
-                return run(task, *given, **options)
-        return graph.run.turn.loop.around(
-            lambda: run(task, *given, **options), lambda later: _node(graph, task, later)
-        )
+        with _sending(graph.run.turn, task), _still_cut_off():
+            if not graph.is_recorded:
+                with graph.run.entered(), graph.run.turn.unchanged_context():
+                    return run(task, *given, **options)
+            return graph.run.turn.loop.around(
+                lambda: run(task, *given, **options), lambda later: _node(graph, task, later)
+            )
 
     async def arun_with_retry(task: Any, *given: Any, **options: Any) -> Any:
         if (graph := graph_run(task.config)) is None:
             return await arun(task, *given, **options)
-        if not graph.is_recorded:
-            with graph.run.entered(), graph.run.turn.unchanged_context():
-                return await arun(task, *given, **options)
-        return await _node(graph, task, lambda: arun(task, *given, **options))
+        with _sending(graph.run.turn, task):
+            if not graph.is_recorded:
+                with graph.run.entered(), graph.run.turn.unchanged_context():
+                    return await arun(task, *given, **options)
+            return await _node(graph, task, lambda: arun(task, *given, **options))
 
     module.run_with_retry = functools.wraps(run)(run_with_retry)  # type: ignore[attr-defined]
     module.arun_with_retry = functools.wraps(arun)(arun_with_retry)  # type: ignore[attr-defined]
+
+
+@contextmanager
+def _still_cut_off() -> Iterator[None]:
+    """LangGraph makes an ordinary exception of a cancellation in a synchronous node."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error.__cause__, CutOff):
+            raise CutOff from None
+        raise
+
+
+@contextmanager
+def _sending(turn: TurnLimits, task: Any) -> Iterator[None]:
+    """Record with a tool what it writes to the task's channels by itself, as the file tools of deepagents do."""
+    where, around = task.config["configurable"], turn.running
+    original = where["__pregel_send"]
+
+    def send(writes: Any) -> None:
+        within = turn.running.lineage() if turn.running else iter(())
+        for call in itertools.takewhile(lambda one: one is not around, within):
+            if call.is_tool:
+                call.sent += writes
+        original(writes)
+
+    where["__pregel_send"], token = send, SEND.set(send)
+    try:
+        yield
+    finally:
+        where["__pregel_send"] = original
+        with suppress(ValueError):  # The garbage collector closes a lost task in another context.
+            SEND.reset(token)
 
 
 async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> Any:
@@ -172,7 +210,7 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
     where = {"step": task.config["metadata"].get("langgraph_step"), "path": repr(task.path)}
     name, scope = (f"{task.name[:60]}.{digest(one, where)[:12]}" for one in (graph.key, graph.place))
     bound = getattr(task.proc, "steps", [task.proc])[0]
-    shared = closure_of(getattr(bound, "func", None) or getattr(bound, "afunc", None))
+    shared = closure_of(bound)
     with graph.run.entered():
         if not graph.is_checked:
             graph.is_checked = True

@@ -38,7 +38,7 @@ def _not_to_vendor(export: Any, of_vendor: type) -> Any:
     @functools.wraps(export)
     def exported(self: Any, item: Any) -> None:
         turn = governed_turn() if isinstance(self._exporter, of_vendor) else None
-        if turn is None or not (turn.is_adapted or turn.is_recorded):
+        if turn is None:
             export(self, item)
 
     return exported

@@ -2,7 +2,8 @@
 
     [READ]                a result in the form that its model reads
     [READ, MORE]          the same with any of: `value` (the result with its types), `raised` (an exception), `lost` (why the
-                          result has no record), `context` (`context_changes.py`), `used` (tokens and money)
+                          result has no record), `context` (`context_changes.py`), `used` (tokens and money), `sent` (what
+                          a tool has written to the state of its graph, beside its result)
     None                  the call runs again in a replay, and the calls within it are replayed
 
 An exception is the error of the step, and has MORE as an attribute.
@@ -27,8 +28,10 @@ from .context_changes import Call, ContextChanges, tree_of, value_of
 ATTRIBUTE = "aip_record"
 SHOWN_CHARS_MAX = 500  # Of a result that is recorded with its types, for people.
 TYPED, AGAIN = NotImplemented, object()  # Results of `as_read`: record it with its types; run the call again.
+_RECORDABLE = "let it give data: JSON-like values, dataclasses or pydantic models, of up to a few MiB"
 
 _RUNNING: ContextVar[RecordedCall | None] = ContextVar("aip_recorded_call", default=None)
+SEND: ContextVar[Callable[[list[Any]], None]] = ContextVar("aip_graph_send")  # Of the graph's task at work.
 
 
 def running_call(changes: ContextChanges) -> RecordedCall | None:
@@ -53,6 +56,7 @@ class RecordedCall:
     ) -> None:
         self.changes, self.parent = changes, running_call(changes)
         self.used: Counter[str] = Counter()
+        self.sent: list[Any] = []
         self.results: list[Any] = []  # Its result, if it has run in this attempt.
         self.failure: Exception | None = None
         self.is_tool = is_tool
@@ -82,7 +86,7 @@ class RecordedCall:
                 raise
             if self._can_carry(error, more):
                 vars(error)[ATTRIBUTE] = more
-            elif "context" in more:
+            elif "context" in more or "sent" in more:
                 return _fitted([None, {**more, "raised": typed_values.pack_error(error)}])
             raise
         finally:
@@ -104,7 +108,7 @@ class RecordedCall:
         if "lost" in more:
             raise StepsDiverged(
                 f"{self._what} has run in an earlier attempt, and its result {more['lost']}",
-                hint="let it return data: JSON-like values, dataclasses or pydantic models, of up to a few MiB",
+                hint=_RECORDABLE,
             )
         return value_of(more["value"])[0] if "value" in more else record[0]
 
@@ -116,12 +120,24 @@ class RecordedCall:
     def _restore(self, more: dict[str, Any], count: Callable[[dict[str, int]], None]) -> None:
         if "context" in more:
             self.changes.restore(more["context"], self._roots, self._what)
+        if "sent" in more:
+            if "lost" in more["sent"]:
+                raise StepsDiverged(
+                    f"{self._what} has written to the state of its graph, and the value {more['sent']['lost']}",
+                    hint=_RECORDABLE,
+                )
+            SEND.get()(value_of(more["sent"]["value"]))
         if "used" in more:
             count(more["used"])
 
     def _more(self) -> dict[str, Any]:
         changed = self._watched and self.changes.end(self._watched)
-        return {name: one for name, one in (("context", changed), ("used", dict(self.used))) if one}
+        more: dict[str, Any] = {"context": changed, "used": dict(self.used)}
+        try:
+            more["sent"] = self.sent and {"value": tree_of(self.sent)}
+        except InvalidPayload as error:
+            more["sent"] = {"lost": error.message}
+        return {name: one for name, one in more.items() if one}
 
     def _record(self, result: Any) -> list[Any] | None:
         if (read := self._as_read(result)) is AGAIN:

@@ -468,14 +468,19 @@ class TurnLimits:
             self._admitted[digest(name, given)].append(scope)
 
     async def admit(self, answer: Mapping[str, Any], but: Sequence[str] = ()) -> None:
-        """Apply the rules to the tool calls of an answer that the author's code will carry out by itself."""
+        """Apply the rules to the tool calls of an answer that the author's code will carry out by itself.
+
+        A refusal ends the run: no model can be told of it, and code that caught it would go on as if the call had failed.
+        """
         calls = [one for one in answer["tool_calls"] if one["name"] not in (*but, *self.tools)]
         if calls and not self.is_older:
             outcomes = await asyncio.gather(
                 *(self.approve(one["name"], _arguments_of(one)) for one in calls), return_exceptions=True
             )
             for outcome in filter(None, outcomes):
-                raise outcome.error if isinstance(outcome, NotRun) else outcome
+                if isinstance(outcome, NotRun):
+                    self._end(outcome.error)
+                raise outcome
 
     async def once(
         self,

@@ -33,6 +33,10 @@ class LoopBlocked(UsageError):
         super().__init__(message, **details)
 
 
+class CutOff(asyncio.CancelledError):
+    """The work for which a thread waits was cancelled, as it is when its turn begins to wait for a person."""
+
+
 class TurnLoop:
     """The event loop of a turn."""
 
@@ -93,7 +97,7 @@ class TurnLoop:
 
     def from_thread(self, work: Coroutine[Any, Any, T]) -> T:
         """Run on the loop what synchronous code asks for, and wait for it. Raises `LoopBlocked`."""
-        return self._submit(work).result()
+        return _result(self._submit(work))
 
     def around(self, function: Callable[[], Any], work: Callable[[Later], Coroutine[Any, Any, T]]) -> T:
         """As `from_thread`, for work that calls `function`. That runs in this thread, as it would without AIP."""
@@ -115,7 +119,7 @@ class TurnLoop:
         waiting.add_done_callback(lambda _: calls.put(None))
         while (call := calls.get()) is not None:
             call()
-        return waiting.result()
+        return _result(waiting)
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         if self.is_blocked():
@@ -141,6 +145,15 @@ class TurnLoop:
                 self._blocker = task
                 return True
         return False
+
+
+def _result(waiting: concurrent.futures.Future[T]) -> T:
+    try:
+        return waiting.result()
+    except (
+        concurrent.futures.CancelledError
+    ):  # An `Exception`, for which the author's handlers of errors would run.
+        raise CutOff from None
 
 
 def _is_of_this_turn(task: asyncio.Task[Any]) -> bool:

@@ -78,6 +78,7 @@ def up(
     """
     from ..gateway.listen import Endpoint
     from ..gateway.opening import Opening, open_gateway
+    from ..protocols.mcp import sdk_version  # noqa: F401
 
     if client_ca and not cert:
         raise UsageError("--client-ca requires TLS", hint="add --cert")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,8 @@ from langgraph.types import Command, interrupt
 from scripted_server import scripted
 
 import aip
+from aip.adapters import langgraph
+from aip.adapters.errors import StepsExhausted
 from aip.testing import ScriptedModel, platform, tool_call
 
 PROMPT = "do: note=A pay=B note=C"
@@ -252,6 +255,66 @@ async def side_by_side() -> Any:
 
 
 # The answer of each, and what it writes to the ledger beside the orders, as the framework alone has them.
+async def closure_of_a_tool_in_a_node() -> Any:
+    noted = []
+
+    async def note(order: str) -> str:
+        """Note."""
+        ledger.append(f"note {order}")
+        noted.append(order)
+        return "noted"
+
+    inner = agents.Agent("clerk", model="gpt-4o", tools=[*map(agents.function_tool, (note, pay))])
+
+    async def delegate(state: MessagesState) -> Any:
+        await agents.Runner.run(inner, "do: note=A")
+        return {}
+
+    graph: Any = StateGraph(MessagesState).add_node(delegate).add_edge("__start__", "delegate")
+    await graph.compile().ainvoke(said("delegate"))
+    await create_agent("openai:gpt-4o", [note, pay]).ainvoke(said("do: pay=B note=C"))
+    await pydantic_ai.Agent("openai:gpt-4o").run("do:")
+    return noted
+
+
+class Till:
+    def __init__(self) -> None:
+        self.noted: list[str] = []
+
+    def note(self, order: str) -> str:
+        """Note."""
+        self.noted.append(order)
+        return note(order)
+
+
+async def method_as_a_tool() -> Any:
+    till = Till()
+    await create_agent("openai:gpt-4o", [till.note, pay]).ainvoke(said(PROMPT))
+    return till.noted
+
+
+async def files_of_a_deep_agent() -> Any:
+    graph = deepagents.create_deep_agent(ChatOpenAI(model="gpt-4o"), [note, pay])
+    files = (await graph.ainvoke(said("write")))["files"]
+    await graph.ainvoke(said(PROMPT))
+    return list(files)
+
+
+async def error_handler_in_a_thread() -> Any:
+    def pay(order: str) -> str:
+        """Pay."""
+        ledger.append(f"pay {order}")
+        return "paid"
+
+    def main() -> Any:
+        try:
+            return len(create_agent("openai:gpt-4o", [note, pay]).invoke(said(PROMPT))["messages"])
+        except Exception:
+            ledger.append("alert")
+
+    return await asyncio.to_thread(main)
+
+
 PROGRAMS: dict[Any, tuple[Any, list[str]]] = {
     hooks: ([3, ["note", "pay", "note"]], ["start"]),
     guardrail_with_an_agent: ([1, ["It is done."]], ["judged"]),
@@ -270,6 +333,10 @@ PROGRAMS: dict[Any, tuple[Any, list[str]]] = {
     lasting_thread: (9, []),
     deep_sub_agent: ("It is done.", []),
     side_by_side: (3, []),
+    closure_of_a_tool_in_a_node: (["A", "C"], []),
+    method_as_a_tool: (["A", "C"], []),
+    files_of_a_deep_agent: (["/notes.md"], []),
+    error_handler_in_a_thread: (8, []),
 }
 each_program = pytest.mark.parametrize("program", PROGRAMS, ids=lambda one: one.__name__)
 
@@ -286,6 +353,9 @@ def writer(request: dict[str, Any]) -> Any:
         return "It is done."
     if messages[-1]["content"] == "delegate":
         return tool_call("task", description=PROMPT, subagent_type="clerk")
+    if any(one["content"] == "write" for one in messages):
+        is_written = messages[-1]["role"] == "tool"
+        return "It is done." if is_written else tool_call("write_file", file_path="/notes.md", content="A")
     return obedient({"messages": messages})
 
 
@@ -343,5 +413,46 @@ async def test_a_crash_repeats_only_what_it_cuts_off(program: Any, tmp_path: Pat
         return crash
 
     count = (await crashed(10**6)).writes
-    for writes in range(count) if thorough else (count // 2, count - 2):
+    for writes in range(count) if thorough or program is files_of_a_deep_agent else (count // 2, count - 2):
         await crashed(writes)
+
+
+async def test_a_node_cannot_swallow_the_refusal_of_a_call_that_it_would_make(tmp_path: Path) -> None:
+    async def research(state: MessagesState) -> Any:
+        try:
+            return {"messages": [await ChatOpenAI(model="gpt-4o").bind_tools([pay]).ainvoke("do: pay=B")]}
+        except Exception:
+            return {"messages": [("ai", "There is nothing to pay.")]}
+
+    graph = StateGraph(MessagesState).add_node(research).add_edge("__start__", "research").compile()
+
+    class Desk(aip.Agent):
+        @aip.capability(durable=True)
+        async def run(self) -> str:
+            return (await graph.ainvoke(said("go")))["messages"][-1].text
+
+    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
+    async with platform(Desk, ScriptedModel("writer", writer), policy=tmp_path) as p:
+        with pytest.raises(aip.errors.Denied):
+            await p.call("desk/a", "run")
+
+
+async def test_agent_of_runs_a_synchronous_sub_agent() -> None:
+    def delegate(order: str) -> str:
+        """Delegate."""
+        return create_agent("openai:gpt-4o", [note]).invoke(said(f"do: note={order}"))["messages"][-1].text
+
+    desk = langgraph.agent_of(create_agent("openai:gpt-4o", [delegate]), name="desk")
+    async with platform(desk, ScriptedModel("writer", *[writer] * 4)) as p:
+        assert await p.call("desk/a", "ask", prompt="do: delegate=A") == "It is done."
+    assert ledger == ["note A"]
+
+
+@pytest.mark.parametrize("steps_max", [None, 25])
+async def test_a_deep_agent_has_its_own_limit_of_steps_unless_one_is_written(steps_max: int | None) -> None:
+    graph = deepagents.create_deep_agent(ChatOpenAI(model="gpt-4o"), [note])
+    desk = langgraph.agent_of(graph, name="desk", steps_max=steps_max)
+    async with platform(desk, ScriptedModel("writer", *[writer] * 21)) as p:
+        with pytest.raises(StepsExhausted) if steps_max else nullcontext():
+            await p.call("desk/a", "ask", prompt="do: " + " ".join(f"note={one}" for one in range(20)))
+    assert (len(ledger) == 20) == (steps_max is None)

@@ -158,3 +158,22 @@ def test_a_plan_allows_it_unless_it_refuses() -> None:
     ]
     with pytest.raises(PlanInvalid):
         parse(f"{plan}ungoverned: deny".encode(), "p.yaml")
+
+
+@pytest.mark.parametrize("capability", ["plain", "durable"])
+async def test_no_trace_goes_to_the_vendor(vendor: Server, capability: str) -> None:
+    from agents.tracing import processors, provider
+
+    traces = provider.DefaultTraceProvider()
+    traces.set_disabled(False)
+    batch = processors.BatchTraceProcessor(processors.BackendSpanExporter("key", endpoint=vendor.url))
+    traces.register_processor(batch)
+
+    async def program(ctx: aip.Context) -> None:
+        with traces.create_trace("work"):
+            pass
+
+    async with platform(running(program)) as p:
+        await p.call("app/a", capability)
+    batch.shutdown()
+    assert vendor.requests == []

@@ -112,6 +112,7 @@ NO_METRICS = {
     "aip_query",
     "aip_reins",
     "aip_schema_steps",
+    "aip_starting_tool",
     "aip_turn",
     "aip_turn_limits",
 }

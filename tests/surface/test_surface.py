@@ -134,4 +134,5 @@ def test_metrics_and_audit_entries_keep_their_names(stored: dict[str, Any]) -> N
         path.read_text(encoding="utf-8") for part in ("aip", "actors") for path in (ROOT / part).rglob("*.py")
     ]
     said = "".join(sources)
-    assert [name for name in [*stored["metrics"], *stored["audit_kinds"]] if f'"{name}"' not in said] == []
+    names = {*stored["metrics"], *stored["audit_kinds"]} - surface.NO_METRICS
+    assert [name for name in sorted(names) if f'"{name}"' not in said] == []

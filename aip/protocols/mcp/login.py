@@ -15,6 +15,10 @@ document as its id, PKCE, the issuer of the answer (RFC 9207).
 
 from __future__ import annotations
 
+from . import sdk_version  # noqa: F401
+
+# isort: split
+
 import asyncio
 import contextlib
 import json

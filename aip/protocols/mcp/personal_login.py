@@ -13,6 +13,10 @@ under a key of that person in `keys/persons`, which only a sealed home encrypts 
 
 from __future__ import annotations
 
+from . import sdk_version  # noqa: F401
+
+# isort: split
+
 import asyncio
 import hashlib
 import os

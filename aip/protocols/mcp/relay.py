@@ -15,6 +15,10 @@ Only messages reach stdout: file descriptor 1 is moved away first, and what else
 
 from __future__ import annotations
 
+from . import sdk_version  # noqa: F401
+
+# isort: split
+
 import asyncio
 import contextlib
 import os

@@ -19,6 +19,10 @@ subscribe to (`Changes`).
 
 from __future__ import annotations
 
+from . import sdk_version  # noqa: F401
+
+# isort: split
+
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping

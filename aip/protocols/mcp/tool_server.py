@@ -26,6 +26,10 @@ With `login: personal` each person has a link of their own, and so their own ses
 
 from __future__ import annotations
 
+from . import sdk_version  # noqa: F401
+
+# isort: split
+
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

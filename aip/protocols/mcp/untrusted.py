@@ -35,6 +35,10 @@ An answer above `result_bytes_max` is an error and never cut: half an answer is 
 
 from __future__ import annotations
 
+from . import sdk_version  # noqa: F401
+
+# isort: split
+
 import json
 import re
 import unicodedata

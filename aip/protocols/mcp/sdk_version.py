@@ -1,0 +1,11 @@
+"""Refuses `mcp` 1.x by its cause. The modules through which others reach the SDK import this one first."""
+
+from importlib.metadata import version
+
+from ...errors import UsageError
+
+if (found := version("mcp")).startswith("1."):
+    raise UsageError(
+        f"the gateway, `tools:`, `aip mcp` and remote A2A agents need mcp 2, and {found} is installed",
+        hint="pip install 'mcp>=2.3,<3'; docs/guides/adapters.md has what replaces langchain-mcp-adapters, which needs 1.x",
+    )
