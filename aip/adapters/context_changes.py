@@ -87,10 +87,17 @@ class ContextChanges:
     def begin(self, name: str, roots: Sequence[Any], parent: Call | None) -> Call:
         for outer in parent.lineage() if parent else ():
             if outer.name in self._disputed:
-                self._check(outer, list(_differences(outer)))
+                theirs = self._under_way(parent or outer)
+                self._check(outer, [one for one in _differences(outer) if (id(one[1]), one[2]) not in theirs])
         memo: dict[int, Any] = {}
         self._open.add(call := Call(name, parent, roots, [_snapshot(one, memo) for one in roots]))
         return call
+
+    def _under_way(self, around: Call) -> set[Place]:
+        """The places that the innermost calls beside `around` may have changed. They have not recorded them yet."""
+        outer = {one for call in self._open for one in call.lineage() if one is not call}
+        beside = self._open.difference(outer, around.lineage())
+        return {(id(owner), key) for call in beside for _, owner, key, _ in _differences(call)}
 
     def drop(self, call: Call) -> None:
         self._open.discard(call)

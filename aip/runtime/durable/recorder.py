@@ -367,10 +367,14 @@ class Recorder:
             if not one.has_code or one.begun is None or one.state in ("replayed", "parked", "ready"):
                 return False
             records = self._records.get(self._inner_name(one))
-            return records is not None and bool(records.due)
+            return records is not None and (bool(records.due) or records.is_behind_below)
+
+        def is_awaited(one: Slot) -> bool:
+            # A thread may not have asked yet for the step that has those records within it.
+            return is_behind(one) or (one is slot and not slot.place and self._records[""].is_behind_below)
 
         if not is_behind(slot):  # Else it has to run, for the steps within it to be replayed.
-            await self._sequencer.outlast_replays(is_behind)
+            await self._sequencer.outlast_replays(is_awaited)
 
     def _inner_name(self, slot: Slot) -> str:
         """The lane of a step's function. A node runs again with the answer to its interrupt, and gets its earlier steps."""

@@ -64,6 +64,7 @@ class Records:
     due: dict[float, Path] = field(default_factory=dict)
     timers: dict[str, float] = field(default_factory=dict)
     is_strict: bool = False  # Values that differ from the recorded ones may mean another act.
+    below: list[Records] = field(default_factory=list)  # The lanes of its steps that have not ended.
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
     _acts: dict[int, Step] = field(default_factory=dict)
     _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)  # Used by rule 3.
@@ -76,6 +77,11 @@ class Records:
     # The same, and the highest number, among the records at which the code's variables are as they were.
     _agreed: dict[Path, tuple[float, int]] = field(default_factory=dict)
     _functions: set[bytes] = field(default_factory=set)  # Digests of those that have asked for steps.
+
+    @property
+    def is_behind_below(self) -> bool:
+        """Whether the replay has yet to pass an event within a step that has not ended, at any depth."""
+        return any(one.due or one.is_behind_below for one in self.below)
 
     def add(self, step: Step) -> None:
         self._families[step.begun.family][step.begun.number] = step
@@ -307,6 +313,8 @@ def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
                 continue
         else:
             lanes[begun.lane].add(step)
+            if step.inner and not step.place and not step.is_replayed:
+                lanes[begun.lane].below.append(lanes[f"#{begun.number}"])
         if step.place:
             events.append((step.place, begun.lane or "", begun.branch))
         if step.may_have_acted:
