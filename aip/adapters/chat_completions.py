@@ -200,7 +200,7 @@ def completion(answer: Mapping[str, Any], model: str) -> dict[str, Any]:
     message: dict[str, Any] = {"role": "assistant", "content": answer["text"] or None}
     if answer["tool_calls"]:
         message["tool_calls"] = _calls(answer)
-    choice = {"index": 0, "message": message, "finish_reason": _finish(answer)}
+    choice = {"index": 0, "message": message | _annotations(answer), "finish_reason": _finish(answer)}
     return {**_head("chat.completion", model), "choices": [choice], "usage": _usage(answer)}
 
 
@@ -212,7 +212,7 @@ def chunks(part: Mapping[str, Any], model: str) -> Iterator[dict[str, Any]]:
         yield {**head, "choices": [{"index": 0, "delta": delta, "finish_reason": None}]}
         return
     calls = [{"index": index, **call} for index, call in enumerate(_calls(part))]
-    delta = {"role": "assistant", "tool_calls": calls} if calls else {}
+    delta = ({"role": "assistant", "tool_calls": calls} if calls else {}) | _annotations(part)
     yield {**head, "choices": [{"index": 0, "delta": delta, "finish_reason": _finish(part)}]}
     yield {**head, "choices": [], "usage": _usage(part)}
 
@@ -230,6 +230,11 @@ def _calls(answer: Mapping[str, Any]) -> list[dict[str, Any]]:
         }
         for call in answer["tool_calls"]
     ]
+
+
+def _annotations(answer: Mapping[str, Any]) -> dict[str, Any]:
+    cited = [{"type": "url_citation", "url_citation": one} for one in answer.get("citations", ())]
+    return {"annotations": cited} if cited else {}
 
 
 def _finish(answer: Mapping[str, Any]) -> str:

@@ -65,15 +65,17 @@ async def _answering(model: Any, options: dict[str, Any]) -> Any:
     """The model that is to answer in place of `model`."""
     if (turn := _turn_of(model)) is None:
         return model
-    from .langchain_requests import address_of, hosted_tool, name_of, stand_in
+    from .langchain_requests import address_of, hosted_tool, name_of, needs_search, stand_in
 
     name, why = name_of(model), "no model of the plan serves it"
     if hosted := hosted_tool(options):
         why = f"it needs the vendor's {hosted}"
-    elif not turn.is_older and (
-        found := await turn.on_loop(plan_model_for(turn, name, address_of(model), of_framework=True))
-    ):
-        return stand_in(model, found, options)
+    elif not turn.is_older:
+        url, searches = address_of(model), needs_search(model, options)
+        if found := await turn.on_loop(
+            plan_model_for(turn, name, url, of_framework=True, needs_search=searches)
+        ):
+            return stand_in(model, found, options)
     ungoverned(turn, f"model {name}", why)
     return model
 

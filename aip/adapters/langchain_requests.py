@@ -9,6 +9,8 @@ from typing import Any
 
 from langchain_core.utils.function_calling import convert_to_json_schema, convert_to_openai_tool
 
+from ..errors import InvalidPayload
+from .hosted_search import search_options
 from .langgraph_model import PlanModel, tool_choice_of
 
 # The packages whose models are at their vendor's address, unless the code names another.
@@ -29,6 +31,9 @@ SETTINGS = {
         name: name for name in ("temperature", "max_tokens", "top_p", "seed", "reasoning_effort", "verbosity")
     },
     **{name: name for name in ("presence_penalty", "frequency_penalty", "logprobs", "n", "stop")},
+    **{name: name for name in ("reasoning", "thinking", "thinking_budget", "output_config", "include")},
+    # The plan's model refuses these by name.
+    **{name: name for name in ("top_k", "logit_bias", "mcp_servers", "thinking_config")},
     "max_output_tokens": "max_tokens",
     "stop_sequences": "stop",
 }
@@ -69,14 +74,60 @@ def hosted_tool(options: dict[str, Any]) -> str:
     return next((one for one in kinds if one and not one.startswith("web_search")), "")
 
 
+def needs_search(model: Any, options: dict[str, Any]) -> bool:
+    asked = {**_settings(model), **options}
+    return asked.get("web_search_options") is not None or any(map(_hosted, options.get("tools") or ()))
+
+
+def _settings(model: Any) -> dict[str, Any]:
+    given = {SETTINGS[one]: getattr(model, one) for one in SETTINGS if one in model.model_fields_set}
+    return {**given, **(getattr(model, "model_kwargs", None) or {})}
+
+
+def _effort(thinking: Any, budget: int | None, effort: str | None) -> str | int | None:
+    """The setting `reasoning_effort` for Anthropic's `thinking` and effort, or Google's `thinking_budget`."""
+    kind = (thinking or {}).get("type")
+    if kind == "disabled" or budget == 0:
+        return "none"
+    if kind == "enabled":
+        budget = thinking["budget_tokens"]
+    elif kind == "adaptive":
+        return effort or "high"  # Anthropic's default.
+    elif thinking:
+        raise InvalidPayload(
+            f"thinking: the plan's model takes no type {kind!r}", hint="use enabled, adaptive or disabled"
+        )
+    return budget if budget and budget > 0 else effort
+
+
+def _blocks(model: Any, options: dict[str, Any], has_search: bool) -> str:
+    """The API in whose form the model would give `content` as a list of blocks; "" for a string."""
+    if hasattr(model, "_use_responses_api"):
+        return "responses" if model._use_responses_api({**_settings(model), **options}) else ""
+    return "messages" if has_search else ""
+
+
 def stand_in(model: Any, name: str, options: dict[str, Any]) -> PlanModel:
     """The plan's model with the settings of `model`. Rewrites the `options` of the request for it."""
     for unused in [one for one in options if one in OF_THE_CLIENT or one.startswith("_")]:
         del options[unused]
+    search = next(filter(_hosted, options.get("tools") or ()), None)
+    blocks, settings = _blocks(model, options, search is not None), _settings(model)
+
+    def taken(name: str) -> Any:
+        return options.pop(name, settings.pop(name, None))
+
+    include, output = (
+        taken("include"),
+        {**(settings.pop("output_config", None) or {}), **(taken("output_config") or {})},
+    )
+    if search is not None:
+        options["web_search_options"] = search_options(search, include)
     if tools := options.pop("tools", None):
         options["tools"] = [convert_to_openai_tool(_as_function(one)) for one in tools if not _hosted(one)]
-        if len(options["tools"]) < len(tools):
-            options["web_search_options"] = {}
+    effort = taken("reasoning_effort") or output.get("effort")
+    settings["reasoning_effort"] = _effort(taken("thinking"), taken("thinking_budget"), effort)
+    settings |= {f"output_config.{one}": output[one] for one in output.keys() - {"effort", "format"}}
     if isinstance(choice := options.get("tool_choice"), dict) and "function" not in choice:  # Anthropic's.
         if choice.get("disable_parallel_tool_use"):
             options["parallel_tool_calls"] = False
@@ -86,8 +137,8 @@ def stand_in(model: Any, name: str, options: dict[str, Any]) -> PlanModel:
     if options.get("response_mime_type") == "application/json":
         del options["response_mime_type"]
         options["response_format"] = {"type": "json_object"}
-    if "format" in (options.get("output_config") or {}):  # Anthropic's.
-        schema = options.pop("output_config")["format"]["schema"]
+    if "format" in output:  # Anthropic's.
+        schema = output["format"]["schema"]
     if isinstance(form := options.get("response_format"), type):  # OpenAI's.
         schema = convert_to_json_schema(form)
     if schema is not None:
@@ -95,10 +146,12 @@ def stand_in(model: Any, name: str, options: dict[str, Any]) -> PlanModel:
             "type": "json_schema",
             "json_schema": {"name": "answer", "schema": schema},
         }
-    given = {SETTINGS[one]: getattr(model, one) for one in SETTINGS if one in model.model_fields_set}
+    version = getattr(model, "output_version", None)
     return PlanModel(
         plan_name=name,
-        settings={**given, **(getattr(model, "model_kwargs", None) or {})},
+        settings=settings,
+        blocks="" if version == "v0" and search is None else blocks,
+        output_version=version,
         has_parsed=isinstance(form, type),
         gives_output="ls_structured_output_format" in options,
         **{one: getattr(model, one) for one in KEPT},

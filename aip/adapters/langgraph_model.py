@@ -29,12 +29,23 @@ from ..errors import UsageError
 from ..llm.model_tools import Tool
 from .chat_completions import arguments_of
 from .errors import Interrupted
+from .hosted_search import CALL, annotations_of, search_call_of
 from .langchain_hooks import OF_AN_AGENT
 from .langgraph_hooks import graph_run
 from .turn_limits import current_turn_limits
 
 # In a message's `additional_kwargs`, which a checkpoint keeps: the fields that the endpoint wants back with the next question.
 AS_IT_CAME = "aip_message"
+# Blocks of an answer that only repeat its tool calls or tell of its searches.
+NOT_SAID = (
+    CALL,
+    "server_tool_call",
+    "server_tool_result",
+    "function_call",
+    "tool_call",
+    "tool_call_chunk",
+    "invalid_tool_call",
+)
 
 
 class PlanModel(BaseChatModel):
@@ -43,6 +54,7 @@ class PlanModel(BaseChatModel):
     plan_name: str = ""
     # As the stand-in for a vendor's model (`langchain_requests.py`):
     settings: dict[str, Any] = Field(default_factory=dict)
+    blocks: str = ""  # `responses` or `messages`: the code expects `content` as a list of blocks of that API.
     has_parsed: bool = False  # The parser wants the value of the answer beside its text.
     gives_output: bool = False  # Its tool call is structured output, which nothing carries out.
 
@@ -67,7 +79,8 @@ class PlanModel(BaseChatModel):
         **kwargs: Any,
     ) -> ChatResult:
         turn = current_turn_limits()
-        answer = await turn.chat(_arguments(messages, stop, self.settings | kwargs), self.plan_name)
+        arguments = _arguments(messages, stop, self.settings | kwargs)
+        answer = await turn.chat(arguments, self.plan_name)
         await self._admit(answer)
         good, bad = [], []
         for call in _raw_calls(answer):
@@ -79,11 +92,12 @@ class PlanModel(BaseChatModel):
                 bad.append(make_invalid_tool_call(call, str(error)))
         message = AIMessage(
             additional_kwargs=self._beside(answer),
-            content=answer["text"],
+            content=self._content(answer["text"], answer, arguments),
             tool_calls=good,
             invalid_tool_calls=bad,
             usage_metadata=_usage(answer),
-            response_metadata={"finish_reason": answer["finish"], "model_name": self.plan_name or turn.model},
+            response_metadata={"finish_reason": answer["finish"], "model_name": self.plan_name or turn.model}
+            | self._about(answer),
         )
         return ChatResult(generations=[ChatGeneration(message=message)])
 
@@ -98,6 +112,14 @@ class PlanModel(BaseChatModel):
         async with aclosing(current_turn_limits().chat_stream(arguments, self.plan_name)) as parts:
             async for part in parts:
                 chunk = ChatGenerationChunk(message=_chunk(part))
+                chunk.message.response_metadata |= self._about(part)
+                if self.blocks:
+                    chunk.message.content = [
+                        {**block, "index": 0 if block["type"] == "text" else place}
+                        for place, block in enumerate(
+                            self._content(part.get("delta", ""), part, arguments), 1
+                        )
+                    ]
                 if "delta" not in part:
                     await self._admit(part)
                     chunk.message.additional_kwargs = self._beside(part)
@@ -110,6 +132,33 @@ class PlanModel(BaseChatModel):
         if answer["tool_calls"] and not self.gives_output:
             graph = graph_run(var_child_runnable_config.get())
             await current_turn_limits().admit(answer, graph.tools if graph else ())
+
+    def _content(self, text: str, part: Mapping[str, Any], arguments: Mapping[str, Any]) -> Any:
+        """The `content` for an answer, or for a part of a streamed one."""
+        if not self.blocks:
+            return text
+        has_sources = "sources" in part and arguments.get("web_search", {}).get("sources")
+        blocks = [search_call_of(part)] if has_sources else []
+        if text or "citations" in part:
+            blocks.append({"type": "text", "text": text, "annotations": annotations_of(part)})
+        if self.blocks == "messages" and "citations" in part:
+            blocks[-1]["citations"] = [
+                {"type": "web_search_result_location", **one} for one in part["citations"]
+            ]
+        return blocks + [
+            {
+                "type": "function_call",
+                "call_id": one["id"],
+                "name": one["name"],
+                "arguments": one["arguments"],
+            }
+            for one in part.get("tool_calls", ())
+        ]
+
+    def _about(self, part: Mapping[str, Any]) -> dict[str, Any]:
+        """Fields of `response_metadata`. By `model_provider`, LangChain reads the blocks for `content_blocks`."""
+        found = {name: part[name] for name in ("citations", "sources") if name in part}
+        return found | ({"model_provider": "openai"} if self.blocks else {})
 
     def _beside(self, answer: Mapping[str, Any]) -> dict[str, Any]:
         return _kept(answer) | ({"parsed": answer["parsed"]} if self.has_parsed else {})
@@ -181,8 +230,22 @@ def _arguments(messages: list[BaseMessage], stop: list[str] | None, more: dict[s
         if (kept := message.additional_kwargs.get(AS_IT_CAME)) is not None:
             current_turn_limits().extra_fields.add(kept)
     return arguments_of(
-        {"messages": convert_to_openai_messages(messages), **known, "stop": stop or known.get("stop")}
+        {
+            "messages": convert_to_openai_messages([*map(_said, messages)]),
+            **known,
+            "stop": stop or known.get("stop"),
+        }
     )
+
+
+def _said(message: Any) -> Any:
+    """A message without the blocks that chat completions have no place for."""
+    if not isinstance(message, AIMessage) or isinstance(message.content, str):
+        return message
+    if not message.response_metadata.keys() & {"model_provider", "output_version"}:
+        return message  # The code has written it, and may have its tool calls only there.
+    said = [one for one in message.content if isinstance(one, str) or one.get("type") not in NOT_SAID]
+    return message.model_copy(update={"content": said})
 
 
 def _kept(answer: Mapping[str, Any]) -> dict[str, Any]:
@@ -252,7 +315,7 @@ def final_answer(outcome: dict[str, Any]) -> Any:
         return output["structured_response"]
     if not isinstance(output, dict) or not output.get("messages"):
         raise UsageError("this graph does not answer with messages", hint="call `invoke` with its own input")
-    return convert_to_openai_messages(output["messages"][-1:])[-1]["content"]
+    return convert_to_openai_messages([_said(output["messages"][-1])])[-1]["content"]
 
 
 def output_values(graph: Any, values: Any) -> Any:
@@ -281,7 +344,7 @@ def stream_parts(mode: str, event: Any) -> list[dict[str, Any]]:
 def plain_values(value: Any) -> Any:
     """Turn messages into `{"role", "content"}`, which expressions of a plan can read, and leave the rest as it is."""
     if isinstance(value, BaseMessage):
-        return convert_to_openai_messages(value)
+        return convert_to_openai_messages(_said(value))
     if isinstance(value, dict):
         return {name: plain_values(item) for name, item in value.items()}
     if isinstance(value, list | tuple):

@@ -18,7 +18,7 @@ import dataclasses
 import functools
 import importlib
 import json
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
 from types import ModuleType
@@ -31,6 +31,7 @@ from . import openai_agents_callbacks as callbacks
 from .chat_completions import openai_client
 from .context_changes import closure_of, is_recordable
 from .errors import aip_error_in, not_a_function
+from .hosted_search import CALL, search_call_of, search_options
 from .model_choice import plan_model_for
 from .own_client import own_answer, own_stream
 from .recorded_call import AGAIN, TYPED
@@ -180,10 +181,12 @@ async def _choose_model(here: _AgentsRun, agent: Any, tools: list[Any]) -> str:
         why = f"it needs {type(others[0]).__name__ if others else 'what the vendor has stored'}"
     elif turn.is_older and turn.is_adapted and not agent.model:
         return turn.model
-    elif not turn.is_older and (
-        found := await turn.on_loop(plan_model_for(turn, name, url, of_framework=True))
-    ):
-        return found
+    elif not turn.is_older:
+        searches = any(isinstance(one, agents.WebSearchTool) for one in tools)
+        if found := await turn.on_loop(
+            plan_model_for(turn, name, url, of_framework=True, needs_search=searches)
+        ):
+            return found
     for tool in others:
         ungoverned(turn, f"tool {tool.name}", "it is no function tool")
     ungoverned(turn, f"model {name or 'of the SDK'}", why)
@@ -223,19 +226,45 @@ def _plan_model_class() -> Any:
 
     class PlanModel(agents.OpenAIChatCompletionsModel):  # type: ignore[misc,name-defined]
         def __init__(self, run: Run, name: str) -> None:
-            super().__init__(name, openai_client(RunModel(run, name)))
+            self.answering = _Answering(run, name)
+            super().__init__(name, openai_client(self.answering))
 
         async def get_response(self, *given: Any, **options: Any) -> Any:
             with _unwrapped():
-                return await super().get_response(**_searching(given, options))
+                response = await super().get_response(**_searching(given, options))
+            response.output[:0] = self.answering.searches
+            return response
 
         async def stream_response(self, *given: Any, **options: Any) -> AsyncIterator[Any]:
             with _unwrapped():
                 async with aclosing(super().stream_response(**_searching(given, options))) as events:
                     async for event in events:
+                        if event.type == "response.completed":
+                            event.response.output[:0] = self.answering.searches
                         yield event
 
     return PlanModel
+
+
+@dataclasses.dataclass(frozen=True)
+class _Answering(RunModel):
+    """Keeps the sources of the last answer where the code asks for them: chat completions have no place for them."""
+
+    searches: list[Any] = dataclasses.field(default_factory=list)
+
+    async def chat(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        return self._kept(arguments, await super().chat(arguments))
+
+    async def chat_stream(self, arguments: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+        async with aclosing(super().chat_stream(arguments)) as parts:
+            async for part in parts:
+                yield self._kept(arguments, part)
+
+    def _kept(self, arguments: Mapping[str, Any], part: dict[str, Any]) -> dict[str, Any]:
+        self.searches.clear()
+        if "sources" in part and arguments.get("web_search", {}).get("sources"):
+            self.searches.append(_sdk().items.ResponseFunctionWebSearch.model_validate(search_call_of(part)))
+        return part
 
 
 _PARAMETERS = (
@@ -252,15 +281,12 @@ _PARAMETERS = (
 def _searching(given: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
     """The arguments of a request, with the hosted search as chat completions have it."""
     options, kind = {**dict(zip(_PARAMETERS, given, strict=False)), **options}, _sdk().WebSearchTool
+    if isinstance(items := options["input"], list):  # The SDK cannot write an earlier search as a message.
+        options["input"] = [one for one in items if not (isinstance(one, dict) and one.get("type") == CALL)]
     search = next((one for one in options["tools"] if isinstance(one, kind)), None)
     if search is None:
         return options
-    wanted: dict[str, Any] = {"search_context_size": search.search_context_size}
-    if place := search.user_location:
-        near = {name: one for name, one in place.items() if name != "type"}
-        wanted["user_location"] = {"type": "approximate", "approximate": near}
-    if search.filters:
-        wanted["filters"] = getattr(search.filters, "model_dump", lambda: search.filters)()
+    wanted = search_options(vars(search), options["model_settings"].response_include)
     tools = [one for one in options["tools"] if not isinstance(one, kind)]
     settings = copy.copy(options["model_settings"])
     settings.extra_body = {**(settings.extra_body or {}), "web_search_options": wanted}

@@ -21,6 +21,7 @@ from ..runtime.terms import Function
 from .chat_completions import BASE_URL, openai_client
 from .context_changes import closure_of, is_recordable
 from .errors import aip_error_in
+from .hosted_search import not_given, search_options
 from .model_choice import plan_model_for
 from .own_client import own_answer
 from .recorded_call import AGAIN, TYPED
@@ -80,13 +81,14 @@ async def _chosen(agent: Any, run: Run, options: dict[str, Any]) -> Any:
     own = list[Any]()
     agent.root_capability.apply(own.append)
     own += options["capabilities"]
+    needed = _needed_tools(own)
     if run.is_first:
-        return _plan_model(run, run.turn.model, own) if run.turn.model else None
+        return _plan_model(run, run.turn.model, needed) if run.turn.model else None
     model = options.get("model") or agent.model
     if options.get("model") is None and any(getattr(one, "get_model", lambda: None)() for one in own):
         return None
-    name = await _name_in_plan(run.turn, model, _needed_tools(own))
-    return _plan_model(run, name, own, getattr(model, "settings", None)) if name else None
+    name = await _name_in_plan(run.turn, model, needed, bool(needed))
+    return _plan_model(run, name, needed, getattr(model, "settings", None)) if name else None
 
 
 def _needed_tools(capabilities: list[Any]) -> list[Any]:
@@ -115,7 +117,7 @@ def _is_plans(model: Any) -> bool:
     return str(getattr(model, "base_url", "")).startswith(BASE_URL)
 
 
-async def _name_in_plan(turn: TurnLimits, model: Any, native: list[Any]) -> str:
+async def _name_in_plan(turn: TurnLimits, model: Any, native: list[Any], needs_search: bool) -> str:
     model = _innermost(model)
     if _is_plans(model):
         return str(model.model_name)
@@ -132,18 +134,46 @@ async def _name_in_plan(turn: TurnLimits, model: Any, native: list[Any]) -> str:
         return ""
     elif name.startswith("ollama:"):
         url = "model:ollama"
-    return await turn.on_loop(plan_model_for(turn, name, url, of_framework=True))
+    return await turn.on_loop(plan_model_for(turn, name, url, of_framework=True, needs_search=needs_search))
 
 
-def _plan_model(run: Run, name: str, capabilities: list[Any], settings: Any = None) -> Any:
-    from pydantic_ai.models.openai import OpenAIChatModel
+def _plan_model(run: Run, name: str, needed: list[Any], settings: Any = None) -> Any:
     from pydantic_ai.providers.openai import OpenAIProvider
 
     provider = OpenAIProvider(openai_client=openai_client(RunModel(run, name)))
     profile: Any = None
-    if _needed_tools(capabilities):
+    if needed:
         profile = {**(provider.model_profile(name) or {}), "openai_chat_supports_web_search": True}
-    return OpenAIChatModel(name, provider=provider, settings=settings, profile=profile)
+    return _plan_model_class()(name, provider=provider, settings=settings, profile=profile)
+
+
+@functools.cache
+def _plan_model_class() -> Any:
+    from pydantic_ai.models.openai import OpenAIChatModel
+
+    class PlanModel(OpenAIChatModel):
+        def unsupported_native_tool_settings(self, native_tool: Any) -> frozenset[str]:
+            """The plan's model obeys or refuses those of a search itself."""
+            is_search = native_tool.kind == "web_search"
+            return frozenset() if is_search else super().unsupported_native_tool_settings(native_tool)
+
+        def prepare_request(self, model_settings: Any, model_request_parameters: Any) -> Any:
+            """Send all options of a search. `OpenAIChatModel` sends only those that chat completions have."""
+            settings: Any
+            settings, parameters = super().prepare_request(model_settings, model_request_parameters)
+            for tool in parameters.native_tools:
+                if tool.kind == "web_search":
+                    settings = dict(settings or {})
+                    if settings.get("openai_include_web_search_sources"):
+                        raise not_given("openai_include_web_search_sources")
+                    given = {
+                        name: one for name, one in vars(tool).items() if name not in ("kind", "optional")
+                    }
+                    search = {"web_search_options": search_options(given)}
+                    settings["extra_body"] = {**(settings.get("extra_body") or {}), **search}
+            return settings, parameters
+
+    return PlanModel
 
 
 # Tools ------------------------------------------------------------------------------------------------------------------
@@ -169,10 +199,15 @@ def guard_class() -> Any:
             turn, model = self.run.turn, _innermost(request_context.model)
             if _is_plans(model) or model.system in WITHOUT_VENDOR:
                 return request_context
-            if name := await _name_in_plan(
-                turn, model, request_context.model_request_parameters.native_tools
-            ):
-                request_context.model = _plan_model(self.run, name, [], model.settings)
+            asked = request_context.model_request_parameters
+            local = {getattr(one, "unless_native", None) for one in asked.function_tools}
+            needed = [
+                one
+                for one in asked.native_tools
+                if not getattr(one, "optional", True) and one.unique_id not in local
+            ]
+            if name := await _name_in_plan(turn, model, asked.native_tools, bool(needed)):
+                request_context.model = _plan_model(self.run, name, needed, model.settings)
             else:
                 ungoverned(turn, f"model {model.model_name}", "no model of the plan serves it")
             return request_context

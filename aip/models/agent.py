@@ -49,6 +49,8 @@ class ChatAnswer(TypedDict):
     finish: str
     usage: dict[str, Any]
     message: dict[str, Any]
+    citations: NotRequired[list[dict[str, Any]]]  # Each with `url`, `title`, `start_index` and `end_index`.
+    sources: NotRequired[list[str]]  # The URLs that its searches have found or that it cites.
     model: NotRequired[str]  # The name in the plan of the model that has answered.
     window: NotRequired[dict[str, int]]  # Its `tokens` and `output_tokens_max`, if it is known.
     files: NotRequired[int]  # The number of files that the messages link to.

@@ -6,7 +6,8 @@
     verbosity                              yes    yes
     seed, presence_, frequency_penalty     yes
 
-A search has the form of `web_search_options` in chat completions, with the `filters` of Responses. Sources: the types of the
+A search has the form of `web_search_options` in chat completions, with the `filters` of Responses, the `max_uses` of Messages,
+and `sources`, which asks for the pages that were found and not cited. Sources: the types of the
 `openai` and `anthropic` packages.
 """
 
@@ -34,6 +35,11 @@ LACKING = {
     "responses": ("seed", "presence_penalty", "frequency_penalty"),
     "messages": ("seed", "presence_penalty", "frequency_penalty", "verbosity"),
 }
+SEARCH_LACKING = {
+    "chat": ("filters", "max_uses"),
+    "responses": ("filters.blocked_domains", "max_uses"),
+    "messages": ("search_context_size",),
+}
 KEYS = {"reasoning_effort": "reasoning", "seed": "seed", "top_p": "top_p"}  # Of a model in a plan.
 # The fields of `extra_body` that set the same, beside that of the setting's own name.
 FIELDS = {"reasoning_effort": FILLED["reasoning"], "verbosity": ("text.verbosity",)}
@@ -45,7 +51,7 @@ class _Fields(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
 
 class _Settings(_Fields):
     parallel_tool_calls: bool | None = None
-    reasoning_effort: Word | None = None
+    reasoning_effort: Word | Annotated[int, Meta(gt=0)] | None = None  # Or a number of tokens.
     verbosity: Word | None = None
     top_p: Annotated[float, Meta(ge=0, le=1)] | None = None
     seed: int | None = None
@@ -67,12 +73,15 @@ class _Location(_Fields):
 
 class _Filters(_Fields):
     allowed_domains: list[str] | None = None
+    blocked_domains: list[str] | None = None
 
 
 class _Search(_Fields):
     search_context_size: Literal["low", "medium", "high"] | None = None
     user_location: _Location | None = None
     filters: _Filters | None = None
+    max_uses: Annotated[int, Meta(gt=0)] | None = None
+    sources: bool | None = None
 
 
 def checked_settings(given: Mapping[str, Any] | None) -> dict[str, Any]:
@@ -106,7 +115,13 @@ def in_force(given: Mapping[str, Any], config: ModelConfig) -> dict[str, Any]:
             f"{name}: {config.model} cannot obey it, because `api: {config.api}` has no such setting",
             hint="leave it out in the code, or let a model with `api: chat` answer",
         )
-    is_thinking = asked.get("reasoning_effort", "none") != "none"
+    effort = asked.get("reasoning_effort", "none")
+    if isinstance(effort, int) and config.api != "messages":
+        raise Rejected(
+            f"thinking of {effort} tokens: {config.model} takes an effort, and no number of tokens",
+            hint="write such as `reasoning: medium` for this model in the plan, which goes before the code's",
+        )
+    is_thinking = isinstance(effort, str) and effort != "none"
     if is_thinking and config.api == "messages" and traits_of(config.model).reasoning_as == "tokens":
         raise Rejected(
             f"reasoning_effort: {config.model} takes a number of tokens, and no effort",
@@ -129,8 +144,18 @@ def location_in(search: Mapping[str, Any]) -> dict[str, Any] | None:
     return {"type": "approximate", **place} if place else None
 
 
-def unsearchable(option: str, api: str) -> Rejected:
-    return Rejected(
-        f"web_search.{option}: the search of `api: {api}` has no such option",
-        hint="leave it out in the code, or let a model with `api: responses` answer",
-    )
+def search_in(search: Mapping[str, Any] | None, api: str) -> dict[str, Any] | None:
+    """The options of a search that go into its request. Raises `Rejected` for one that the API lacks."""
+    if search is None:
+        return None
+    options = {name: one for name, one in search.items() if name != "sources"}
+    if api == "messages" and options.get("search_context_size") == "medium":
+        del options["search_context_size"]
+    given = {*options, *(f"filters.{name}" for name in options.get("filters", ()))}
+    for option in given.intersection(SEARCH_LACKING[api]):
+        other = "responses" if api == "messages" else "messages"
+        raise Rejected(
+            f"web_search.{option}: the search of `api: {api}` has no such option",
+            hint=f"leave it out in the code, or let a model with `api: {other}` answer",
+        )
+    return options

@@ -36,7 +36,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..errors import InvalidPayload
-from .call_settings import checked_search, checked_settings, in_force, unsearchable
+from .call_settings import checked_search, checked_settings, in_force, search_in
+from .citations import Citation, citations_in, pages_in
 from .errors import (
     CutOff,
     Declined,
@@ -120,6 +121,8 @@ class Answer:
     refusal: str = ""
     # See "Extra fields" above; and `content`, if it was a list.
     extra: Mapping[str, Any] = field(default_factory=dict)
+    citations: tuple[Citation, ...] = ()
+    sources: tuple[str, ...] = ()  # The URLs that its searches have found, as far as the endpoint says.
 
     @property
     def thought(self) -> bool:
@@ -200,8 +203,6 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
     body: dict[str, Any] = {"model": config.model, "messages": list(request.messages), "max_tokens": limit}
     settings = in_force(request.settings, config)
     parallel = settings.pop("parallel_tool_calls", None)  # Refused without tools.
-    if "filters" in (request.web_search or {}):
-        raise unsearchable("filters", "chat")
     if request.tools:
         body |= present(
             tools=list(request.tools), tool_choice=request.tool_choice, parallel_tool_calls=parallel
@@ -211,7 +212,7 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
     return body | present(
         temperature=request.temperature,
         stop=list(request.stop) or None,
-        web_search_options=request.web_search,
+        web_search_options=search_in(request.web_search, "chat"),
         **settings,
     )
 
@@ -244,9 +245,9 @@ def read_answer(body: bytes) -> Answer:
     calls = tuple(
         _tool_call(call, index) for index, call in enumerate(bounded_calls(message.get("tool_calls")))
     )
-    return checked_answer(
-        text_of(content), calls, choice.get("finish_reason"), document, message.get("refusal"), extra
-    )
+    text, finish = text_of(content), choice.get("finish_reason")
+    cited = citations_in([(text, message.get("annotations"))])
+    return checked_answer(text, calls, finish, document, message.get("refusal"), extra, cited)
 
 
 def checked_answer(
@@ -256,6 +257,8 @@ def checked_answer(
     document: Mapping[str, Any],
     refusal: Any,
     extra: dict[str, Any],
+    citations: tuple[Citation, ...] = (),
+    found: Iterable[Mapping[str, Any]] = (),
 ) -> Answer:
     check_extra_size(extra, *(call.extra for call in calls), *(call.id for call in calls))
     word, usage = finish_of(finish), as_mapping(document.get("usage"))
@@ -269,6 +272,8 @@ def checked_answer(
         usage=usage,
         refusal=refusal if isinstance(refusal, str) else "",
         extra=extra,
+        citations=citations,
+        sources=tuple(dict.fromkeys(page["url"] for page in (*found, *citations))),
     )
 
 
@@ -458,6 +463,7 @@ class StreamedAnswer(EventStream):
         super().__init__()
         self._text: list[str] = []
         self._refusal: list[str] = []
+        self._cited: list[Mapping[str, Any]] = []
         self._extra = StreamedFields()
         self._parts: list[Any] = []  # The parts of `content`, if it is a list.
         self._texts_in_parts = 0
@@ -494,6 +500,7 @@ class StreamedAnswer(EventStream):
         self._finish = str(choice.get("finish_reason") or self._finish)[:FINISH_CHARS_MAX]
         delta = as_mapping(choice.get("delta")) or {}
         self._extra.add(extra_fields(delta))
+        self._cited += pages_in(delta.get("annotations"))
         for part in bounded_calls(delta.get("tool_calls")):
             self._add_call(as_mapping(part) or {})
         if isinstance(delta.get("refusal"), str):
@@ -568,10 +575,9 @@ class StreamedAnswer(EventStream):
             ToolCall(call.id or f"call_{number}", call.name, "".join(call.arguments), call.extra)
             for number, call in enumerate(sorted(self._calls, key=lambda call: call.index))
         )
-        refusal = "".join(self._refusal)
-        return checked_answer(
-            "".join(self._text), calls, self._finish, {"usage": self._usage}, refusal, extra
-        )
+        text, refusal = "".join(self._text), "".join(self._refusal)
+        cited = citations_in([(text, self._cited)])
+        return checked_answer(text, calls, self._finish, {"usage": self._usage}, refusal, extra, cited)
 
 
 # Why an answer ended ----------------------------------------------------------------------------------------------------

@@ -396,6 +396,8 @@ class Exchange:
             "finish": answer.finish,
             "usage": self.used.as_json(),
             "message": answer.as_message(),
+            **({"citations": list(answer.citations)} if answer.citations else {}),
+            **({"sources": list(answer.sources)} if answer.sources else {}),
         }
 
     def _unstructured(self, answer: Answer, problems: list[str]) -> Unstructured:

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from ..providers.traits import traits_of
-from .call_settings import in_force, location_in, unsearchable
+from .call_settings import in_force, location_in, search_in
 from .chat import (
     NAME_CHARS_MAX,
     PARTS,
@@ -42,6 +42,7 @@ from .chat import (
     text_of,
     typed_parts,
 )
+from .citations import citations_in, pages_in
 from .errors import CutOff, Garbage, endpoint_error, error_in, status_of
 from .extra_settings import THINKING_TOKENS_MIN
 from .history import Message, content_of, function_of, laid_out, parameters_of, unsendable
@@ -74,8 +75,8 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
     settings = in_force(request.settings, config)
     if request.tools and request.tool_choice != "none" and settings.get("parallel_tool_calls") is False:
         choice = {**(choice or {"type": "auto"}), "disable_parallel_tool_use": True}
-    if request.web_search is not None:
-        tools, choice = [_search(request.web_search), *tools], choice if request.tools else None
+    if (search := search_in(request.web_search, "messages")) is not None:
+        tools, choice = [_search(search), *tools], choice if request.tools else None
     if mark := config.extra_body.get("cache_control", CACHE_MARK):
         asked = [turn["content"] for turn in turns if turn["role"] == "user"]
         for blocks in (tools, system, *asked[-2:]):
@@ -167,11 +168,8 @@ def _tool(function: Message) -> Message:
 
 
 def _search(options: Mapping[str, Any]) -> Message:
-    if options.get("search_context_size", "medium") != "medium":
-        raise unsearchable("search_context_size", "messages")
-    return present(
-        type=SEARCH, name="web_search", user_location=location_in(options), **options.get("filters", {})
-    )
+    limits = {"max_uses": options.get("max_uses"), **options.get("filters", {})}
+    return present(type=SEARCH, name="web_search", user_location=location_in(options), **limits)
 
 
 def _thinking(
@@ -238,7 +236,10 @@ def _answer(message: Mapping[str, Any]) -> Answer:
     extra = {} if plain else {PARTS: [_kept(block) for block in blocks]}
     refusal = (as_mapping(message.get("stop_details")) or {}).get("explanation")
     usage = _usage(message.get("usage"), wrote=bool(text or calls))
-    return checked_answer(text, calls, finish, {"usage": usage}, refusal, extra)
+    cited = citations_in((text_of([block]), block.get("citations")) for block in blocks)
+    results = (block.get("content") for block in blocks if block["type"] == "web_search_tool_result")
+    found = (page for result in results for page in pages_in(result))
+    return checked_answer(text, calls, finish, {"usage": usage}, refusal, extra, cited, found)
 
 
 def _kept(block: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -277,9 +278,12 @@ def _usage(reported: Any, *, wrote: bool) -> dict[str, Any] | None:
 class _PartialBlock:
     start: Mapping[str, Any]
     pieces: dict[str, list[str]] = field(default_factory=dict)
+    citations: list[Any] = field(default_factory=list)
 
     def whole(self) -> dict[str, Any]:
         block = dict(self.start)
+        if self.citations:
+            block["citations"] = [*pages_in(block.get("citations")), *self.citations]
         for name, pieces in self.pieces.items():
             text = "".join(pieces)
             if name != "partial_json":
@@ -339,6 +343,8 @@ class StreamedMessage(EventStream):
             self._blocks[index] = _PartialBlock(given)
             return as_text(given.get("text")) if given["type"] == "text" else ""
         block, delta = self._blocks[index], as_mapping(event.get("delta")) or {}
+        if delta.get("type") == "citations_delta":
+            block.citations.append(delta.get("citation"))
         name = PIECES.get(as_text(delta.get("type")))
         if name is None:
             return ""

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from .call_settings import in_force, location_in
+from .call_settings import in_force, location_in, search_in
 from .chat import (
     NAME_CHARS_MAX,
     PARTS,
@@ -37,6 +37,7 @@ from .chat import (
     text_of,
     typed_parts,
 )
+from .citations import citations_in, pages_in
 from .errors import CutOff, ModelFailed, Unreachable, endpoint_error, error_in, status_of
 from .history import Message, content_of, function_of, laid_out, parameters_of, unsendable
 from .structured_output import response_format
@@ -75,7 +76,9 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
             choice = {"type": "function", "name": choice["function"]["name"]}
         body |= present(tools=[_tool(function_of(tool)) for tool in request.tools], tool_choice=choice)
         body |= present(parallel_tool_calls=settings.get("parallel_tool_calls"))
-    if (search := request.web_search) is not None:
+    if (request.web_search or {}).get("sources"):
+        body["include"].append("web_search_call.action.sources")
+    if (search := search_in(request.web_search, "responses")) is not None:
         hosted = present(**{**search, "type": "web_search", "user_location": location_in(search)})
         body["tools"] = [hosted, *body.get("tools", ())]
     if request.schema is not None:
@@ -159,7 +162,11 @@ def _answer(response: Mapping[str, Any], *, begun: bool = False) -> Answer:
         reason = (as_mapping(response.get("incomplete_details")) or {}).get("reason")
         finish = "content_filter" if reason == "content_filter" else "length"
     usage = _usage(response.get("usage"), wrote=bool(text or calls))
-    return checked_answer(text, calls, finish, {"usage": usage}, refusal, _kept(items))
+    pieces = (part for content in said for part in (content if isinstance(content, list) else [content]))
+    cited = citations_in((text_of([part]), (as_mapping(part) or {}).get("annotations")) for part in pieces)
+    actions = (as_mapping(item.get("action")) or {} for item in items if item["type"] == "web_search_call")
+    found = (page for action in actions for page in pages_in(action.get("sources")))
+    return checked_answer(text, calls, finish, {"usage": usage}, refusal, _kept(items), cited, found)
 
 
 def _failure(error: Any, begun: bool) -> ModelFailed:

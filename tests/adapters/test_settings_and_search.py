@@ -63,7 +63,7 @@ class Program(aip.Agent):
     async def search(self, framework: str) -> str:
         if framework == "langchain":
             return str(
-                (await ChatOpenAI(model="gpt-4o").bind_tools([{"type": "web_search"}]).ainvoke("Hi")).content
+                (await ChatOpenAI(model="gpt-4o").bind_tools([{"type": "web_search"}]).ainvoke("Hi")).text
             )
         if framework == "pydantic-ai":
             return (await pydantic_ai.Agent("openai:gpt-4o", capabilities=[WebSearch()]).run("Hi")).output
