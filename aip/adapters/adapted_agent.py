@@ -123,7 +123,6 @@ class AdaptedAgent(Agent):
     model: ClassVar[str | None] = None  # None: it brings its own.
     tools: ClassVar[Sequence[str | Callable[..., Any]]] = ()
     steps_max: ClassVar[int] = STEPS
-    has_steps_max: ClassVar[bool] = True  # Its author has written it.
     own_model: ClassVar[OwnModel | None] = None
     approval: ClassVar[Approval] = APPROVAL
     context: ClassVar[Callable[[Context], Any] | None] = None
@@ -150,7 +149,6 @@ class AdaptedAgent(Agent):
         ]
         self._room, self._kept = Room(), KeptContext(ctx.restored)
         self._steps_max = config.steps_max or kind.steps_max
-        self._has_steps_max = bool(config.steps_max) or kind.has_steps_max
 
     @capability(durable=True)
     async def ask(self, prompt: str, ctx: Context, files: Sequence[File] = ()) -> Any:

@@ -66,6 +66,7 @@ class Call:
     before: list[Any]
     seen: set[Place] = field(default_factory=set)
     restored: set[Place] = field(default_factory=set)
+    has_calls: bool = False
 
     def lineage(self) -> Iterator[Call]:
         call: Call | None = self
@@ -86,6 +87,7 @@ class ContextChanges:
 
     def begin(self, name: str, roots: Sequence[Any], parent: Call | None) -> Call:
         for outer in parent.lineage() if parent else ():
+            outer.has_calls = True
             if outer.name in self._disputed:
                 theirs = self._under_way(parent or outer)
                 self._check(outer, [one for one in _differences(outer) if (id(one[1]), one[2]) not in theirs])
@@ -146,7 +148,9 @@ class ContextChanges:
                 call.restored.add(place)
 
     def _check(self, call: Call, found: list[Any]) -> None:
-        disputed = self._disputed.get(call.name, set()) - call.restored - call.seen
+        disputed = self._disputed.get(call.name, set()) - call.restored
+        if call.has_calls:  # Else a neighbour may have recorded this call's own change.
+            disputed -= call.seen
         for path, owner, key, _ in found:
             if (id(owner), key) in disputed:
                 why = "it was cut off beside another call, and may have made this change twice"

@@ -34,6 +34,7 @@ SETTINGS = {
     **{name: name for name in ("reasoning", "thinking", "thinking_budget", "output_config", "include")},
     # The plan's model refuses these by name.
     **{name: name for name in ("top_k", "logit_bias", "mcp_servers", "thinking_config")},
+    **{name: name for name in ("extra_body", "safety_settings", "response_schema")},
     "max_output_tokens": "max_tokens",
     "stop_sequences": "stop",
 }

@@ -28,7 +28,7 @@ from ..agent import Approval, Context, capability
 from ..errors import UsageError
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.transcripts.transcript import REHEARSAL
-from .adapted_agent import STEPS_MAX, AdaptedAgent, OwnModel, Report, adapted_class
+from .adapted_agent import AdaptedAgent, OwnModel, Report, adapted_class
 from .errors import Misbehaved, StepsExhausted, Table, missing
 from .turn_limits import APPROVAL, TurnLimits
 
@@ -226,7 +226,7 @@ class LangGraphAgent(AdaptedAgent):
         try:
             yield {
                 "configurable": {"thread_id": thread},
-                "recursion_limit": self._steps_max if self._has_steps_max else _steps_of(self._graph),
+                "recursion_limit": self._steps_max,
                 "callbacks": [usage, *callbacks],
             }
         finally:
@@ -291,14 +291,6 @@ def _in_memory(graph: Any, turn: TurnLimits) -> Any:
     return graph.copy({"checkpointer": saver})
 
 
-def _steps_of(graph: Any) -> int:
-    """The limit of a graph without `steps_max`. `create_agent` gives each graph a limit that stands for none."""
-    own = graph.config or {}
-    limit: int = own.get("recursion_limit", STEPS)
-    is_deep = own.get("metadata", {}).get("ls_integration") == "deepagents"
-    return max(STEPS, min(limit, STEPS_MAX)) if is_deep or limit <= STEPS_MAX else STEPS
-
-
 def _context(turn: TurnLimits) -> dict[str, Any]:
     return {} if turn.context is turn.ctx else {"context": turn.context}
 
@@ -334,7 +326,7 @@ def agent_of(
     *,
     model: str | None = "writer",
     tools: Sequence[str | Callable[..., Any]] = (),
-    steps_max: int | None = None,
+    steps_max: int = STEPS,
     context: Callable[[Context], Any] | None = None,
     own_model: OwnModel | None = None,
     name: str = "",
@@ -344,8 +336,7 @@ def agent_of(
 
     `graph` is compiled, or a function of `model` and `tools` that returns one. `model` is
     one of the plan's; None for nodes with models of their own, with an `own_model` that limits a run. `context` makes the
-    value of the graph's `context_schema` from the turn's `aip.Context`. Without `steps_max` a graph has 25 steps; a deep
-    agent, or a graph with a higher `recursion_limit`, has its own limit, up to 2,000.
+    value of the graph's `context_schema` from the turn's `aip.Context`.
     `approval` names those who decide what the framework wants approved.
     """
     try:
@@ -363,8 +354,7 @@ def agent_of(
         (inspect.getdoc(graph) or "") if builds else "",
         model=model,
         tools=tuple(tools),
-        steps_max=STEPS if steps_max is None else steps_max,
-        has_steps_max=steps_max is not None,
+        steps_max=steps_max,
         context=context,
         own_model=own_model,
         approval=approval,

@@ -231,21 +231,21 @@ def _arguments(messages: list[BaseMessage], stop: list[str] | None, more: dict[s
             current_turn_limits().extra_fields.add(kept)
     return arguments_of(
         {
-            "messages": convert_to_openai_messages([*map(_said, messages)]),
+            "messages": convert_to_openai_messages([*map(said, messages)]),
             **known,
             "stop": stop or known.get("stop"),
         }
     )
 
 
-def _said(message: Any) -> Any:
+def said(message: Any) -> Any:
     """A message without the blocks that chat completions have no place for."""
     if not isinstance(message, AIMessage) or isinstance(message.content, str):
         return message
     if not message.response_metadata.keys() & {"model_provider", "output_version"}:
         return message  # The code has written it, and may have its tool calls only there.
-    said = [one for one in message.content if isinstance(one, str) or one.get("type") not in NOT_SAID]
-    return message.model_copy(update={"content": said})
+    kept = [one for one in message.content if isinstance(one, str) or one.get("type") not in NOT_SAID]
+    return message.model_copy(update={"content": kept})
 
 
 def _kept(answer: Mapping[str, Any]) -> dict[str, Any]:
@@ -315,7 +315,7 @@ def final_answer(outcome: dict[str, Any]) -> Any:
         return output["structured_response"]
     if not isinstance(output, dict) or not output.get("messages"):
         raise UsageError("this graph does not answer with messages", hint="call `invoke` with its own input")
-    return convert_to_openai_messages([_said(output["messages"][-1])])[-1]["content"]
+    return convert_to_openai_messages([said(output["messages"][-1])])[-1]["content"]
 
 
 def output_values(graph: Any, values: Any) -> Any:
@@ -344,7 +344,7 @@ def stream_parts(mode: str, event: Any) -> list[dict[str, Any]]:
 def plain_values(value: Any) -> Any:
     """Turn messages into `{"role", "content"}`, which expressions of a plan can read, and leave the rest as it is."""
     if isinstance(value, BaseMessage):
-        return convert_to_openai_messages(_said(value))
+        return convert_to_openai_messages(said(value))
     if isinstance(value, dict):
         return {name: plain_values(item) for name, item in value.items()}
     if isinstance(value, list | tuple):

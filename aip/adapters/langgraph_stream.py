@@ -23,6 +23,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import StateSnapshot
 
 from .adapted_agent import call_part
+from .langgraph_model import said
 
 Part = dict[str, Any]
 UUID_CHARS = 36
@@ -53,7 +54,7 @@ def messages_in(values: Any) -> list[Part]:
     found: list[Part] = []
     for one in given if isinstance(given, list) else [given]:
         try:
-            found += convert_to_openai_messages([one])
+            found += convert_to_openai_messages([said(one)])
         except (ValueError, NotImplementedError):  # An order to the reducer, such as `RemoveMessage`.
             continue
     return found

@@ -41,7 +41,7 @@ from ..ids import capability_name
 from ..llm.chat_history import Exchange, History, model_messages
 from ..llm.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
 from ..llm.tool_list import ends_the_ask
-from ..runtime.durable.asked import CALLBACK, LIKE
+from ..runtime.durable.asked import BY_HAND, CALLBACK, LIKE
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, StepsDiverged
 from ..runtime.durable.turn_keys import Scope
 from ..runtime.guard.correction import Correction, in_force, note_for_model
@@ -218,6 +218,7 @@ class TurnLimits:
         self._changes = ContextChanges()
         self._other_views: dict[str, Views] = {}
         self._admitted: defaultdict[str, list[Scope]] = defaultdict(list)  # By the digest of a call.
+        self._handed: dict[str, tuple[str, str, RecordedCall | None]] = {}  # Admitted calls, by their ids.
         self._is_first_due = False
 
     @property
@@ -325,6 +326,7 @@ class TurnLimits:
         self, arguments: Mapping[str, Any], model: str, run: Run | None, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
         self.check(run)
+        await self._note_by_hand(arguments["messages"])
         address, scope = self._address(model or self.model), self._scope(arguments, run)
         views = self.views
         if model and model != self.model:
@@ -481,6 +483,21 @@ class TurnLimits:
                 if isinstance(outcome, NotRun):
                     self._end(outcome.error)
                 raise outcome
+            for one in calls if self.is_recorded else ():
+                self._handed[one["id"]] = (
+                    one["name"],
+                    digest(one["name"], _plain(_arguments_of(one))),
+                    self.running,
+                )
+
+    async def _note_by_hand(self, messages: History) -> None:
+        """Tell the recorder of a call that the asking code has carried out itself. A replay of that code repeats it."""
+        answered = [one.get("tool_call_id") or "" for one in messages] if self._handed else []
+        handed = [self._handed.pop(id) for id in answered if id in self._handed]
+        for name, call, within in handed:
+            if self._admitted.get(call) and within is self.running:
+                await self.once(BY_HAND + name, f"tool {name}", _admitted, str)
+                return
 
     async def once(
         self,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -30,7 +29,6 @@ from scripted_server import scripted
 
 import aip
 from aip.adapters import langgraph
-from aip.adapters.errors import StepsExhausted
 from aip.testing import ScriptedModel, platform, tool_call
 
 PROMPT = "do: note=A pay=B note=C"
@@ -446,13 +444,3 @@ async def test_agent_of_runs_a_synchronous_sub_agent() -> None:
     async with platform(desk, ScriptedModel("writer", *[writer] * 4)) as p:
         assert await p.call("desk/a", "ask", prompt="do: delegate=A") == "It is done."
     assert ledger == ["note A"]
-
-
-@pytest.mark.parametrize("steps_max", [None, 25])
-async def test_a_deep_agent_has_its_own_limit_of_steps_unless_one_is_written(steps_max: int | None) -> None:
-    graph = deepagents.create_deep_agent(ChatOpenAI(model="gpt-4o"), [note])
-    desk = langgraph.agent_of(graph, name="desk", steps_max=steps_max)
-    async with platform(desk, ScriptedModel("writer", *[writer] * 21)) as p:
-        with pytest.raises(StepsExhausted) if steps_max else nullcontext():
-            await p.call("desk/a", "ask", prompt="do: " + " ".join(f"note={one}" for one in range(20)))
-    assert (len(ledger) == 20) == (steps_max is None)

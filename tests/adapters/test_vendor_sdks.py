@@ -25,6 +25,7 @@ from scripted_server import Server
 from vendor_kit import reported, running, vendors
 
 import aip
+from aip.adapters import current_context
 from aip.errors import BudgetExceeded, Denied, InputNeeded, UsageError
 from aip.runtime.turns.ungoverned import BLOCKS, UNSERVED, UngovernedRefused
 from aip.testing import ScriptedModel, platform
@@ -34,6 +35,7 @@ PROMPT: Any = [{"role": "user", "content": "do: note=A pay=B+note=C"}]
 SCHEMA = {"type": "object", "properties": {"order": {"type": "string"}}}
 TOOLS = ("note", "pay")
 CLAUDE: Any = {"model": "claude-x", "max_tokens": 99}
+IN_EFFECTS = False
 ledger: list[str] = []
 
 
@@ -48,8 +50,12 @@ def writer(*script: Any) -> ScriptedModel:
     return ScriptedModel("writer", *(script or [obedient] * 20), serves=["gpt-*", "claude-*"])
 
 
-def carry_out(name: str, arguments: Any) -> str:
-    ledger.append(f"{name} {(json.loads(arguments) if isinstance(arguments, str) else arguments)['order']}")
+async def carry_out(name: str, arguments: Any) -> str:
+    line = f"{name} {(json.loads(arguments) if isinstance(arguments, str) else arguments)['order']}"
+    if IN_EFFECTS:
+        await current_context().effect("carry_out", lambda: ledger.append(line))
+    else:
+        ledger.append(line)
     return "done"
 
 
@@ -87,7 +93,7 @@ async def completions(how: str) -> Any:
         if not message.tool_calls:
             return message.content
         for call in message.tool_calls:
-            result = carry_out(call.function.name, call.function.arguments)
+            result = await carry_out(call.function.name, call.function.arguments)
             messages.append({"role": "tool", "tool_call_id": call.id, "content": result})
 
 
@@ -100,7 +106,7 @@ async def responses(how: str, is_chained: bool = False) -> Any:
             {
                 "type": "function_call_output",
                 "call_id": one.call_id,
-                "output": carry_out(one.name, one.arguments),
+                "output": await carry_out(one.name, one.arguments),
             }
             for one in reply.output
             if one.type == "function_call"
@@ -126,7 +132,7 @@ async def messages(how: str) -> Any:
         if reply.stop_reason != "tool_use":
             return reply.content[0].text
         results = [
-            {"type": "tool_result", "tool_use_id": one.id, "content": carry_out(one.name, one.input)}
+            {"type": "tool_result", "tool_use_id": one.id, "content": await carry_out(one.name, one.input)}
             for one in reply.content
         ]
         request["messages"] += [
@@ -147,17 +153,37 @@ def shop(program: Any, model: ScriptedModel, folder: Path, rule: str) -> Any:
 @each_loop
 @each_way
 async def test_an_own_loop_waits_for_an_approval_and_asks_nothing_twice(
-    vendor: Server, tmp_path: Path, loop: Any, how: str
+    vendor: Server, tmp_path: Path, loop: Any, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setitem(globals(), "IN_EFFECTS", True)
     model = writer()
     async with shop(lambda _: loop(how), model, tmp_path, "{capability: pay, then: approval}") as p:
         assert await p.call("app/a", "durable") == "It is done."
         assert (vendor.requests, reported(p), len(p.approvals)) == ([], [], 1)
-    assert ledger[-2:] == ["pay B", "note C"]
-    assert ledger.count("pay B") == 1
+    assert ledger == ["note A", "pay B", "note C"]
     assert len(model.requests) == 3
     roles = [one["role"] for one in model.requests[-1]["messages"] if one["role"] != "system"]
     assert roles == ["user", "assistant", "tool", "assistant", "tool", "tool"]
+
+
+@each_loop
+@each_way
+async def test_an_own_loop_stops_rather_than_repeat_a_call_after_an_approval(
+    tmp_path: Path, loop: Any, how: str
+) -> None:
+    async with shop(lambda _: loop(how), writer(), tmp_path, "{capability: pay, then: approval}") as p:
+        with pytest.raises(
+            UsageError, match=r"pay needs an approval.* has carried out note, and would do that again"
+        ):
+            await p.call("app/a", "durable")
+    assert (ledger, p.approvals) == (["note A"], [])
+
+
+async def test_an_own_loop_waits_for_the_approval_of_its_first_call(tmp_path: Path) -> None:
+    rule = "{capability: note, when: \"args.order == 'A'\", then: approval}"
+    async with shop(lambda _: completions("async"), writer(), tmp_path, rule) as p:
+        assert await p.call("app/a", "durable") == "It is done."
+    assert (ledger, len(p.approvals)) == (["note A", "pay B", "note C"], 1)
 
 
 @each_loop

@@ -14,6 +14,8 @@ from .turn_keys import Scope, Unsettled
 DIGEST_BYTES = 16
 # The names of the steps that run a framework's nodes and callbacks begin so. A playback runs their code.
 NODE, CALLBACK = "aip.node.", "aip.callback."
+# Ends with the name of a tool that a model has asked for, and whose result the code now has without a governed call.
+BY_HAND = "by_hand."
 # Begins the name of a single scope whose request is matched by rule 3 of `replay.py`: its instructions may have changed.
 LIKE = "like."
 MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)

@@ -38,6 +38,7 @@ from ...errors import (
     Killed,
     Sleeping,
     Undelivered,
+    UsageError,
     from_record,
     to_record,
 )
@@ -78,8 +79,8 @@ from ..transcripts.transcript import ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT
 from ..transcripts.transcript import StepsDiverged as StepsDiverged
 from ..transcripts.transcript import TooManySteps as TooManySteps
 from ..waits import WAITS as WAITS
+from .asked import BY_HAND, CALLBACK, NODE, READ_IN_STEPS, difference, identity_of, lines_of
 from .asked import MODEL_CAPABILITIES as MODEL_CAPABILITIES
-from .asked import NODE, READ_IN_STEPS, difference, identity_of, lines_of
 from .asked import Asked as Asked
 from .asked import kind_of as kind_of
 from .replay import Event, forgettable, lanes_of, state_records
@@ -135,6 +136,10 @@ class Recorder:
         self._records = lanes_of(Transcript(), "")
         self._lanes: dict[str, Lane] = {}
         self._parents: dict[int, Slot] = {}  # Steps with a function, by their serials.
+        self._after_tool: set[Lane] = (
+            set()
+        )  # Lanes whose latest step is the call of a tool, or its admission.
+        self._by_hand: dict[Lane, str] = {}  # A tool that the code of a lane has carried out in no step.
         self._first_runs: dict[tuple[object, ...], int] = {}  # The step of each node of a graph.
         self._keys = StepKeys()
         self._sequencer = Sequencer(turn)
@@ -332,6 +337,7 @@ class Recorder:
         if watch := vars(self._steps).get("watch"):  # `check_replay` sees each result before the agent does.
             make = functools.partial(watch, asked, make)
         with self._slot(asked) as slot:
+            self._note_by_hand(slot.lane, asked)
             try:
                 begun, ended = await self._begin(slot, asked, check)
                 asked.number = begun.number
@@ -352,6 +358,9 @@ class Recorder:
                 except Exception as error:
                     if asked.cancels and _has_unwound(error, slot.record):
                         await self._sequencer.doom(slot)
+                    if refusal := self._cannot_wait(asked, error):
+                        await self._end(slot, asked, error=refusal)
+                        raise refusal from None
                     await self._end(slot, asked, error=error)
                     raise
                 await self._end(slot, asked, result)
@@ -359,6 +368,28 @@ class Recorder:
             except asyncio.CancelledError:
                 await self._cancelled(slot, asked, self._clock() - began_s)
                 raise
+
+    def _note_by_hand(self, lane: Lane, asked: Asked) -> None:
+        _, mark, tool = asked.name.rpartition("/")[2].partition(CALLBACK + BY_HAND)
+        if mark and lane in self._after_tool:
+            self._by_hand.setdefault(lane, tool.rpartition("-")[0])
+        elif asked.kind == "call" and asked.has_code:
+            self._after_tool.add(lane)
+        else:
+            self._after_tool.discard(lane)
+
+    def _cannot_wait(self, asked: Asked, error: Exception) -> UsageError | None:
+        """The error for the approval of a tool, if the attempt after it would repeat a call that is in no record."""
+        if not isinstance(error, ApprovalNeeded) or not _is_of_framework(asked):
+            return None
+        for lane, tool in self._by_hand.items():
+            if not lane.name or (lane.parent and lane.parent.state == "running"):
+                return UsageError(
+                    f"{asked.capability} needs an approval, and the work cannot wait for it: "
+                    f"its own code has carried out {tool}, and would do that again afterwards",
+                    hint="carry out the model's calls in `ctx.effect` or `ctx.step`, or as tools of a framework",
+                )
+        return None
 
     async def _catch_up(self, slot: Slot) -> None:
         """Let a framework's tool run only once those in other lanes have replayed their changes to its context."""
