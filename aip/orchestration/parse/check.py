@@ -35,7 +35,6 @@ from typing import Any
 from ...formats.json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
 from ...formats.spelling import normal_name
 from ...formats.text_file import nearest, quoted_kind
-from ...providers.serving import clashes
 from ..cel import ExpressionInvalid
 from ..conditions import check_condition
 from ..expression import Expression, Template
@@ -161,6 +160,8 @@ class _Check:
             message = f"agents.{agent.name}.config.serves is for the plan's `models`"
             yield _problem("check.config", agent.position, message, "move this model there")
             return
+        from ...providers.serving import clashes
+
         for other in takewhile(lambda one: one is not agent, self._plan.agents.values()):
             theirs = other.config.get("serves", ()) if other.name.startswith(MODELS) else ()
             for own, same in clashes(agent.config["serves"], theirs):
