@@ -22,7 +22,7 @@ from .context_changes import closure_of
 from .model_choice import plan_model_for
 from .recorded_call import AGAIN, TYPED
 from .turn_limits import NotRun, TurnLimits, governed_turn
-from .ungoverned import ungoverned
+from .ungoverned import is_refusing, ungoverned
 
 OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to another agent anyway.
 BLOCKS = "it is called synchronously on the event loop"
@@ -65,17 +65,22 @@ async def _answering(model: Any, options: dict[str, Any]) -> Any:
     """The model that is to answer in place of `model`."""
     if (turn := _turn_of(model)) is None:
         return model
-    from .langchain_requests import address_of, hosted_tool, name_of, needs_search, stand_in
+    from .langchain_requests import address_of, hosted_tool, name_of, needs_search, stand_in, vendor_setting
 
     name, why = name_of(model), "no model of the plan serves it"
     if hosted := hosted_tool(options):
         why = f"it needs the vendor's {hosted}"
     elif not turn.is_older:
         url, searches = address_of(model), needs_search(model, options)
+        # Such a model works with its own client, so only `serves` or `ungoverned: refuse` may make it fail.
+        setting = "" if is_refusing(turn) else vendor_setting(model)
         if found := await turn.on_loop(
-            plan_model_for(turn, name, url, of_framework=True, needs_search=searches)
+            plan_model_for(
+                turn, name, url, of_framework=True, needs_search=searches, needs_pattern=bool(setting)
+            )
         ):
             return stand_in(model, found, options)
+        why = f"it sets {setting}, which no model of the plan takes" if setting else why
     ungoverned(turn, f"model {name}", why)
     return model
 

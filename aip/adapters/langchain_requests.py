@@ -26,15 +26,23 @@ VENDORS = (
     "xai",
 )
 ADDRESSES = ("azure_endpoint", "openai_api_base", "anthropic_api_url", "base_url", "api_base", "endpoint_url")
+# The plan's model refuses these by name.
+OF_THE_VENDOR = (
+    "top_k",
+    "logit_bias",
+    "mcp_servers",
+    "thinking_config",
+    "extra_body",
+    "safety_settings",
+    "response_schema",
+)
 SETTINGS = {
     **{
         name: name for name in ("temperature", "max_tokens", "top_p", "seed", "reasoning_effort", "verbosity")
     },
     **{name: name for name in ("presence_penalty", "frequency_penalty", "logprobs", "n", "stop")},
     **{name: name for name in ("reasoning", "thinking", "thinking_budget", "output_config", "include")},
-    # The plan's model refuses these by name.
-    **{name: name for name in ("top_k", "logit_bias", "mcp_servers", "thinking_config")},
-    **{name: name for name in ("extra_body", "safety_settings", "response_schema")},
+    **{name: name for name in OF_THE_VENDOR},
     "max_output_tokens": "max_tokens",
     "stop_sequences": "stop",
 }
@@ -73,6 +81,12 @@ def hosted_tool(options: dict[str, Any]) -> str:
     """A tool of the request that only its vendor has, other than a search."""
     kinds = map(_hosted, options.get("tools") or ())
     return next((one for one in kinds if one and not one.startswith("web_search")), "")
+
+
+def vendor_setting(model: Any) -> str:
+    """A setting of the model that only its own vendor can obey."""
+    settings = _settings(model)
+    return next((name for name in OF_THE_VENDOR if settings.get(name) is not None), "")
 
 
 def needs_search(model: Any, options: dict[str, Any]) -> bool:
