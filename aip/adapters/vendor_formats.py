@@ -29,7 +29,7 @@ class Format:
     def __init__(self, body: Json, earlier: dict[str, list[Json]]) -> None:
         """`earlier` has the conversations that the turn's responses have ended, by their ids."""
         self.model, self._body, self._earlier = str(body.get("model")), body, earlier
-        self._text = ""  # What has been streamed.
+        self._text = ""  # The text streamed so far.
         self.arguments = arguments_of(self._as_chat(dict(body)))
 
     def _as_chat(self, body: Json) -> Json:

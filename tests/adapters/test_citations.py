@@ -103,7 +103,7 @@ async def run_agents(agent: Any, given: Any, streamed: bool) -> Any:
 
 
 async def shapes(streamed: bool, version: str | None) -> list[Any]:
-    """What a program sees of an answer with a tool call, and of one with a text."""
+    """A program's view of an answer with a tool call, and of one with a text."""
     chat = ChatOpenAI(model="gpt-4o", use_responses_api=True, output_version=version).bind_tools([look])
     call, text = await answer_of(chat, streamed), await answer_of(chat, streamed)
     kinds = [[one["type"] for one in blocks] for blocks in (call.content, call.content_blocks, text.content)]

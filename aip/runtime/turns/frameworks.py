@@ -1,7 +1,7 @@
 """Installs the hooks of `aip.adapters` in agent frameworks and vendors' SDKs, as an author's code imports them.
 
-A process pays only for what its agents import. A hook changes nothing outside of a turn. If one cannot be installed, the import
-fails: the framework would run past the guard.
+A process pays only for what its agents import. Only those of `missing_keys` act outside of a turn.
+If a hook cannot be installed, the import fails: the framework would run past the guard.
 """
 
 from __future__ import annotations
