@@ -148,7 +148,7 @@ class Connection:
             await self.close()
 
     def abandon(self) -> None:
-        """Close without waiting, from any thread. For a connection that is no longer referenced."""
+        """Close without waiting, from any thread."""
         # The loop is closed: the process ends, and the server with it.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._closing.set)

@@ -124,6 +124,6 @@ class Link:
         self._of_env: dict[str, str] = {one: value for one, value in used.items() if in_env_files(one)}
         # In a context of its own: the session's tasks and timers keep it, and the turn's would keep this agent alive.
         await asyncio.create_task(connection.open(), context=contextvars.Context())
-        # A fenced activation is dropped without `on_stop`; its server must not outlive it.
+        # A person's link may give way to another's while calls still use it.
         self._abandon = weakref.finalize(self, connection.abandon)
         return connection

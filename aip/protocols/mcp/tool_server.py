@@ -81,6 +81,7 @@ class ToolServer(Agent):
         self._is_personal = self.config.login == PERSONAL
         # By person, with the time of their login; "" for the link that all share.
         self._links: dict[str, tuple[float, Link]] = {}
+        cell_turn(ctx).activation.when_gone(self._abandon)
         if self._is_personal:
             return
         self._links[""] = 0.0, (link := Link(self.config))
@@ -96,6 +97,11 @@ class ToolServer(Agent):
         await asyncio.gather(
             *(link.connection.close() for _, link in self._links.values() if link.connection)
         )
+
+    def _abandon(self) -> None:
+        for _, link in self._links.values():
+            if link.connection:
+                link.connection.abandon()
 
     async def describe(self) -> dict[str, Any]:  # type: ignore[override]
         """The answer to `aip.describe`. Like a call, it starts a server again that has died, or fails."""

@@ -14,6 +14,8 @@ answered with an error (`host.py`).
 from __future__ import annotations
 
 import asyncio
+import contextvars
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Protocol
@@ -65,6 +67,11 @@ class Activation:
     run: str = ""  # The run whose message activated it.
     # The run that it is part of, which the agents that it spawns inherit; "" for one that anybody may call.
     works_for: str = ""
+
+    def when_gone(self, release: Callable[[], None]) -> None:
+        """Call this however the activation ends: one that is fenced or fails gets no `on_stop`."""
+        self.gone = self.gone or asyncio.get_running_loop().create_future()
+        self.gone.add_done_callback(lambda _: release(), context=contextvars.Context())
 
     def note(self, size_bytes: int, now: float, limits: Limits) -> float:
         """Count a note for the audit log against this agent's rate. Returns how many seconds it has to wait."""

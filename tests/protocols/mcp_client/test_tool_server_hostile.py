@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import json
 import os
 from pathlib import Path
@@ -299,10 +298,8 @@ async def test_a_server_ends_with_an_activation_that_is_fenced() -> None:
     async with hostile("none") as x:
         pid = int((await x.call("greet", name="Ada")).rpartition(" ")[2])
         cell = next(iter(x.platform.cells.values()))
-        cell.fence_out(cell.host.agents["tools.x/any"], Fenced("a newer incarnation exists"))
-        for _ in range(3):  # The turns of the old one must have left the loop.
-            await asyncio.sleep(0)
-            gc.collect()
+        old = cell.host.agents["tools.x/any"]  # It stays referenced: the end must not wait for the collector.
+        cell.fence_out(old, Fenced("a newer incarnation exists"))
         assert await gone(pid)
         assert not (await x.call("greet", name="Ada")).endswith(f" {pid}")
 
