@@ -51,13 +51,15 @@ from aip.telemetry.metrics import Measure
 
 from ..clients.audit import APPEND_WITHIN_S, AuditClient
 from ..clients.node import NodeClient
+from ..clients.orchestrator import OrchestratorClient
 from ..ipc.label_sync import LabelSync
 from ..ipc.link import Endpoint, Handler
 from ..ipc.paths import NodePaths
 from ..ipc.peers import NAMESPACE, RUN, NotOpen, Peers, Position
 from ..ipc.platform_keys import credentials_of, is_admitted, link_key, write_client_key
 from ..ipc.request import Client, handlers_of, handles
-from ..records.health import HealthPage
+from ..records.frozen import Patience, end_frozen, keep_watching, succeed
+from ..records.health import BEAT_S, HealthPage, Pulse, read_pulses
 from .clock import clock_of
 from .metrics import MetricsReporter
 
@@ -66,7 +68,7 @@ ADMITTED_WITHIN_S = 120.0  # A process may be on a new node before the agent of 
 GC_THRESHOLDS = 20_000, 2, 10
 COLLECT_EVERY_S = 30.0
 COLLECT_SHARE_MAX = 0.002  # Of the time.
-BEAT_S = 0.1
+ENFORCER_FROZEN_S = 10.0  # For the node agent, while it has a kill order to enforce.
 REFUSALS_NOTED_EVERY_S = 1.0  # Repeated requests without proof fill no log: one entry a second,
 REASONS_NOTED_MAX = 16  # with this many different reasons and their numbers.
 # One per class: Ray pickles each new one, analyses it, and sends it to every worker.
@@ -104,6 +106,8 @@ class Process:
 
     role = "process"
     waits_for_replicas = True  # Whether requests may wait for a majority, and need a limit on that.
+    # The node agent watches all others. On the control node these processes watch it, and on other nodes all do.
+    watches_node_agent = False
 
     def __init_subclass__(cls) -> None:
         _keep_unwrapped(cls)
@@ -149,6 +153,7 @@ class Process:
             self.meter = MetricsReporter(self)
             log_as_json(self)
             self.page = HealthPage(self.site.health, self.name)
+            await succeed(self.page)
             self.page.blocked("")
             if self.site.is_replicated and self.site.is_control:
                 self.replicas = Replicas(self.peers.flush_replicas)
@@ -158,6 +163,8 @@ class Process:
             self.endpoint = await self._listen(self.name, self.methods)
             self.begin()
             self.task(self._beat())
+            if self.watches_node_agent or not (self.site.is_control or self.name == self.site.node):
+                self.task(self._watch_node_agent())
             self.task(_keep_collecting())
             self.task(self.meter.run())
             if self.name != AuditClient.process:
@@ -313,6 +320,18 @@ class Process:
         while True:
             self.page.write(self.generation, *self.counts())
             await asyncio.sleep(BEAT_S)
+
+    async def _watch_node_agent(self) -> None:
+        """Watch the orchestrator too: while it is frozen, no next agent starts that could end it."""
+        node, frozen_s = self.site.node, self.site.limits.frozen_s
+
+        def patience(pulse: Pulse) -> Patience:
+            is_urgent = pulse.name == node and self.kill_check.standing
+            return Patience(min(frozen_s, ENFORCER_FROZEN_S) if is_urgent else frozen_s)
+
+        names = [node, OrchestratorClient.process] if self.site.is_control else [node]
+        pulses = partial(read_pulses, self.site.health, names)
+        await keep_watching(pulses, patience, partial(end_frozen, note=self.feed.note))
 
     async def _send_audit(self, batch: Batch) -> None:
         await AuditClient(self.peers, timeout_s=APPEND_WITHIN_S).append(batch)

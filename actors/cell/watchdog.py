@@ -28,6 +28,9 @@ from aip.runtime.turns.handling import perform
 from ..records.health import HealthPage
 
 LOOK_EVERY_S = 0.1
+PAUSE_S = (
+    2.0  # So long between two looks without processor time: the process was paused, and no agent is to blame.
+)
 EXIT_BLOCKED = 77
 
 
@@ -73,6 +76,7 @@ class Watchdog:
     def _watch(self) -> None:
         hold, named, touched = Hold(), "", float("-inf")
         runner: threading.Thread | None = None
+        idle_s = time.monotonic() - time.process_time()
         while not self._leaving:
             time.sleep(LOOK_EVERY_S)
             if not (self._loop.is_running() or (runner and runner.is_alive()) or self._leaving):
@@ -80,6 +84,9 @@ class Watchdog:
                 runner = threading.Thread(target=self._run_again, name="aip-loop", daemon=True)
                 runner.start()
             now = time.monotonic()
+            idle_before_s, idle_s = idle_s, now - time.process_time()
+            if idle_s - idle_before_s > PAUSE_S:
+                self.beat()  # The loop has had no chance to.
             if now - self._beat < self._warn_s / 2:
                 hold.let_go()
                 if named:

@@ -162,11 +162,13 @@ class Peers:
     async def _try(
         self, name: str, method: str, payload: bytes, timeout_s: float, again: tuple[type[Exception], ...]
     ) -> bytes:
-        deadline, failures = time.monotonic() + timeout_s, 0
+        deadline, failures = 0.0, 0
         while True:
             try:
                 return await self.request(name, method, payload)
             except again as error:
+                if not failures:  # The wait for a frozen process must leave time for its successor to start.
+                    deadline = time.monotonic() + timeout_s
                 failures += 1
                 pause_s = BACKOFF.plain_s(failures)
                 if failure := self._give_up(name, timeout_s, is_late=time.monotonic() + pause_s > deadline):

@@ -3,7 +3,7 @@
     step                                          ends                                                  by
     the cell itself                               the covered turns                                     `aip.runtime`
     the node agent (`nodes/agent.py`)             the cell, if a covered turn continues                 SIGKILL
-    the orchestrator (`RayKillFallback`)          a process that survives SIGKILL, a silent node agent  `ray.kill`
+    the orchestrator (`RayKillFallback`)          a process that survives SIGKILL                       `ray.kill`
     `aip kill --local` (`kill_processes`)         all processes that may work for the target            SIGKILL from outside
 
 `kill_processes` needs no running actor. The fence is already up when it is called, so only running work is left: a turn that
@@ -22,16 +22,14 @@ descends from our own Ray (`records/processes.py`), so that a stale page never n
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from pathlib import Path
 from typing import Any, Protocol
 
 from aip.governance.kill import PLATFORM, operations
 from aip.governance.kill.orders import PLAN
 from aip.ids import pool_of
-from aip.settings import DEFAULT_LIMITS, Home
+from aip.settings import Home
 
 from ..ipc.peers import RUN, RUN_HOST
 from ..records.health import Health, read_all
@@ -70,11 +68,6 @@ def kill_processes(home: Home, target: str) -> tuple[tuple[str, ...], tuple[str,
     return tuple(doomed), tuple(name for name, one in doomed.items() if one in left)
 
 
-LOOK_EVERY_S = 1.0
-# A healthy process beats ten times a second; on a busy machine it still beats sooner than this.
-SILENT_S = 10.0
-
-
 class Supervisors(Protocol):
     """The part of `SupervisorRunner` that is needed here."""
 
@@ -82,38 +75,16 @@ class Supervisors(Protocol):
 
 
 class RayKillFallback:
-    """Ends by `ray.kill` what a node agent could not end, and node agents that are silent.
-
-    An agent is silent after `SILENT_S` while an order ends turns, and after `loop_fatal_s` otherwise. Only pages of the control
-    node are visible here; another node with a silent agent loses its lease.
-    """
+    """Ends by `ray.kill` what a node agent could not end."""
 
     def __init__(
-        self,
-        health: Path,
-        shells: Callable[[], Iterable[Supervisors]],
-        ending: Callable[[], bool],
-        note: Callable[[str, str, Mapping[str, Any]], None],
+        self, shells: Callable[[], Iterable[Supervisors]], note: Callable[[str, str, Mapping[str, Any]], None]
     ) -> None:
-        self._health = health
         self._shells = shells
-        self._ending = ending
         self._note = note
 
-    async def keep(self) -> None:
-        while True:
-            await asyncio.sleep(LOOK_EVERY_S)
-            self.poll()
-
-    def poll(self) -> None:
-        silent_s = SILENT_S if self._ending() else DEFAULT_LIMITS.loop_fatal_s
-        for page in read_all(self._health):
-            if page.name.startswith("node-") and page.beat_age_s > silent_s:
-                self._end(page.name, page.generation, f"silent for {page.beat_age_s:.0f} s")
-
     async def outlived(self, child: str, generation: int) -> None:
-        self._end(child, generation, "it outlived SIGKILL")
-
-    def _end(self, child: str, generation: int, why: str) -> None:
         if any(shell.kill(child, generation) for shell in self._shells()):
-            self._note("process.killed_by_ray", child, {"generation": generation, "why": why})
+            self._note(
+                "process.killed_by_ray", child, {"generation": generation, "why": "it outlived SIGKILL"}
+            )

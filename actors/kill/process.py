@@ -114,6 +114,7 @@ class Progress:
 
 class KillSwitch(Process):
     role = "kill"
+    watches_node_agent = True  # Also while the orchestrator is frozen with it.
 
     async def opened(self) -> None:
         storage = DiskStorage(self.site.home.state / self.name, holder=f"{self.name}#{self.generation}")

@@ -1,8 +1,8 @@
 """The node agent, one on each node: ends processes that hang or disobey, and connects its node to the platform.
 
 A cell's own watchdog names an agent that blocks the loop, and ends the cell after `loop_fatal_s`. Code that holds the
-interpreter lock stops that thread too. This process is separate: it kills a cell whose health page is silent for that long, and
-its supervisor starts the next one. The same holds for a host of runs.
+interpreter lock stops that thread too. This process is separate: it kills every process of its node whose health page is silent
+for too long (`records/frozen.py`), and a supervisor starts the next one.
 
 It also enforces kill orders. A turn that continues after an order stopped it (it catches its cancellation, runs in a thread,
 blocks the loop) is ended with its cell, `END_GRACE_S` after it was first seen. The other agents continue from their
@@ -67,10 +67,11 @@ from ..clients.kill import KillClient
 from ..clients.node import ControlClient, NodeClient
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.paths import CONTROL, NodePaths
-from ..ipc.peers import RELAY, RUN_HOST, NotOpen, relay
+from ..ipc.peers import RELAY, NotOpen, relay
 from ..ipc.platform_keys import forget_key, link_key, link_key_of, store_key
 from ..ipc.request import handlers_of, handles
-from ..records.health import Health, read_all
+from ..records.frozen import SIGKILL_GRACE_S, end_frozen, keep_watching, patience_with
+from ..records.health import Health, Pulse, read_all, read_page, read_pulses
 from . import secrets
 from .admission import JoiningNode, signed_data
 from .ray_logs import keep_trimming
@@ -82,10 +83,8 @@ if TYPE_CHECKING:
 
 LOOK_EVERY_S = 1.0
 END_GRACE_S = 5.0  # Enough time for a turn to clean up after its cancellation.
-SIGKILL_GRACE_S = 5.0  # The kernel takes milliseconds, except in an uninterruptible wait.
 ASK_TIMEOUT_S = 1.0
 AGENTS_NAMED_MAX = 20  # In the audit entry.
-GRACE_S = 5.0  # The watchdog of the process acts first, since it can report more.
 
 
 class NodeAgent(Process):
@@ -136,7 +135,7 @@ class NodeAgent(Process):
         self.task(metrics.export())
         self.task(keep_scraping())
         self.task(keep_trimming())
-        self.task(self._watch_cells())
+        self.task(self._watch_processes())
         self.task(self._enforce())
         self.fence.allocate_ahead()
         if self.name == CONTROL:
@@ -212,17 +211,15 @@ class NodeAgent(Process):
                 await self._clock_sync.sync()
             raise
 
-    async def _watch_cells(self) -> None:
-        fatal_s = self.site.limits.loop_fatal_s + GRACE_S
-        while True:
-            await asyncio.sleep(LOOK_EVERY_S)
-            for page in read_all(self.site.health):
-                if (
-                    page.name.startswith(("cell-", RUN_HOST))
-                    and page.beat_age_s > fatal_s
-                    and pid_exists(page.pid)
-                ):
-                    self._end(page)
+    async def _watch_processes(self) -> None:
+        patience = partial(patience_with, limits=self.site.limits)
+        await keep_watching(partial(read_pulses, self.site.health), patience, self._end_frozen)
+
+    def _end_frozen(self, pulse: Pulse, silent_s: float) -> None:
+        page = read_page(self.site.health, pulse.name)
+        end_frozen(pulse, silent_s, self.feed.note)
+        if page is not None and page.pid == pulse.pid:
+            self.task(self._check_it_ended(page))
 
     # Kill orders
 
@@ -255,7 +252,7 @@ class NodeAgent(Process):
         now = asyncio.get_running_loop().time()
         if now - self._overrun_since.setdefault(cell, now) >= END_GRACE_S:
             del self._overrun_since[cell]
-            self._end(page, "cell.killed_by_order", agents=working[:AGENTS_NAMED_MAX])
+            self._end_by_order(page, working[:AGENTS_NAMED_MAX])
 
     async def _overrun(self, page: Health) -> list[str] | None:
         """Agents that still work although an order stopped them, by the cell's answer; None without one."""
@@ -286,10 +283,10 @@ class NodeAgent(Process):
             members = None  # It is not known what the cell hosts, so it may host any target.
         return [target for target in self.kill_check.standing if may_host(pool, target, members)]
 
-    def _end(self, page: Health, kind: str = "cell.killed_blocked", **more: Any) -> None:
+    def _end_by_order(self, page: Health, agents: list[str]) -> None:
         """Send SIGKILL, the only signal that ends a process which is stopped inside native code."""
         detail = {"pid": page.pid, "silent_s": round(page.beat_age_s, 1), "blocked_by": page.blocked_by}
-        self.feed.note(kind, page.name, detail | more)
+        self.feed.note("cell.killed_by_order", page.name, detail | {"agents": agents})
         try:
             os.kill(page.pid, signal.SIGKILL)
         except ProcessLookupError:

@@ -4,6 +4,8 @@ A process updates its page ten times a second: a heartbeat (CLOCK_MONOTONIC, the
 and the agent that blocks the loop, if its watchdog finds one. A reader maps the page and copies 64 bytes, which takes some
 microseconds even if the process hangs. A sequence counter, odd while the page is written, keeps readers from seeing half a
 page.
+
+The page also names its owner, from before the first heartbeat on. That is its `Pulse`, by which `frozen.py` watches the process.
 """
 
 from __future__ import annotations
@@ -11,20 +13,28 @@ from __future__ import annotations
 import mmap
 import os
 import struct
+import threading
 import time
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 
-from aip.system import allocate
+from aip.system import allocate, birth_of
 
 # After the sequence counter: beat_ns, pid, generation, agents, turns, waiting, calls
 _COUNTS = struct.Struct("<QQQQQQQ")
+_BEAT, _OWNER, _BIRTH, _THREAD = 1, 8, 9, 10  # Numbers of words.
 _TEXT_AT = 128
 _TEXT_BYTES = 1024
 _RUN_BYTES = 128
 _RUN = slice(_TEXT_AT + _TEXT_BYTES, _TEXT_AT + _TEXT_BYTES + _RUN_BYTES)
 STALE_AFTER_S = 2.0  # Twenty missed heartbeats.
 READ_TRIES = 100
+BEAT_S = 0.1
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +53,27 @@ class Health:
     @property
     def ok(self) -> bool:
         return self.beat_age_s < STALE_AFTER_S
+
+
+@dataclass(frozen=True, slots=True)
+class Pulse:
+    """The owner of a page and its last heartbeat. Unlike `Health`, it is readable if the owner has stopped in a write."""
+
+    name: str
+    pid: int
+    birth: int
+    thread: int  # The native id of the event loop's thread; 0 before the first heartbeat.
+    beat_ns: int
+    blocked_by: str = field(default="", compare=False)
+    working_on: str = field(default="", compare=False)
+
+    @property
+    def is_starting(self) -> bool:
+        return not self.thread
+
+    def silent_s(self) -> float:
+        """The time since the last heartbeat; 0 before the first."""
+        return 0.0 if self.is_starting else (time.monotonic_ns() - self.beat_ns) / 1e9
 
 
 class WorkingOn:
@@ -78,16 +109,24 @@ class HealthPage:
         self._words = memoryview(self._page).cast("Q")
         self._sequence = self._words[0] & ~1
 
+    def claim(self) -> None:
+        """Name this process as the owner, which is starting until its first `write`."""
+        words = self._words
+        words[_OWNER] = words[_THREAD] = 0
+        words[_BIRTH] = birth_of(os.getpid()) or 0
+        words[_OWNER] = os.getpid()
+
     def write(self, generation: int, agents: int, turns: int, waiting: int, calls: int) -> None:
         self._sequence += 2
         pid, now_ns = os.getpid(), time.monotonic_ns()
         self._words[0] = self._sequence - 1
         _COUNTS.pack_into(self._page, 8, now_ns, pid, generation, agents, turns, waiting, calls)
         self._words[0] = self._sequence
+        self._words[_THREAD] = threading.get_native_id()
 
     def touch(self) -> None:
         """Renew the heartbeat of a loop that is busy, and not blocked. Called by the watchdog's thread."""
-        self._words[1] = time.monotonic_ns()
+        self._words[_BEAT] = time.monotonic_ns()
 
     def blocked(self, text: str) -> None:
         """Record the agent that blocks the loop; "" once it is free again. Called by the watchdog's thread."""
@@ -105,11 +144,25 @@ class HealthPage:
                 return None
             beat_ns, pid, generation, agents, turns, waiting, calls = _COUNTS.unpack_from(self._page, 8)
             if sequence % 2 == 0 and sequence == self._words[0]:
-                text = self._page[_TEXT_AT : _TEXT_AT + _TEXT_BYTES].rstrip(b"\0").decode(errors="replace")
                 age_s = (time.monotonic_ns() - beat_ns) / 1e9
-                run = self._page[_RUN].partition(b"\0")[0].decode(errors="replace")
-                return Health(self.name, age_s, pid, generation, agents, turns, waiting, calls, text, run)
+                return Health(
+                    self.name, age_s, pid, generation, agents, turns, waiting, calls, *self._texts()
+                )
         return None  # Its writer died in the middle of a write.
+
+    def pulse(self) -> Pulse | None:
+        """None if the page has no owner."""
+        words = self._words
+        if not (pid := words[_OWNER]):
+            return None
+        return Pulse(self.name, pid, words[_BIRTH], words[_THREAD], words[_BEAT], *self._texts())
+
+    def _texts(self) -> tuple[str, str]:
+        """The agent that blocks the loop, and the run whose step the process is in."""
+        blocked_by = self._page[_TEXT_AT : _TEXT_AT + _TEXT_BYTES].rstrip(b"\0")
+        return blocked_by.decode(errors="replace"), self._page[_RUN].partition(b"\0")[0].decode(
+            errors="replace"
+        )
 
     def close(self) -> None:
         self._words.release()
@@ -118,15 +171,24 @@ class HealthPage:
 
 def read_all(folder: Path) -> list[Health]:
     """All pages of the node, by name."""
-    names = sorted(path.name for path in folder.iterdir()) if folder.is_dir() else []
-    return [health for name in names if (health := read_page(folder, name)) is not None]
+    return _read(folder, None, HealthPage.read)
 
 
 def read_page(folder: Path, name: str) -> Health | None:
-    try:
-        page = HealthPage(folder, name, create=False)
-    except FileNotFoundError:
-        return None
-    health = page.read()
-    page.close()
-    return health
+    return next(iter(_read(folder, [name], HealthPage.read)), None)
+
+
+def read_pulses(folder: Path, names: Iterable[str] | None = None) -> list[Pulse]:
+    """The pulses of these processes, by default of all on the node."""
+    return _read(folder, names, HealthPage.pulse)
+
+
+def _read(folder: Path, names: Iterable[str] | None, part: Callable[[HealthPage], T | None]) -> list[T]:
+    if names is None:
+        names = sorted(path.name for path in folder.iterdir()) if folder.is_dir() else []
+    found = []
+    for name in names:
+        with suppress(FileNotFoundError), closing(HealthPage(folder, name, create=False)) as page:
+            if (one := part(page)) is not None:
+                found.append(one)
+    return found

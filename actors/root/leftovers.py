@@ -1,4 +1,4 @@
-"""Removes what ended runs and cells leave on the control node: health pages, sockets, and holes in the orchestrator's heap.
+"""Removes what ended processes leave on the control node: health pages, sockets, and holes in the orchestrator's heap.
 
 A process removes its page and socket when it leaves in good order, and a successor takes over those of its name. Most names
 never come again, so without this each killed process would stay in every report of its node as a silent one.
@@ -23,7 +23,7 @@ from ..base.supervisor import Branch
 from ..records.health import read_all
 
 EVERY_S = 60.0
-PASSING = ("run-", "runs-", "cell-")
+PASSING = ("run-", "runs-", "cell-", "gateway-")
 
 
 async def keep_removing(

@@ -26,7 +26,7 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Awaitable, Iterable, Iterator
+from collections.abc import Awaitable, Collection, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -73,6 +73,7 @@ from ..kill.process import KillSwitch
 from ..nodes.agent import NodeAgent
 from ..nodes.cluster import ClusterNodes
 from ..records.declarations import FORM, Declarations, Kind
+from ..records.frozen import silent_processes
 from ..records.health import read_all
 from ..records.plain_results import plain_pools
 from ..records.pool import Pool
@@ -112,6 +113,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 class Orchestrator(Process):
     role = "orchestrator"
+    watches_node_agent = True
 
     def __init__(self, site: NodePaths, name: str, generation: int, idle_stop_s: float) -> None:
         super().__init__(site, name, generation)
@@ -232,9 +234,7 @@ class Orchestrator(Process):
 
     def _begin(self) -> None:
         """Bind the requests of all parts, and start the supervisors and the upkeep."""
-        kill_fallback = RayKillFallback(
-            self.site.health, self._supervisors, lambda: bool(self.kill_check.standing), self.feed.note
-        )
+        kill_fallback = RayKillFallback(self._supervisors, self.feed.note)
         self.methods |= {
             **handlers_of(self.pools, self.runs, self.updates, self.schedules, self.vendors),
             **handlers_of(self.readiness, self.membership, self.quotas, self.retention),
@@ -259,7 +259,6 @@ class Orchestrator(Process):
         self.task(self.schedules.keep())
         self.task(self.quotas.ledger.keep())
         self.task(self.retention.keep())
-        self.task(kill_fallback.keep())
         self.task(keep_removing(self.site.health, self.peers.socket, self._supervisors))
 
     def _write(self, kind: int, payload: bytes) -> None:
@@ -569,7 +568,7 @@ class Orchestrator(Process):
             {"name": name, "state": "running", "pid": None, "restarts": 0, "children": supervisor.tree()}
             for name, supervisor in supervisors.items()
         ]
-        problem, not_ready = self.readiness.refusal, None
+        problem, not_ready = self.readiness.refusal or self.readiness.stall(), None
         if problem is not None:
             not_ready = {"code": problem.code, "message": problem.message, "hint": problem.hint}
         tree = ProcessTree(
@@ -579,6 +578,7 @@ class Orchestrator(Process):
             restarts=self.generation - 1,
             children=children + self.clerk.tree(),
         )
+        _mark_silent(tree, silent_processes(self.site.health))
         return {
             "platform_id": self.site.platform_id,
             "since_s": time.time() - self.started_at,
@@ -597,3 +597,10 @@ class Orchestrator(Process):
             "epoch": self.membership.epoch,
             "checks": ["kill", "principal", "breaker", "policy", "budget"],
         }
+
+
+def _mark_silent(tree: ProcessTree, silent: Collection[str]) -> None:
+    if tree["pid"] and tree["name"] in silent:
+        tree["state"] = "silent"
+    for child in tree["children"]:
+        _mark_silent(child, silent)

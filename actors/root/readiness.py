@@ -5,7 +5,11 @@
     the audit log starts or restarts                      waits for it          no
     the audit log cannot start                            refused               no
     a sync has failed under the log or a core journal     refused               no
-    the shard restarts; it or the log is silent for 5 s   goes on, or waits     no
+    a core process restarts, or is silent for 5 s         goes on, or waits     no
+    a core process has been starting for 5 s              goes on, or waits     no
+
+The core processes are the children of `control`, the shard and the control node's agent. A cell or a run holds up only its own
+work.
 
 The verdict travels with the membership (`is_closed`), so that it costs a message nothing. Clients, the broker and runs check it
 at their `ReadyGate`, and ask here only while it is closed. Messages between agents are work in progress, and go on.
@@ -28,12 +32,14 @@ from ..base.supervisor import Branch
 from ..clients.audit import AuditClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient
+from ..ipc.paths import CONTROL
 from ..ipc.request import handles
+from ..records.frozen import SILENT_S, is_alive
+from ..records.health import read_pulses
 
 LOOK_EVERY_S = 1.0
 LOOK_AGAIN_S = 0.05  # While a caller waits for the audit log.
 ANSWER_S = 0.5
-SILENT_S = 5.0  # A process that is only busy does not take the platform out of its load balancer.
 START_S = 100.0  # For the audit log to start. A client waits two minutes for an answer.
 
 
@@ -57,6 +63,7 @@ class Readiness:
         self._refusal: AIPError | None = None  # Of new work.
         self._delay: AIPError | None = None
         self._silent_since_s: dict[str, float] = {}
+        self._starting_since_s: dict[str, float] = {}
 
     async def keep(self) -> None:
         while True:
@@ -98,7 +105,7 @@ class Readiness:
     @handles(OrchestratorClient.ready)
     async def ready(self) -> None:
         await self.look()
-        if (problem := self._refusal or self._audit_problem() or self._delay) is not None:
+        if (problem := self._refusal or self._audit_problem() or self.stall() or self._delay) is not None:
             raise _copy(problem)
 
     @property
@@ -107,6 +114,24 @@ class Readiness:
         return self._refusal or (
             self._audit_problem() if AuditClient.process in self._control.start_errors else None
         )
+
+    def stall(self) -> PlatformUnavailable | None:
+        """The reason why work waits for a core process, by the health pages as they are now."""
+        now_s, core = time.monotonic(), sorted({*self._control.names, ShardClient.process, CONTROL})
+        pulses = read_pulses(self._root.site.health, core)
+        starting = (pulse.name for pulse in pulses if pulse.is_starting)
+        self._starting_since_s = {name: self._starting_since_s.get(name, now_s) for name in starting}
+        for pulse in pulses:
+            if not is_alive(pulse) or (pulse.is_starting and pulse.beat_ns):
+                return PlatformUnavailable(f"{pulse.name} is being restarted", hint="see `aip status`")
+            if pulse.is_starting and now_s - self._starting_since_s[pulse.name] >= SILENT_S:
+                return PlatformUnavailable(f"{pulse.name} is still starting", hint="see `aip status`")
+            if (silent_s := pulse.silent_s()) >= SILENT_S:
+                return PlatformUnavailable(
+                    f"{pulse.name} has been silent for {silent_s:.0f} s",
+                    hint=f"if it is frozen, it is replaced after {self._root.site.limits.frozen_s:g} s",
+                )
+        return None
 
     # Looking
 

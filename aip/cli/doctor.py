@@ -27,7 +27,7 @@ import psutil
 
 from aip.actors.guard import central_opa
 from aip.actors.launch import launcher, ray_head, volume
-from aip.actors.records import processes, running
+from aip.actors.records import frozen, processes, running
 from aip.actors.records.platform import PlatformRecord, read_record, version_difference, versions_here
 from aip.actors.records.stored_ledger import stored_ledger
 from aip.actors.retention import growth
@@ -142,6 +142,7 @@ class Facts:
         tuple[str, str, str], ...
     ] = ()  # Agent, what and why of recent requests, the latest first.
     audit_problem: str = ""
+    silent: tuple[tuple[str, float], ...] = ()  # Processes of the running platform, each with its seconds.
 
 
 def doctor(home: Home) -> list[Finding]:
@@ -266,6 +267,10 @@ def _record(facts: Facts) -> Finding:
     if facts.record_state == "stale":
         hint = "`aip up` or `aip down` removes what it left"
         return Finding("platform", Status.WARN, "the last platform ended without `aip down`", hint)
+    if facts.silent:
+        names = ", ".join(f"{name} for {silent_s:.0f} s" for name, silent_s in facts.silent)
+        hint = "a frozen process is replaced within 45 s; if it stays silent, look at the machine's load and disk"
+        return Finding("platform", Status.WARN, f"processes of the platform are silent: {names}", hint)
     text = {
         "running": "a platform is running",
         "guest": "a platform is running on a Ray that another program started",
@@ -527,6 +532,7 @@ def gather(home: Home) -> Facts:
         home_file_system=file_system_of(home.root),
         parts=growth.measure(home, time.time()),
         is_linux=is_linux(),
+        silent=tuple(frozen.silent_processes(home.platform / "health").items()) if record else (),
         **_ledger_of(home),
         **ungoverned_of(home, time.time()),
     )

@@ -4,6 +4,7 @@
     SIGTERM, SIGINT, SIGHUP                      is drained and ended         0
     `aip down`                                   has ended                    0
     Ray's head, control store or raylet ends     its other processes end      7
+    the control store or raylet stays stopped    is ended without a drain     7
     the orchestrator is silent for `SILENT_S`    is ended without a drain     7
     the start or the gateway fails               is ended                     that of the error
 
@@ -33,6 +34,7 @@ from aip.actors.launch import launcher
 from aip.actors.launch.drain import DRAIN_S
 from aip.actors.launch.ray_head import LaunchOptions
 from aip.actors.launch.unmet_options import refuse_unmet
+from aip.actors.records.frozen import GAP_S_MAX
 from aip.actors.records.platform import PlatformRecord, locked, read_record
 from aip.actors.records.processes import Stopped, is_alive, owned_processes
 from aip.actors.records.running import find
@@ -42,6 +44,7 @@ from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..gateway.opening import Opening, open_gateway, reopen_gateway
 from ..governance.audit.segments import log_path
 from ..settings import Home
+from ..system import activity_of
 from ..system.private_file import try_lock
 from .audit.log import LogReader
 from .framework import text
@@ -212,7 +215,9 @@ class _Watch:
     def __init__(self, platform: Platform) -> None:
         self._platform = platform
         self._vital = _vital_processes(platform.record)
-        self._answered_at = time.monotonic()
+        self._looked_at = time.monotonic()
+        self._silent_s = 0.0  # Of the orchestrator.
+        self._stopped_s = 0.0  # Of a vital process.
         self._closed = threading.Event()
         # In a thread, since a frozen orchestrator keeps a request for minutes.
         threading.Thread(target=self._ping, name="aip-ping", daemon=True).start()
@@ -224,7 +229,7 @@ class _Watch:
         while not self._closed.wait(PING_EVERY_S):
             with suppress(CancelledError):  # The client was closed meanwhile.
                 if self._platform.answers():
-                    self._answered_at = time.monotonic()
+                    self._silent_s = 0.0
 
     def was_ended(self) -> bool:
         """Whether a command has ended the platform. Raises `PlatformUnavailable` if it has died."""
@@ -245,9 +250,23 @@ class _Watch:
         running = find(self._platform.home)
         if running is None or running.platform_id != self._platform.record.platform_id:
             return "Ray's head has ended"
-        if time.monotonic() - self._answered_at > SILENT_S:
+        now = time.monotonic()
+        gap_s, self._looked_at = (
+            min(now - self._looked_at, GAP_S_MAX),
+            now,
+        )  # The machine may have been paused.
+        stopped = [name for process, name in self._vital if _is_stopped(process)]
+        self._stopped_s = self._stopped_s + gap_s if stopped else 0.0
+        if self._stopped_s > (frozen_s := self._platform.record.in_force.frozen_s):
+            return f"{stopped[0]} has been stopped for {frozen_s:g} s"
+        self._silent_s += gap_s
+        if self._silent_s > SILENT_S:
             return f"the orchestrator has not answered for {SILENT_S:g} s"
         return ""
+
+
+def _is_stopped(process: psutil.Process) -> bool:
+    return (activity := activity_of(process.pid)) is not None and activity.is_stopped
 
 
 def _vital_processes(record: PlatformRecord) -> list[tuple[psutil.Process, str]]:

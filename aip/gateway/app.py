@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -17,6 +18,8 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, Response
 from starlette.routing import Match, Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
+
+from aip.actors.records.frozen import watched
 
 from ..errors import AIPError, NotFound, UsageError
 from ..settings import Home
@@ -57,7 +60,7 @@ DOCUMENTS_PER_S = 1.0  # Of one address: people and clients read them now and th
 def replica(home: Home, places: Sequence[Mapping[str, Any]], public: Sequence[str]) -> FastAPI:
     """The app that `aip.actors.serving.deployment` builds in each replica."""
     gc.freeze()  # A full collection of all that is imported would stall the requests in progress.
-    return application(home, [Endpoint(**one) for one in places], public=public)
+    return application(home, [Endpoint(**one) for one in places], public=public, is_watched=True)
 
 
 class GatewayApp(FastAPI):
@@ -78,9 +81,11 @@ def application(
     places: Sequence[Endpoint] = (),
     mounts: Sequence[Mount] = protocols.MOUNTS,
     public: Sequence[str] = (),
+    *,
+    is_watched: bool = False,
 ) -> FastAPI:
     """`places`: where the app itself listens while it runs, beside any other server that serves it. `public`: types of agents
-    that are public beside those of gateway.yaml."""
+    that are public beside those of gateway.yaml. `is_watched`: the node agent ends this process if it freezes."""
     chosen = settings.load(home).with_public(public)
     url = chosen.url or (places[0].url if places else "")
     service, tokens = Service(home, chosen, url), Tokens(chosen.issuers)
@@ -112,6 +117,8 @@ def application(
     @asynccontextmanager
     async def lifespan(app: FastAPI) -> AsyncIterator[None]:
         async with AsyncExitStack() as stack:
+            if is_watched:
+                await stack.enter_async_context(watched(home.platform / "health", f"gateway-{os.getpid()}"))
             await service.open()
             stack.push_async_callback(service.close)
             await stack.enter_async_context(service.replicas.opened(app, service.sockets))

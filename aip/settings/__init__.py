@@ -45,6 +45,8 @@ class Limits:
     stream_window: int = 64  # Chunks of one stream in flight before its agent waits for its reader.
     loop_warn_s: float = 1.0  # The watchdog reports the agent that blocks its cell's loop this long.
     loop_fatal_s: float = 30.0  # After this long the cell is ended, for the sake of its other agents.
+    # Any other process of the platform that is silent this long is replaced, which takes up to 20 s more on a busy machine.
+    frozen_s: float = 25.0
     # Failed starts of one agent within agent_restart_window_s before it is given up.
     agent_restarts_max: int = 5
     agent_restart_window_s: float = 60.0

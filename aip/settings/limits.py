@@ -72,8 +72,12 @@ class LimitSettings(Section):
         float, Field(ge=0.1, le=DAY_S, description="An agent that blocks its process this long is reported.")
     ] = BY_DEFAULT.loop_warn_s
     loop_fatal_s: Annotated[
-        float, Field(ge=1, le=DAY_S, description="A process that is blocked this long is restarted.")
+        float,
+        Field(ge=1, le=DAY_S, description="A cell or host of runs that is blocked this long is restarted."),
     ] = BY_DEFAULT.loop_fatal_s
+    frozen_s: Annotated[
+        float, Field(ge=5, le=DAY_S, description="Any other process that is frozen this long is replaced.")
+    ] = BY_DEFAULT.frozen_s
     idle_passivate_s: Annotated[
         float, Field(ge=1, le=366 * DAY_S, description="An agent without messages this long leaves memory.")
     ] = BY_DEFAULT.idle_passivate_s

@@ -24,7 +24,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ..errors import Unavailable
 
@@ -223,6 +223,50 @@ def _strings(pid: int, name: str) -> list[bytes]:
     try:
         return Path(f"/proc/{pid}/{name}").read_bytes().split(b"\0")
     except OSError:
+        return []
+
+
+class Activity(NamedTuple):
+    """The state of a thread, and the processor time that it has used."""
+
+    is_stopped: bool  # By a signal or a debugger.
+    is_runnable: bool  # It has a processor, or waits for one. Only Linux reports it.
+    cpu_s: float
+
+
+def activity_of(pid: int, thread: int = 0) -> Activity | None:
+    """The activity of a thread by its native id; of the process without that thread, and on macOS. None if it has ended."""
+    if is_linux():
+        if not (fields := (thread and _stat(f"{pid}/task/{thread}")) or _stat(str(pid))):
+            return None
+        cpu_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return Activity(fields[0] in b"Tt", fields[0] == b"R", cpu_s)
+    import psutil
+
+    with contextlib.suppress(*process_errors()):
+        process = psutil.Process(pid)
+        return Activity(process.status() == psutil.STATUS_STOPPED, False, sum(process.cpu_times()[:2]))
+    return None
+
+
+def birth_of(pid: int) -> int | None:
+    """A number that tells a process from later ones with its pid. None if it has ended."""
+    if is_linux():
+        fields = _stat(str(pid))
+        return int(fields[19]) if fields and fields[0] not in b"ZX" else None
+    import psutil
+
+    with contextlib.suppress(*process_errors()):
+        process = psutil.Process(pid)
+        return None if process.status() == psutil.STATUS_ZOMBIE else int(process.create_time() * 1_000)
+    return None
+
+
+def _stat(folder: str) -> list[bytes]:
+    """The fields of `stat` from the state on. The name before them may contain anything."""
+    try:
+        return Path(f"/proc/{folder}/stat").read_bytes().rpartition(b")")[2].split()
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
         return []
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,12 +18,14 @@ from processes_kit import POOL, Log, Root
 
 from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.records import membership
+from aip.actors.records.health import Pulse
 from aip.actors.root.readiness import Readiness
 from aip.actors.runs.room import across_full_disk
 from aip.actors.shard.process import CheckpointShard
 from aip.errors import Corrupt, DeadlineExceeded, PlatformUnavailable
 from aip.runtime.journal.disk_space import Reserve
 from aip.runtime.journal.log import DiskFull, JournalFailed
+from aip.system import birth_of
 
 ECHO = f"echo@{POOL}/live.1"
 
@@ -36,7 +40,7 @@ class World:
         patch.setattr(Reserve, "keep", lambda _: self.has_room)
         patch.setattr("aip.actors.clients.ready_gate.ASK_AGAIN_S", 0.01)
         patch.setattr("aip.actors.root.readiness.ANSWER_S", 60.0)
-        self.control: Any = SimpleNamespace(living={"audit": None}, start_errors={})
+        self.control: Any = SimpleNamespace(living={"audit": None}, start_errors={}, names={"audit"})
         self.readiness = Readiness(self.root, self.control, lambda: None, self._publish)
         log.methods["writable"] = log.methods["ping"]
         self.root.methods |= OrchestratorClient.admit.by(self._admit)
@@ -157,3 +161,26 @@ async def test_an_attempt_is_repeated_after_a_full_disk_but_not_for_a_write_that
     assert not attempt.done()
     world.has_room = True
     assert await attempt == 3
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        ({"beat_ns": 1}, "broker has been silent for"),
+        ({"birth": 0}, "broker is being restarted"),
+        ({"thread": 0}, "broker is being restarted"),
+        ({"thread": 0, "beat_ns": 0}, "broker is still starting"),
+    ],
+)
+async def test_the_platform_is_not_ready_without_its_broker_but_refuses_no_call(
+    world: World, change: dict[str, int], text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    beating = Pulse("broker", os.getpid(), birth_of(os.getpid()) or 0, thread=1, beat_ns=2**62)
+    pulses = [replace(beating, **change)]
+    monkeypatch.setattr("aip.actors.root.readiness.SILENT_S", 0.0)
+    monkeypatch.setattr("aip.actors.root.readiness.read_pulses", lambda *_: pulses)
+    with pytest.raises(PlatformUnavailable, match=text):
+        await world.readiness.ready()
+    assert await world.echo() == 1
+    pulses[0] = beating
+    await world.readiness.ready()

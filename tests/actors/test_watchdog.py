@@ -36,3 +36,21 @@ async def test_a_loop_that_passes_from_agent_to_agent_keeps_its_heartbeat(monkey
         assert touched.wait(60)
     finally:
         watchdog.leave()
+
+
+async def test_no_agent_is_blamed_for_a_pause_of_the_whole_process(monkeypatch):
+    now_s, looks, blamed, done = [0.0], count(), [], threading.Event()
+
+    def sleep(_):
+        look = next(looks)
+        now_s[0] += 3_600.0 if look == 1 else 0.1
+        if look == 3:
+            done.set()
+            raise SystemExit  # Ends the thread.
+
+    clock = SimpleNamespace(monotonic=lambda: now_s[0], process_time=lambda: 0.0, sleep=sleep)
+    monkeypatch.setattr("aip.actors.cell.watchdog.time", clock)
+    monkeypatch.setattr(threading, "excepthook", lambda _: None)
+    Watchdog(SimpleNamespace(touch=lambda: None, blocked=blamed.append), 1.0, 1e9, lambda *_: None)
+    assert done.wait(60)
+    assert blamed == []

@@ -74,9 +74,9 @@ def manager(tmp_path: Path) -> Iterator[Manager]:
         yield Manager(tmp_path, stack)
 
 
-def kill_control_store(record: PlatformRecord) -> None:
+def control_store(record: PlatformRecord) -> psutil.Process:
     (store,) = [one for one in psutil.Process(record.pid).children() if one.name() == "gcs_server"]
-    store.kill()
+    return store
 
 
 def test_sigterm_lets_a_call_finish_and_ends_every_process(manager: Manager, tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_a_dead_platform_ends_the_command_and_its_gateway_returns_until_it_is_cl
     with connect(manager.home) as platform:
         kill9(pids(platform)["registry"])
     until(lambda: "process.ended registry" in manager.log)
-    kill_control_store(record)
+    control_store(record).kill()
     assert process.wait(PATIENCE_S) == 7
     assert "the platform has died" in manager.log
     assert owned_processes(record) == []
@@ -158,10 +158,9 @@ def test_a_signal_during_the_start_leaves_no_process(manager: Manager) -> None:
 
 
 @pytest.mark.nightly
-def test_a_frozen_orchestrator_ends_the_command(manager: Manager) -> None:
+def test_a_frozen_control_store_ends_the_command(manager: Manager) -> None:
     process, record = manager.start(), manager.record
-    with connect(manager.home) as platform:
-        os.kill(platform.status()["tree"]["pid"], signal.SIGSTOP)
+    control_store(record).suspend()
     assert process.wait(PATIENCE_S) == 7
-    assert "the orchestrator has not answered" in manager.log
+    assert "control store has been stopped" in manager.log
     assert owned_processes(record) == []

@@ -1,0 +1,188 @@
+"""Finds frozen processes by their health pages, and ends them. Their supervisors then start the next ones, as after a crash.
+
+A process is frozen when its event loop has not beaten for `limits.frozen_s`. Cells and hosts of runs have `loop_fatal_s` and
+`GRACE_S` instead. The node agent watches every other process of its node, and is watched in turn (`base/process.py`).
+
+    while a process does not beat                  the time counts
+    it is stopped, sleeps or waits for the disk    in full
+    it waits for a processor                       not: the machine is busy
+    it computes                                    as processor time; see `Patience`
+    it starts, and replays its journal             only while it is stopped; its supervisor limits the start
+    its watcher does not run either                not: the whole machine is paused
+
+Fencing: SIGKILL ends a stopped process too, and a process that has it pending runs no more of its code. Ray can report an actor
+as dead before that, so each process also ends the former owner of its page before it opens (`succeed`).
+
+A page names its owner by pid and time of birth, so a pid that the kernel has given to another program is never signalled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from aip.settings import Limits
+from aip.system import Activity, activity_of, birth_of
+
+from ..ipc.peers import RUN, RUN_HOST
+from .health import BEAT_S, HealthPage, Pulse, read_pulses
+
+LOOK_EVERY_S = 1.0
+GAP_S_MAX = 3.0  # Of a longer gap between two looks, the rest was a pause of the watcher.
+GRACE_S = 5.0  # The watchdog of a cell acts first, since it can report more.
+SIGKILL_GRACE_S = 5.0  # The kernel takes milliseconds, except in an uninterruptible wait.
+GONE_EVERY_S = 0.01
+SILENT_S = 5.0  # A process that is only busy does not take the platform out of its load balancer.
+SHARED = ("cell-", RUN_HOST)  # Processes in which one agent or run can hold up the others.
+
+
+@dataclass(frozen=True, slots=True)
+class Patience:
+    """For how long a process may be silent, and how many of these seconds one second of its processor time is."""
+
+    limit_s: float
+    cpu_weight: float = 1.0
+
+
+def patience_with(pulse: Pulse, limits: Limits) -> Patience:
+    if pulse.name.startswith(
+        SHARED
+    ):  # With a fifth of a processor it is blocked, however busy the machine is.
+        return Patience(limits.loop_fatal_s + GRACE_S, cpu_weight=5.0)
+    if pulse.name.startswith(RUN) and pulse.working_on:  # A run gets its own process for such steps (R15).
+        return Patience(limits.frozen_s, cpu_weight=0.0)
+    return Patience(limits.frozen_s)
+
+
+@dataclass(slots=True)
+class _Silence:
+    pulse: Pulse
+    cpu_s: float | None = None
+    counted_s: float = 0.0
+
+
+class Silences:
+    """Counts for how long each process has been silent by its own fault. Pure."""
+
+    def __init__(
+        self, patience: Callable[[Pulse], Patience], activity: Callable[[Pulse], Activity | None]
+    ) -> None:
+        """`activity` is None for a process that has ended. It is asked only about processes that have missed a beat."""
+        self._patience = patience
+        self._activity = activity
+        self._known: dict[str, _Silence] = {}
+        self._looked_s: float | None = None
+
+    def look(self, pulses: Iterable[Pulse], now_s: float) -> list[tuple[Pulse, float]]:
+        """The processes that have just been found frozen, each with the seconds that were counted."""
+        gap_s = 0.0 if self._looked_s is None else min(now_s - self._looked_s, GAP_S_MAX)
+        before, self._known, self._looked_s = self._known, {}, now_s
+        frozen = []
+        for pulse in pulses:
+            silence = before.get(pulse.name)
+            if silence is None or silence.pulse != pulse:
+                silence = _Silence(pulse)
+            elif (activity := self._activity(pulse)) is not None:
+                patience = self._patience(pulse)
+                _count(silence, activity, gap_s, patience.cpu_weight)
+                if silence.counted_s >= patience.limit_s:
+                    frozen.append((pulse, silence.counted_s))
+                    silence = _Silence(pulse)
+            self._known[pulse.name] = silence
+        return frozen
+
+
+def _count(silence: _Silence, activity: Activity, gap_s: float, cpu_weight: float) -> None:
+    used_s = 0.0 if silence.cpu_s is None else activity.cpu_s - silence.cpu_s
+    silence.cpu_s = activity.cpu_s
+    if silence.pulse.is_starting:
+        silence.counted_s = silence.counted_s + gap_s if activity.is_stopped else 0.0
+    elif activity.is_runnable:
+        silence.counted_s += min(gap_s, used_s * cpu_weight)
+    else:
+        silence.counted_s += gap_s
+
+
+async def keep_watching(
+    pulses: Callable[[], Iterable[Pulse]],
+    patience: Callable[[Pulse], Patience],
+    on_frozen: Callable[[Pulse, float], object],
+) -> None:
+    silences = Silences(patience, _activity)
+    while True:
+        await asyncio.sleep(LOOK_EVERY_S)
+        try:
+            others = [pulse for pulse in pulses() if pulse.pid != os.getpid()]
+            frozen = silences.look(others, time.monotonic())
+        except OSError:  # Such as a lack of file descriptors. A watcher must outlast it.
+            continue
+        for pulse, silent_s in frozen:
+            on_frozen(pulse, silent_s)
+
+
+def _activity(pulse: Pulse) -> Activity | None:
+    return activity_of(pulse.pid, pulse.thread) if is_alive(pulse) else None
+
+
+def is_alive(pulse: Pulse) -> bool:
+    return birth_of(pulse.pid) == pulse.birth
+
+
+def silent_processes(folder: Path) -> dict[str, float]:
+    """The living processes of a node that have had no heartbeat for `SILENT_S`, each with its seconds."""
+    silent = ((pulse, pulse.silent_s()) for pulse in read_pulses(folder))
+    return {pulse.name: silent_s for pulse, silent_s in silent if silent_s >= SILENT_S and is_alive(pulse)}
+
+
+def end_frozen(pulse: Pulse, silent_s: float, note: Callable[[str, str, Mapping[str, Any]], None]) -> None:
+    """Enter a frozen process in the audit log, and send it SIGKILL."""
+    detail = {"pid": pulse.pid, "silent_s": round(silent_s, 1), "blocked_by": pulse.blocked_by}
+    if pulse.name.startswith(SHARED):
+        note("cell.killed_blocked", pulse.name, detail)
+    else:
+        note("process.killed_blocked", pulse.name, detail)
+    _kill(pulse)
+
+
+def _kill(pulse: Pulse) -> None:
+    if is_alive(pulse):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pulse.pid, signal.SIGKILL)
+
+
+async def succeed(page: HealthPage) -> None:
+    """Make this process the owner of a page. A former owner that still lives is ended first."""
+    former = page.pulse()
+    if former is not None and former.pid != os.getpid():
+        _kill(former)
+        # Only for its locks, which the start would fail on. It runs no code any more.
+        until_s = time.monotonic() + SIGKILL_GRACE_S
+        while is_alive(former) and time.monotonic() < until_s:  # noqa: ASYNC110 - it is no child of ours
+            await asyncio.sleep(GONE_EVERY_S)
+    page.claim()
+
+
+@contextlib.asynccontextmanager
+async def watched(folder: Path, name: str) -> AsyncIterator[None]:
+    """Give a process that is no actor of the tree a health page, so that the node agent ends it if it freezes."""
+
+    async def beat() -> None:
+        while True:
+            page.write(0, 0, 0, 0, 0)
+            await asyncio.sleep(BEAT_S)
+
+    with contextlib.closing(HealthPage(folder, name)) as page:
+        page.claim()
+        beating = asyncio.ensure_future(beat())
+        try:
+            yield
+        finally:
+            beating.cancel()
+            page.path.unlink(missing_ok=True)

@@ -1,0 +1,108 @@
+"""Frozen processes of a real platform are replaced, and it says meanwhile that it is not ready."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+import httpx
+import psutil
+import pytest
+from ray_kit import pids, until
+
+from aip.actors.launch import launcher
+from aip.actors.launch.ray_head import free_port
+from aip.actors.records.frozen import silent_processes
+from aip.actors.records.health import read_pulses
+from aip.actors.records.processes import is_alive, signal_all
+from aip.actors.serving import deployment as serving
+from aip.client import Platform, connect
+from aip.errors import PlatformUnavailable
+from aip.governance.audit import log_path, read
+from aip.settings import Home
+
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
+
+PATIENCE_S = 240
+
+
+@pytest.fixture(scope="module")
+def platform(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Platform]:
+    home = Home(tmp_path_factory.mktemp("frozen"))
+    try:
+        with connect(home, start=True, idle_stop_s=0) as found:
+            for want in (
+                found.orchestrator.want_broker,
+                found.orchestrator.want_effects,
+                found.orchestrator.want_bank,
+            ):
+                found.get(want())
+            until(lambda: {"broker", "effects", "bank"} <= beating(found).keys(), PATIENCE_S)
+            yield found
+    finally:
+        launcher.stop(home)
+
+
+def beating(platform: Platform) -> dict[str, int]:
+    pulses = read_pulses(platform.home.platform / "health")
+    return {one.name: one.pid for one in pulses if not one.is_starting}
+
+
+def is_ready(platform: Platform) -> bool:
+    with suppress(PlatformUnavailable):
+        platform.get(platform.orchestrator.ready())
+        return True
+    return False
+
+
+@contextmanager
+def frozen(platform: Platform, *names: str) -> Iterator[None]:
+    """Stop these processes. At the end of the block each must be dead, and in the audit log."""
+    processes = {name: psutil.Process(beating(platform)[name]) for name in names}
+    for process in processes.values():
+        process.send_signal(signal.SIGSTOP)
+    try:
+        yield
+        until(lambda: not any(map(is_alive, processes.values())), PATIENCE_S)
+    finally:
+        signal_all(processes.values(), "resume")
+
+    def noted() -> set[int]:
+        entries = read(log_path(platform.home.audit))
+        return {one["detail"]["pid"] for one in entries if one["kind"] == "process.killed_blocked"}
+
+    until(lambda: {one.pid for one in processes.values()} <= noted(), PATIENCE_S)
+
+
+def test_the_frozen_core_and_gateway_are_replaced_and_a_waiting_request_is_answered(
+    platform: Platform,
+) -> None:
+    port = free_port()
+    serving.up(
+        platform.home, serving.Deployment("aip.gateway.app:replica", ({"host": "127.0.0.1", "port": port},))
+    )
+    (gateway,) = until(
+        lambda: [name for name in beating(platform) if name.startswith("gateway-")], PATIENCE_S
+    )
+    core, before = ("broker", "checkpoint-0", "audit", "kill", "registry", "effects", "bank"), pids(platform)
+    with frozen(platform, *core, gateway):
+        until(lambda: not is_ready(platform), PATIENCE_S)
+        until(lambda: platform.status()["not_ready"], PATIENCE_S)
+        assert platform.get(platform.broker.ping.within(PATIENCE_S)(b"there")) == b"there"
+
+    def answers() -> bool:
+        with suppress(httpx.TransportError):
+            return httpx.get(f"http://127.0.0.1:{port}/v1/ready", timeout=60).is_success
+        return False
+
+    until(answers, PATIENCE_S)
+    after = pids(platform)
+    assert {name for name in before if after.get(name) != before[name]} == set(core)
+
+
+def test_an_orchestrator_and_a_node_agent_that_freeze_together_are_replaced(platform: Platform) -> None:
+    until(lambda: is_ready(platform), PATIENCE_S)
+    with frozen(platform, "orchestrator", "node-0"):
+        until(lambda: "orchestrator" in silent_processes(platform.home.platform / "health"), PATIENCE_S)
+    until(lambda: is_ready(platform), PATIENCE_S)
