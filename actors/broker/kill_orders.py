@@ -1,9 +1,9 @@
 """Accepted messages under kill orders: they wait for the lift (semantics K12).
 
-    an attempt meets an order, and the message             then
-    is a timer, or has waited for a person or a time       it waits
-    was in its line when the order came                    it waits
-    was at work for the first time, or was sent later      it ends as `refused`, and a person may send it again
+    an attempt meets an order, and the message                                        then
+    is of a run that has ended, or the order is an agent's own                        it ends as `refused`
+    is one that a person waits for in a conversation, and has not waited before       it ends as `refused`
+    is any other                                                                      it waits
 
 A message waits as sleeping work does: outside its line, where it neither expires nor holds up others. Its error names
 the order's target. It is tried again when that order changes, and each `AGAIN_S`, since its run may have ended.
@@ -18,6 +18,7 @@ from aip.governance.kill import LEVEL_RULES, KillCheck, KillOrder, Treatment
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import MAY_STOP_ANYTHING
 from aip.messaging import Message, Messages
+from aip.messaging.retries import person_waits
 
 from .guard import ATTEMPT_S
 from .project import ProjectMessages
@@ -45,14 +46,16 @@ class OrderWaits:
             is_held = self._clock() - progress.at >= ATTEMPT_S
             return self._sleep(pauses[0], 0.0) if pauses and is_held else error
         order = standing.get(str(error.details.get("target")))
-        is_tick = messages.is_set(message.key.partition("/")[0])
-        has_waited = is_tick or progress.since is not None or bool(progress.answers)
-        if order is None:  # Another node hears of a lift a moment later.
-            return PlatformUnavailable(error.message) if has_waited else error
+        is_awaited = message.id in messages.chats or person_waits(message)
+        may_wait = not is_awaited or progress.since is not None or bool(progress.answers)
+        if (
+            order is None
+        ):  # Another node hears of a lift a moment later. What an order has made void stays so.
+            return PlatformUnavailable(error.message, may_last=True) if may_wait else error
         is_of_agent = (
             not order.by.startswith(MAY_STOP_ANYTHING) and "/" in order.by
         )  # `ctx.stop` is for good.
-        if not is_of_agent and (has_waited or message.accepted_at <= order.at <= progress.at):
+        if not is_of_agent and (may_wait or message.accepted_at <= order.at <= progress.at):
             return self._sleep(order, AGAIN_S)
         return error
 

@@ -207,7 +207,7 @@ class Broker(Process):
                 labels.append((PLAN_SETTING, message.untrusted))
             project, payload = self.store.project(message.tenant), message.payload
             progress = project.messages.get(message.id)[1]
-            if answers or progress.failures or progress.since is not None:
+            if answers or progress.failures or progress.stalls or progress.since is not None:
                 labels.append((FIRST_DUE, repr(message.first_due_at)))
             if message.cancels:
                 labels.append((CANCEL, "1"))

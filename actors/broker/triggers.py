@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
+import msgspec
+
 from aip.errors import AIPError, NotFound
 from aip.projects import Role
 from aip.runtime.delivery.peer_identity import PEER
@@ -44,9 +46,14 @@ class BrokerTriggers:
         if known := project.messages.with_key(
             new.key
         ):  # A repetition may differ, and so may the plan by now.
+            project.delivery.wake(known)
             await project.journal.durable()
             return known
-        (made,) = await store.keep(store.guard.checked([new]))
+        (message,) = store.guard.checked([new])
+        if isinstance(message, AIPError):
+            raise message
+        limited = msgspec.structs.replace(message, attempts=trigger.attempts, within_s=trigger.within_s)
+        (made,) = await store.keep([limited])
         if isinstance(made, AIPError):
             raise made
         return made

@@ -29,6 +29,8 @@ class Trigger(msgspec.Struct, frozen=True):
     webhook: str = ""
     secret: str = ""
     events: tuple[str, ...] = ()
+    attempts: int = 0
+    within_s: float = 0.0
 
     def call(self, manifest: Mapping[str, Any], event: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
         """The capability and its arguments for an event. Raises `UnknownCapability` and `InvalidPayload`."""

@@ -34,6 +34,7 @@ from aip.orchestration.run_lifecycle import ENDED
 from aip.orchestration.schedules import Progress, Schedule
 from aip.projects import QuotaExceeded
 from aip.results.platform import ScheduleView
+from aip.runtime.outages import outside_cause
 from aip.settings import Home
 from aip.stored_runs import VIEW_FILE, last_view
 
@@ -75,6 +76,7 @@ class Schedules:
         self._note = note
         self._trigger = trigger
         self._resting: set[str] = set()  # Runs without a process that wait for a person.
+        self._troubles: dict[str, str] = {}  # By schedule. One that lasts for a day is audited once.
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
 
@@ -127,9 +129,12 @@ class Schedules:
                 # It waits for a run's end, which needs no notification.
                 wake_at = min(wake_at, time.time() + LOOK_S)
             entry.look_at = min(entry.look_at, wake_at)
+            self._troubles.pop(schedule.name, None)
         except (AIPError, OSError) as error:
             # What was not started is still owed.
-            self._note("schedule.trouble", schedule.name, {"error": str(error)[:1000]})
+            if self._troubles.get(schedule.name) != (trouble := str(error)[:1000]):
+                self._troubles[schedule.name] = trouble
+                self._note("schedule.trouble", schedule.name, {"error": trouble})
             entry.look_at = time.time() + LOOK_S
 
     async def _ended_runs(self, progress: Progress) -> set[str]:
@@ -163,6 +168,9 @@ class Schedules:
                 template = await asyncio.to_thread(read_spec, self._templates, schedule.template)
                 run = await self._submit(made(template, schedule, at, time.time()))
         except (UserError, Corrupt, QuotaExceeded) as error:
+            if outside_cause(error) and schedule.catch_up is not core.CatchUp.NONE:
+                self._keep(entry, msgspec.structs.replace(entry.progress, trouble=error.message[:1000]))
+                raise
             self._keep(entry, core.refused(entry.progress, at, error.message))
             self._note(
                 "schedule.not_started", schedule.name, {"at": core.stamp(at), "error": error.message[:1000]}

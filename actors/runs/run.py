@@ -735,11 +735,17 @@ class ActiveRun:
         run, state = self.run, self.machine.run.state
         if state is not RunState.SERVING and not (state is RunState.COMPENSATING and is_clean_up(envelope)):
             hint = f"aip resume {run}" if state is RunState.PAUSED else "see `aip run list`"
-            raise Unavailable(f"the service {self._plan.name} is {state} and answers no calls", hint=hint)
+            raise Unavailable(
+                f"the service {self._plan.name} is {state} and answers no calls",
+                hint=hint,
+                is_paused=state is RunState.PAUSED,
+            )
         if agent not in self._plan.serves:
             raise NotFound(f"an update has removed the agent {agent} from the service {self._plan.name}")
         if unit := self._ledger.used_up():
-            raise BudgetExceeded(f"the service {self._plan.name} has spent its budget of {unit_name(unit)}")
+            raise BudgetExceeded(
+                f"the service {self._plan.name} has spent its budget of {unit_name(unit)}", account=run
+            )
         self._sequence += 1
         self._busy_at_s = time.monotonic()  # Most calls are too short for `_has_waited` to see them.
         deadline = envelope.deadline or time.time() + self.site.limits.call_timeout_s

@@ -142,7 +142,9 @@ def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: 
             return None  # It fails with its own error, which no retry follows.
         check_room(messages)
     state, due_at = State.HELD if is_held else State.ASKING, min(one.due_at for one in kept)
-    return messages.move(id, state, now, error=kept[0].error, due_at=due_at, failures=0, lease="", waits=kept)
+    return messages.move(
+        id, state, now, error=kept[0].error, due_at=due_at, failures=0, stalls=0, lease="", waits=kept
+    )
 
 
 def _is_decided(wait: Wait, progress: Progress) -> bool:

@@ -11,9 +11,10 @@ import random
 from collections.abc import Awaitable, Callable, Container, Coroutine, Mapping, Sequence
 from typing import Any, TypeVar
 
-from ..errors import AIPError, Cancelled, PlatformUnavailable, to_record
+from ..errors import AIPError, Cancelled, DeadlineExceeded, PlatformUnavailable, to_record
+from ..runtime.backoff import asked_in
 from ..runtime.journal.records import Record
-from . import approvals, timers, views
+from . import approvals, retries, timers, views
 from .messages import ENDED, Line, Message, Messages, Progress, State, Written
 from .suspects import Suspects
 
@@ -86,12 +87,46 @@ class Delivery:
     def _end_attempt(self, id: str, outcome: Written) -> None:
         message, progress = self._messages.get(id)
         self.write(outcome)
+        if progress.stalls and progress.error and progress.state is State.WORKING:
+            self._wake_others(id, retries.cause_of(message, progress.error))
         if progress.waits or id in self._messages.pending:
             before, after = approvals.awaited(message, progress), approvals.awaited(*self._messages.get(id))
             for digest, asked in (before | after).items():
                 if (digest in before) != (digest in after):
                     kind = "approval.asked" if digest in after else "approval.withdrawn"
                     self._note(kind, id, views.audited(message, asked))
+
+    def _wake_others(self, id: str, cause: retries.Cause) -> None:
+        """Let some that have stalled for a cause follow a message that has got past it."""
+        if self._messages.get(id)[1].is_stalled:
+            return
+        woken = 0
+        for other in self._messages.stalled.longest(cause):
+            if (woken := woken + self.wake(other)) == retries.WOKEN_MAX:
+                return
+
+    def wake(self, id: str) -> bool:
+        """End the pause of a stalled message, unless its error has asked for it. Returns whether it has."""
+        (message, progress), now = self._messages.get(id), self._clock()
+        if not (progress.is_stalled and progress.error and progress.due_at > now):
+            return False
+        if now < progress.at + asked_in(progress.error.details):
+            return False
+        if progress.state is State.SCHEDULED:
+            self.write(self._messages.resume(id, now))
+        else:
+            self.write(self._messages.resume(id, now, due_at=0.0))
+        if (pause := self._pending.get(id)) is not None:
+            pause.cancel()
+        self.serve(message.line)
+        return True
+
+    def _expire(self, id: str) -> None:
+        """End a message whose written deadline has passed. It keeps the error for which it has waited."""
+        error = self._messages.get(id)[1].error or to_record(
+            DeadlineExceeded("the deadline of this message passed before an attempt could begin")
+        )
+        self._end_attempt(id, self._messages.stop(id, State.EXPIRED, self._clock(), error=error))
 
     def _note_clean_up(self, message: Message, progress: Progress) -> None:
         detail = {
@@ -149,7 +184,9 @@ class Delivery:
 
     def _end_wait(self, id: str) -> None:
         (message, progress), now = self._messages.get(id), self._clock()
-        if waits := approvals.waits_of(message, progress):
+        if now >= message.deadline:
+            self._expire(id)
+        elif waits := approvals.waits_of(message, progress):
             first = min(waits, key=lambda one: one.due_at)
             self.write(approvals.expire(self._messages, id, first, now))
             if asked := approvals.asked_in(first.error):
@@ -166,10 +203,7 @@ class Delivery:
             self._end_attempt(id, written)
         if cuts and (pending := self._pending.get(id)) is not None:
             pending.cancel()
-        if id in self._messages.chats or self._messages.clean_up_of(
-            id
-        ):  # A next turn may have waited for it.
-            self.serve(self._messages.get(id)[0].line)
+        self.serve(self._messages.get(id)[0].line)  # Its clean-up, or one that has waited for it.
 
     def refuse(self, id: str, error: AIPError) -> None:
         """End an open message as `cancel` does, but as refused."""
@@ -241,6 +275,9 @@ class Delivery:
 
     async def _attempt(self, message: Message, began: Progress) -> None:
         id = message.id
+        if self._clock() >= message.deadline:
+            self._expire(id)
+            return
         if self._messages.get(id)[1].state is not State.WORKING:  # Else a crash has interrupted it.
             self.write(self._messages.begin(id, self._clock()))
         attempt = await self._unless_cancelled(id, self._send(message, began.answers))

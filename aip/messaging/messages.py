@@ -4,28 +4,28 @@
     accepted     working                                        its turn, and the end of the pause after a failure
                  cancelled, expired                             a person; seven days
     working      done                                           the agent's answer
-                 accepted                                       an error that a retry may cure, up to five times
+                 accepted                                       an error that a retry may cure (`retries.py`)
                  failed, refused                                any other error; the guard
                  asking                                         a question of the agent
                  held                                           an approval, or an effect in doubt (`approvals.py`)
-                 scheduled                                      work that sleeps (`timers.py`)
-                 cancelled, expired                             a person; an error after seven days
+                 scheduled                                      work that sleeps (`timers.py`), or has stalled
+                 cancelled, expired                             a person; an error after seven days, or after its deadline
     asking       accepted                                       an answer
                  cancelled, expired                             a person; seven days
     held         accepted                                       an approval; for durable work also a denial, or its time
                  refused, expired, cancelled                    a denial; its time; a person
-    scheduled    accepted, cancelled                            its time; a person, or the agent that has set the timer
+    scheduled    accepted, cancelled, expired                   its time; a person, or the timer's agent; its deadline
     done, failed, refused, cancelled, expired                   nothing: each message ends once
 
 A message whose work has begun is also refused, in any open state, when its service ends.
 
 `Messages` is pure. Each method that changes something returns journal records, which the caller journals and applies
 (`apply`), so that a restarted process has the state of the last one. Messages that failed are the dead letters: a person can
-send them again, as new messages. An effect that is kept (`keep_s`) is tried again until its time is over, however often it fails.
-A message to a URL is tried for a day, as a webhook is. No attempt comes earlier than the last error has asked for.
+send them again, as new messages.
 
 **Order.** Messages of one sender to one recipient form a *line*. The first of a line is delivered, and tried again, before the
-next. A message that asks, is held or is scheduled is outside its line, and joins it at the end. All versions of an agent's code
+next. A message that asks, is held or is scheduled is outside its line, and joins it at the end; one that has stalled keeps
+its place (`retries.keeps_place`). All versions of an agent's code
 share a line, since a message names the version that was the newest when it was sent, and an upgrade gives it to another one.
 The turns of a chat wait for each other also outside their line (`chats.py`).
 
@@ -38,6 +38,7 @@ takes the place of its message in the line, or else the end. That of a chat's tu
 from __future__ import annotations
 
 import heapq
+import math
 import random
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -64,10 +65,7 @@ from ..errors import (
     to_record,
 )
 from ..ids import QUEUE, new_id
-from ..runtime import notifications
-from ..runtime.backoff import Backoff, asked_in, ends_chat_turn
 from ..runtime.guard.approval import Asked, Grant
-from ..runtime.guard.conversations import conversation_owner
 from ..runtime.guard.correction import corrections
 from ..runtime.guard.question import decode_answers, questions_in
 from ..runtime.journal.pages import Pages
@@ -75,10 +73,11 @@ from ..runtime.journal.records import Form, Lift, Record
 from ..runtime.new_message import Timer as Timer
 from ..settings import Home
 from . import topics, webhooks
-from .addresses import is_url, unversioned
-from .bugs import is_repeated_bug
+from .addresses import unversioned
 from .chat_log import Chat, Decision, Turn, call_of
 from .chats import CHAT, Chats, Stored
+from .retries import FAILURES_MAX as FAILURES_MAX
+from .retries import Stalls, cause_of, keeps_place, retry_after
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
@@ -89,8 +88,6 @@ OVERHEAD_BYTES = 1_000  # Of a message in memory beside its content.
 ANSWERED_BYTES_MAX = (
     16 * 2**20
 )  # Of the messages of answered turns. Their conversations have all that they say.
-FAILURES_MAX = 5  # The attempts after which a message is a dead letter.
-BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # 1, 4, 16 and 60 s: the restart of a process fits into it.
 KEPT_S = 7 * 86_400.0  # From acceptance until a message expires, and from its end until it is forgotten.
 RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sender.
 
@@ -125,7 +122,7 @@ NEXT: Mapping[State, frozenset[State]] = {
     | _STOPPED,
     State.ASKING: frozenset({State.ACCEPTED, State.REFUSED}) | _STOPPED,
     State.HELD: frozenset({State.ACCEPTED, State.REFUSED}) | _STOPPED,
-    State.SCHEDULED: frozenset({State.ACCEPTED, State.SCHEDULED, State.REFUSED, State.CANCELLED}),
+    State.SCHEDULED: frozenset({State.ACCEPTED, State.SCHEDULED, State.REFUSED}) | _STOPPED,
     **dict.fromkeys((State.DONE, State.FAILED, State.REFUSED, *_STOPPED), frozenset()),
 }
 _WAITS = State.HELD, State.ASKING, State.SCHEDULED
@@ -171,6 +168,12 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     session: str = ""  # Of the sending agent's work, whose labels hold for the recipient's (`runtime/guard/sessions.py`).
     untrusted: str = ""  # The setting of the sending agent's plan.
     cancels: Cancels | None = None  # Of a clean-up.
+    attempts: int = 0  # A written limit, for errors of any cause.
+    within_s: float = 0.0  # A written deadline: no attempt begins later after its acceptance.
+
+    @property
+    def deadline(self) -> float:
+        return self.accepted_at + self.within_s if self.within_s else math.inf
 
     @property
     def work_of(self) -> str:
@@ -222,6 +225,8 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since: float | None = None
     last: str = ""  # The last message of a timer that repeats.
     waits: tuple[Wait, ...] = ()  # They stay open while the work runs again.
+    stalls: int = 0  # Attempts that have met an outside cause, and are no `failures`.
+    is_stalled: bool = False  # It waits for the next attempt after such a one.
 
 
 def age_from(message: Message, progress: Progress) -> float:
@@ -293,6 +298,7 @@ class Messages:
         self.asking: dict[str, None] = {}
         self.pending: dict[str, None] = {}  # Those that wait for people, also while they are at work.
         self.scheduled: dict[str, None] = {}
+        self.stalled = Stalls()
         # A heap of those that wait until a time, with outdated entries.
         self._due: list[tuple[float, str]] = []
         self._set: dict[str, set[str]] = {}  # Timers that are not yet due, by sender without its version.
@@ -335,7 +341,8 @@ class Messages:
         if progress.state is State.HELD:
             has_begun = has_waited or any(one.code != ApprovalNeeded.code for one in errors)
         else:
-            has_begun = has_waited or progress.failures > 0 or progress.state in (State.WORKING, State.ASKING)
+            was_tried = progress.failures > 0 or progress.stalls > 0
+            has_begun = has_waited or was_tried or progress.state in (State.WORKING, State.ASKING)
         return has_begun and self.may_be_durable(message)
 
     def waiting(self) -> Mapping[str, int]:
@@ -351,10 +358,10 @@ class Messages:
         return self._lines.get(("", queue), ())
 
     def head(self, line: Line) -> tuple[Message, Progress] | None:
-        """The next message of a line, whether or not it is due."""
+        """The next message of a line, whether or not it is due. A line whose next one is scheduled has none."""
         for id in self._lines.get(line, ()):
             if not self.chats.is_behind(id):
-                return self.get(id)
+                return None if id in self.scheduled else self.get(id)
         return None
 
     def with_key(self, key: str) -> str:
@@ -491,23 +498,25 @@ class Messages:
         record = to_record(error)
         if isinstance(error, InputNeeded):
             return self.move(id, State.ASKING, now, error=record)
-        failures, age_s = progress.failures + 1, now - age_from(message, progress)
-        if is_url(message.recipient):
-            backoff = notifications.BACKOFF
-            is_last = bool(error.details.get("final")) or age_s >= notifications.AGE_MAX_S
-        else:
-            is_bug = is_repeated_bug(progress.error, record, bool(conversation_owner(message.recipient)))
-            backoff, is_last = BACKOFF, (failures >= FAILURES_MAX or is_bug) and not message.keep_s
-        if not error.retryable or is_last or (id in self.chats and ends_chat_turn(error.details)):
+        age_s, crowd = now - age_from(message, progress), self.stalled.crowd(cause_of(message, record))
+        retry = retry_after(
+            message, progress, record, rng, age_s=age_s, crowd=crowd, is_turn=id in self.chats
+        )
+        is_stall = retry is not None and retry.is_stall
+        counts = {"failures": progress.failures + (not is_stall), "stalls": progress.stalls + is_stall}
+        if retry is None:
             is_refusal = isinstance(error, Refused) and not error.retryable
-            return self.move(
-                id, State.REFUSED if is_refusal else State.FAILED, now, error=record, failures=failures
-            )
-        if age_s >= (message.keep_s or KEPT_S):
-            return self.stop(id, State.EXPIRED, now, error=record, failures=failures)
-        due_at = now + backoff.pause_after_s(failures, asked_in(error.details), rng)
-        state = State.SCHEDULED if message.cancels and message.cancels.is_turn else State.ACCEPTED
-        return self.move(id, state, now, error=record, failures=failures, due_at=due_at)
+            return self.move(id, State.REFUSED if is_refusal else State.FAILED, now, error=record, **counts)
+        if age_s >= (message.keep_s or KEPT_S) or now >= message.deadline:
+            return self.stop(id, State.EXPIRED, now, error=record, **counts)
+        # Callers that follow a message take `accepted` for a wait of seconds.
+        is_long = is_stall and (not error.retryable or counts["stalls"] >= FAILURES_MAX)
+        state = (
+            State.SCHEDULED if is_long or (message.cancels and message.cancels.is_turn) else State.ACCEPTED
+        )
+        return self.move(
+            id, state, now, error=record, due_at=now + retry.pause_s, is_stalled=is_stall, **counts
+        )
 
     def answer(self, id: str, answers: bytes, now: float) -> Written:
         """Go on with the answers to the agent's questions. Raises `UsageError` for a message that does not ask."""
@@ -524,6 +533,8 @@ class Messages:
         """Let a message that has waited join its line. One that is there already only takes the changes."""
         if (known := self._progress[id]).state not in _WAITS:
             return self.continued(id, msgspec.structs.replace(known, **changes))
+        if known.is_stalled:  # Its age goes on.
+            return self.move(id, State.ACCEPTED, now, due_at=0.0, is_stalled=True, **changes)
         return self.move(id, State.ACCEPTED, now, error=None, due_at=0.0, since=now, **changes)
 
     def continued(self, id: str, progress: Progress) -> Written:
@@ -606,6 +617,10 @@ class Messages:
         assert state in NEXT[known.state], f"{id}: {known.state} -> {state}"
         if known.waits and (state in ENDED or state is State.SCHEDULED):
             changes["waits"] = ()
+        if known.is_stalled:
+            changes.setdefault("is_stalled", False)
+        if "due_at" in changes:
+            changes["due_at"] = min(changes["due_at"], self._messages[id].deadline)
         return _PROGRESS, _encode((id, msgspec.structs.replace(known, state=state, at=now, **changes)))
 
     # The journal ----------------------------------------------------------------------------------------------------
@@ -713,6 +728,7 @@ class Messages:
         made = msgspec.structs.replace(
             message, id=own_id, accepted_at=now, key="", work=work, said=(), timer=None, cancels=cancels
         )
+        made = msgspec.structs.replace(made, attempts=0, within_s=0.0)
         progress = Progress(State.ACCEPTED, now, answers=ended.answers, approved=ended.approved, since=now)
         self._add([made], progress)
         self._join([made])
@@ -744,8 +760,10 @@ class Messages:
         self.on_change(id, progress)
 
     def _place(self, message: Message, progress: Progress) -> None:
-        """Keep a message in its line exactly while it is accepted or at work."""
+        """Keep a message in its line exactly while it is accepted, at work or stalled."""
         id, line = message.id, message.line
+        if progress.stalls:
+            self.stalled.place(message, progress)
         if progress.state is State.WORKING and progress.lease:
             self.taken[id] = None
         else:
@@ -756,7 +774,7 @@ class Messages:
             self.pending.pop(id, None)
         if progress.state in _WAITS or id in self.held or id in self.asking or id in self.scheduled:
             self._place_waiting(message, progress)
-        if progress.state in (State.ACCEPTED, State.WORKING):
+        if progress.state in (State.ACCEPTED, State.WORKING) or keeps_place(message, progress):
             if id not in self._lines.get(line, ()):
                 self._join([message])
             return

@@ -45,7 +45,9 @@ def sleep(messages: Messages, id: str, error: ErrorRecord, now: float) -> Writte
     """Let a message wait until its work wakes; None for any error but a sleep."""
     if (due_at := wakes_at(error, now)) is None:
         return None
-    return messages.move(id, State.SCHEDULED, now, error=error, due_at=due_at, failures=0, since=now)
+    return messages.move(
+        id, State.SCHEDULED, now, error=error, due_at=due_at, failures=0, stalls=0, since=now
+    )
 
 
 def accept(messages: Messages, message: Message) -> tuple[str, list[Written]]:

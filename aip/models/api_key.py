@@ -137,4 +137,4 @@ class ApiKey:
         if (error := reading.result()) is not None:
             # An error of its own for each call, and of a class that costs nothing.
             kind: type[ModelFailed] = Unreachable if isinstance(error, Unreachable) else Rejected
-            raise kind(error.message, hint=error.hint)
+            raise kind(error.message, hint=error.hint, is_of_key=True)

@@ -164,9 +164,10 @@ def test_queued_messages_keep_their_order_and_a_repeating_timer_goes_on(shop: Sh
     queued = [platform.send(ADA, {"text": text}, "note") for text in "abc"]
     until(shop.ledger.exists)
     platform.kill("plan:drill", "a drill")
-    shop.message(stopped, "refused")
+    shop.message(stopped, "scheduled")
+    platform.cancel_message(stopped)
     shop.message(queued[-1], "scheduled")
-    shop.message(platform.send(ADA, {"text": "late"}, "note"), "refused")
+    shop.message(platform.send(ADA, {"text": "late"}, "note"), "scheduled")
     (tick,) = until(
         lambda: [
             one for one in platform.messages("scheduled") if "clock" in one["sender"] and not one["every_s"]
@@ -174,7 +175,7 @@ def test_queued_messages_keep_their_order_and_a_repeating_timer_goes_on(shop: Sh
     )
     platform.lift("plan:drill")
     shop.message(platform.send(ADA, {"text": "d"}, "note"), "done")
-    assert shop.ledger.read_text().split() == ["stopped", *"abcd"]
+    assert shop.ledger.read_text().split() == ["stopped", *"abc", "late", "d"]
     shop.message(tick["message"], "done")
 
 

@@ -135,7 +135,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     if "triggers" in found:
         from .triggers import triggers
 
-        plan = replace(plan, triggers=tuple(triggers(found, plan.serves)))
+        plan = replace(plan, triggers=tuple(triggers(found, plan.serves, base.retry)))
     return plan
 
 

@@ -65,6 +65,7 @@ def _plan() -> Schema:
     trigger: Schema = dict.fromkeys(("agent", "capability", "prompt", "cron", "timezone", "secret"), text)
     trigger |= {"with": {"type": "object"}, "key": _text(v.PART_FORM), "webhook": {"enum": list(v.WEBHOOKS)}}
     trigger["events"] = {"type": "array", "items": text}
+    trigger |= {"attempts": _integer(1, v.ATTEMPTS_MAX), "deadline": _text(DURATION_FORM)}
     return {
         "apiVersion": {"const": v.API_VERSION},
         "kind": {"const": "Plan"},

@@ -6,13 +6,14 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 from ...errors import UsageError
+from ..plan import Retry
 from ..schedules import Schedule, checked
 from . import vocabulary as v
 from .reader import Section
 
 
-def triggers(plan: Section, agents: Collection[str]) -> Iterator[dict[str, Any]]:
-    """The fields of each `aip.actors.records.triggers.Trigger`."""
+def triggers(plan: Section, agents: Collection[str], base: Retry) -> Iterator[dict[str, Any]]:
+    """The fields of each `aip.actors.records.triggers.Trigger`. `base` is the `retry` of the plan's `defaults`."""
     reader = plan.reader
     if "tasks" in plan:
         plan.problem("triggers", "plan.value", "only a service has triggers", "use `aip schedule create`")
@@ -37,6 +38,9 @@ def triggers(plan: Section, agents: Collection[str]) -> Iterator[dict[str, Any]]
             "events": [text for text, _ in found.texts("events")],
             "arguments": has_arguments and reader.constant(found["with"], found.path("with")),
             "key": found.text("key", v.PART_FORM, "use a-z, digits, - and _"),
+            "attempts": found.integer("attempts", 1, v.ATTEMPTS_MAX)
+            or (_has_attempts(plan) and base.attempts),
+            "within_s": found.duration_s("deadline"),
             **{key: found.text(key) for key in ("capability", "prompt", "cron", "timezone")},
         }
         try:
@@ -45,3 +49,13 @@ def triggers(plan: Section, agents: Collection[str]) -> Iterator[dict[str, Any]]
         except UsageError as error:
             reader.problem("plan.value", node, f"triggers.{name}.{error.message}", error.hint)
         yield {"name": name, **{key: value for key, value in fields.items() if value}}
+
+
+def _has_attempts(plan: Section) -> bool:
+    """Whether `defaults.retry.attempts` is written. Its default is one for tasks."""
+    value: Any = plan.entries
+    for key in ("defaults", "retry", "attempts"):
+        if not isinstance(value, dict) or key not in value:
+            return False
+        value = value[key].value
+    return True

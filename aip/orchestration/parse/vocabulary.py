@@ -51,6 +51,8 @@ KNOWN: dict[str, dict[str, str]] = {
         "webhook": "The kind of signature: standard, github, stripe or slack.",
         "secret": "The signing secret: secret:NAME.",
         "events": "The types of events to handle, such as invoice.*; all if left out.",
+        "attempts": "How many attempts an event gets, whatever fails them. If left out, it waits for the end of an outage.",
+        "deadline": "No attempt begins later after the event has come, such as 1h.",
     },
     "schedule": {
         "plan": "A plan with tasks in the same folder.",

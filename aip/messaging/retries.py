@@ -1,0 +1,141 @@
+"""What follows an attempt that has ended in an error: another one, a stall, or the end (semantics Q17, Q18). Pure.
+
+    the error                                            the message
+    has an outside cause (`runtime/outages.py`)          *stalls*: it is tried until it expires, and no failure is counted
+    is an answer of a model that broke off               is tried `COSTLY_FAILURES_MAX` times, since each may be paid for
+    is any other that a retry may cure                   is tried `FAILURES_MAX` times, and twice for a bug (`bugs.py`)
+    is none of these                                     ends
+
+A message does not stall if a person waits for it in a conversation. Written `attempts` count every error. An effect that is kept
+(`keep_s`) is tried until its time is over, and a message to a URL for a day. No attempt comes earlier than its last error asks.
+
+**Pauses.** That of a stalled message grows with its attempts and its age, and with the *crowd* of those that stall for the same
+cause, so that an endpoint that is down gets about two attempts a second however many wait. Each one that gets through wakes
+`WOKEN_MAX` others, so the crowd is soon gone.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from itertools import islice
+from typing import TYPE_CHECKING, NamedTuple
+
+from ..errors import ErrorRecord
+from ..ids import base_type
+from ..runtime import notifications
+from ..runtime.backoff import Backoff, asked_in, ends_chat_turn
+from ..runtime.guard.conversations import conversation_owner
+from ..runtime.outages import COSTLY, outside_cause
+from .addresses import is_url
+from .bugs import is_repeated_bug
+
+if TYPE_CHECKING:
+    from .messages import Message, Progress
+
+FAILURES_MAX = 5  # The attempts after which a message is a dead letter.
+BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # 1, 4, 16 and 60 s: the restart of a process fits into it.
+COSTLY_FAILURES_MAX = 12
+COSTLY_BACKOFF = Backoff(initial_s=1.0, factor=4.0, max_s=900.0)  # Twelve attempts span an hour and a half.
+STALL_BACKOFF = Backoff(initial_s=1.0, max_s=30.0)
+AGE_SHARE = (
+    0.05  # An old message pauses for this share of its age: each attempt reads and adds to its records.
+)
+STALL_PAUSE_S_MAX = 900.0  # About 800 attempts in seven days.
+CROWD_SPACING_S = 0.5
+CROWD_PAUSE_S_MAX = 3_600.0
+WOKEN_MAX = 4
+LOOKED_AT_MAX = 100  # For messages to wake.
+
+Cause = tuple[str, str]  # A type of agents, and the account that is spent, if that is the cause.
+
+
+class Retry(NamedTuple):
+    pause_s: float
+    is_stall: bool = False
+
+
+def person_waits(message: Message) -> bool:
+    """Whether a person has sent a message to their own conversation, as chats, A2A and ACP do."""
+    is_sent_now = message.sender.startswith("client/") and not message.cancels
+    return is_sent_now and bool(conversation_owner(message.recipient))
+
+
+def retry_after(
+    message: Message,
+    progress: Progress,
+    error: ErrorRecord,
+    rng: random.Random,
+    *,
+    age_s: float,
+    crowd: int,
+    is_turn: bool,
+) -> Retry | None:
+    """The next attempt after one that has ended in `error`; None if the message ends."""
+    failures, asked_s = progress.failures + 1, asked_in(error.details)
+    if message.attempts and failures + progress.stalls >= message.attempts:
+        return None
+    if is_turn and ends_chat_turn(error.details):
+        return None
+    is_patient = not (is_turn or person_waits(message) or message.keep_s or is_url(message.recipient))
+    if is_patient and outside_cause(error):
+        least_s = max(
+            min(age_s * AGE_SHARE, STALL_PAUSE_S_MAX), min(crowd * CROWD_SPACING_S, CROWD_PAUSE_S_MAX)
+        )
+        own_s = max(STALL_BACKOFF.plain_s(progress.stalls + 1), least_s)
+        return Retry(Backoff(own_s, max_s=own_s).pause_after_s(1, asked_s, rng), is_stall=True)
+    if is_url(message.recipient):
+        backoff = notifications.BACKOFF
+        is_last = bool(error.details.get("final")) or age_s >= notifications.AGE_MAX_S
+    else:
+        is_costly = is_patient and error.code in COSTLY
+        backoff, most = (COSTLY_BACKOFF, COSTLY_FAILURES_MAX) if is_costly else (BACKOFF, FAILURES_MAX)
+        is_bug = is_repeated_bug(progress.error, error, bool(conversation_owner(message.recipient)))
+        is_last = (failures >= (message.attempts or most) or is_bug) and not message.keep_s
+    return Retry(backoff.pause_after_s(failures, asked_s, rng)) if error.retryable and not is_last else None
+
+
+def keeps_place(message: Message, progress: Progress) -> bool:
+    """Whether a message that is scheduled holds up its line, which a stalled one does for the sake of their order.
+
+    It does not if the later ones may be those of other persons, with budgets of their own, or the turns of a chat.
+    """
+    if not progress.is_stalled or progress.error is None or conversation_owner(message.recipient):
+        return False
+    is_personal = str(progress.error.details.get("budget")).startswith("per_person")
+    return not is_personal or message.sender.startswith("client/")
+
+
+def cause_of(message: Message, error: ErrorRecord) -> Cause:
+    account = error.details.get("account") if outside_cause(error) == "budget" else None
+    return base_type(message.recipient), str(account or "")
+
+
+class Stalls:
+    """The ids of the stalled messages, by their cause."""
+
+    def __init__(self) -> None:
+        self._crowds: dict[Cause, dict[str, None]] = {}
+        self._causes: dict[str, Cause] = {}
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._causes)
+
+    def __len__(self) -> int:
+        return len(self._causes)
+
+    def place(self, message: Message, progress: Progress) -> None:
+        if (before := self._causes.pop(message.id, None)) is not None:
+            del self._crowds[before][message.id]
+            if not self._crowds[before]:
+                del self._crowds[before]
+        if progress.is_stalled and progress.error is not None:
+            cause = self._causes[message.id] = cause_of(message, progress.error)
+            self._crowds.setdefault(cause, {})[message.id] = None
+
+    def crowd(self, cause: Cause) -> int:
+        return len(self._crowds.get(cause, ()))
+
+    def longest(self, cause: Cause) -> list[str]:
+        """Those whose last attempts are longest ago."""
+        return list(islice(self._crowds.get(cause, ()), LOOKED_AT_MAX))
