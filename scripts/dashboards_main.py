@@ -91,6 +91,11 @@ DASHBOARDS: dict[str, tuple[str, Sequence[Panel]]] = {
             Panel("Effects by outcome", "ops", by("outcome", "rate(aip_effects_total[$__rate_interval])")),
             Panel("Effects under way in the gateway", "short", total("aip_effects_under_way")),
             Panel("Effects that are kept", "short", by("connector", "aip_effects_kept")),
+            Panel(
+                "Messages that have failed or stalled",
+                "short",
+                [("sum(aip_messages_failed)", "failed"), ("sum(aip_messages_stalled)", "stalled")],
+            ),
             Panel("Speakers and policies refused", "ops", rate("aip_speakers_refused_total", "aip_policies_refused_total")),
             Panel("How far the audit log is behind", "s", [("max by (node) (aip_audit_lag_seconds)", "{{node}}")]),
             Panel("Entries not signed yet", "short", total("aip_audit_unsigned")),

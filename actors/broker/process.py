@@ -4,7 +4,7 @@
     deliver    guard, as the sender → call by a client cell, on behalf of the sender's person → journal
 
 `store.py` accepts, and this module delivers. `guard.py` has the checks, `requests.py` what people and protocols ask of the
-broker, `approvals.py` their decisions, `chat.py` their conversations.
+broker, `approvals.py` their decisions, `failed_work.py` their retries, `chat.py` their conversations.
 
 Each project has a journal of its own in `state/broker`, so that one cannot fill the other's, and its size is the project's. The
 process lives from its first use on. Its client cell, which keeps a platform up, leaves when no message waits in a line or for a
@@ -62,6 +62,7 @@ from .approvals import BrokerApprovals
 from .chat import BrokerChat
 from .ended_services import EndedServices
 from .expiry import BrokerExpiry
+from .failed_work import FailedWork
 from .file_requests import FileRequests
 from .guard import ATTEMPT_S, LOOK_EVERY_S
 from .kept_effects import EFFECTS, KeptEffects
@@ -86,19 +87,21 @@ class Broker(Process):
         await store.open()
         self._places = KeyedSemaphore(AT_ONCE)
         approvals, self._kept_effects = BrokerApprovals(self, store), KeptEffects(self, store)
+        self._failed_work = FailedWork(self, store)
         parts = BrokerRequests(self, store), BrokerChat(self, store, approvals), BrokerExpiry(store.projects)
         self.methods |= handlers_of(
             store,
             approvals,
             self._kept_effects,
             FileRequests(store),
-            BrokerTriggers(store),
+            self._failed_work,
+            BrokerTriggers(store, self._failed_work),
             EndedServices(store, self.site.home),
             *parts,
         )
 
     def measures(self) -> Iterable[Measure]:
-        return self._kept_effects.measures()
+        return *self._kept_effects.measures(), *self._failed_work.measures()
 
     def begin(self) -> None:
         self.task(with_room(self._upkeep))
@@ -151,6 +154,7 @@ class Broker(Process):
             project.delivery.write(*written)
             await asyncio.sleep(EXPIRE_PAUSE_S)
             await project.journal.keep_up()
+        project.messages.events.expire(self.clock())
         await project.files.erase_released()
         unfinished = (one for one, progress in project.messages.listed() if progress.state is not State.DONE)
         await project.files.sweep(lambda: {one.sender for one in unfinished})

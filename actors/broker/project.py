@@ -24,6 +24,7 @@ from aip.messaging import (
 )
 from aip.messaging.messages import FORM, Line, Written, progress_then
 from aip.messaging.webhooks import Webhooks
+from aip.projects import DEFAULT
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.notifications import Delivery as Notifications
@@ -53,6 +54,7 @@ class ProjectMessages:
         sender: WebhookSender,
     ) -> None:
         self._clock, self._sender = broker.clock, sender
+        self.tenant = "" if path.name == DEFAULT else path.name
         self.messages = Messages()
         self.updates = Updates(self.messages, broker.clock)
         self._changed: asyncio.Event | None = None  # For those who wait.

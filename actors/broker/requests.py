@@ -7,13 +7,10 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import msgspec
-
 from aip.errors import AIPError, NotFound, UsageError
 from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.addresses import is_url
-from aip.messaging.chat_log import Turn
 from aip.messaging.chats import REMOVED_AT_ONCE_MAX
 from aip.messaging.messages import ENDED, Message, Progress, State
 from aip.messaging.topics import Subscription
@@ -31,7 +28,6 @@ from aip.runtime import codec
 from aip.runtime.guard.conversations import is_of
 from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.question import decode_answers, encode_answers
-from aip.runtime.waits import DIVERGED
 
 from ..base.process import Process
 from ..clients.broker import BrokerClient
@@ -148,52 +144,6 @@ class BrokerRequests:
         project.delivery.cancel(id)
         await project.journal.durable()
         return await self._show(id, tenant)
-
-    @handles(BrokerClient.retry)
-    async def _retry(
-        self, id: str, tenant: str | None = None, budget: str = "", fresh: bool = False
-    ) -> MessageView:
-        project = self._store.find(id, tenant)
-        if not fresh:
-            await _after_clean_up(project, id)
-        project = self._store.find(id, tenant)
-        again = project.messages.again(id, self._broker.clock(), self._broker.rng, budget)
-        error = project.messages.get(id)[1].error
-        if fresh and again.cancels:
-            raise UsageError(
-                f"message {id} is the clean-up of {again.cancels.id}, and needs the records of that work",
-                hint="leave out --fresh",
-            )
-        if fresh:
-            again = msgspec.structs.replace(again, work="", key=f"{id}/fresh")
-        elif again.cancels or (error is not None and error.code == DIVERGED):
-            again = await self._continued(project, id, again)
-        (made,) = await self._store.keep([again])
-        if isinstance(made, AIPError):
-            raise made
-        return await self._show(made, tenant)
-
-    async def _continued(self, project: ProjectMessages, id: str, again: Message) -> Message:
-        """Accept the retry of a clean-up, or of work whose steps have diverged, with its decisions, and a turn's history."""
-        messages, types, written = project.messages, self._store.types, []
-        await types.read([again.recipient])
-        message, before = self._store.find(id, None).messages.get(id)
-        if known := messages.with_key(again.key):
-            return messages.get(known)[0]
-        if id in messages.chats:
-            payload = project.turns.arguments(message, types.manifest(type_of(message.recipient)))
-            again, (chat, turn) = msgspec.structs.replace(again, payload=payload), messages.chats.turn(id)
-            written = messages.chats.send(
-                chat, again.recipient, Turn(again.id, turn.prompt, again.accepted_at)
-            )
-        now = again.accepted_at
-        since = now if again.cancels else None
-        progress = Progress(
-            State.ACCEPTED, now, answers=before.answers, approved=before.approved, since=since
-        )
-        await project.commit(*messages.accept(again), messages.continued(again.id, progress), *written)
-        project.delivery.serve(again.line)
-        return again
 
     @handles(BrokerClient.answer)
     async def _answer(
@@ -357,14 +307,3 @@ class BrokerRequests:
 def _is_listed(one: tuple[Message, Progress]) -> bool:
     """A clean-up that is done needs no person."""
     return not (one[0].cancels and one[1].state is State.DONE)
-
-
-async def _after_clean_up(project: ProjectMessages, id: str) -> None:
-    """Raises `UsageError` unless the clean-up of a message ends soon: it would cancel the work that a retry continues."""
-    if found := project.messages.clean_up_of(id):
-        await project.updates.settled(found[0].id, WAIT_S)
-    if (found := project.messages.clean_up_of(id)) and found[1].state not in ENDED:
-        raise UsageError(
-            f"the clean-up of message {id} has not ended: it is {found[1].state}",
-            hint=f"see what it waits for: aip messages show {found[0].id}; or start new work with --fresh",
-        )

@@ -17,11 +17,13 @@ from ..clients.broker import BrokerClient
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.request import handles
 from ..records.triggers import find
+from .failed_work import FailedWork
 from .store import MessageStore
 
 
 class BrokerTriggers:
-    def __init__(self, store: MessageStore) -> None:
+    def __init__(self, store: MessageStore, failed_work: FailedWork) -> None:
+        self._failed_work = failed_work
         self._store = store
 
     @handles(BrokerClient.trigger)
@@ -43,12 +45,9 @@ class BrokerTriggers:
             )
             new = cell.new_message(to, arguments, capability, by=person, person=claims, tenant=tenant, key=id)
         project = store.project(tenant)
-        if known := project.messages.with_key(
-            new.key
-        ):  # A repetition may differ, and so may the plan by now.
-            project.delivery.wake(known)
-            await project.journal.durable()
-            return known
+        # A repetition may differ, and so may the plan by now.
+        if known := project.messages.with_key(new.key) or project.messages.events.message(new.key):
+            return await self._failed_work.redelivered(project, known)
         (message,) = store.guard.checked([new])
         if isinstance(message, AIPError):
             raise message

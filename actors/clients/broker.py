@@ -15,6 +15,7 @@ import msgspec
 from aip.errors import AIPError, ErrorRecord, from_record
 from aip.runtime.batcher import Batcher
 from aip.runtime.envelope import Envelope
+from aip.runtime.failure_selection import Selection
 from aip.runtime.new_message import NewMessage
 
 from ..ipc.request import idempotent
@@ -23,11 +24,13 @@ from .orchestrator import OnDemandClient, OrchestratorClient
 if TYPE_CHECKING:
     from aip.results.chat import ConversationRow, ConversationView, TurnEvent, TurnView
     from aip.results.messages import (
+        FailureRow,
         MessageDecision,
         MessagePage,
         MessageRow,
         MessageUpdate,
         MessageView,
+        Retried,
         SubscriptionView,
         TakenMessage,
         WaitingMessage,
@@ -183,7 +186,23 @@ class BrokerClient(OnDemandClient):
     async def retry(
         self, id: str, tenant: str | None = ..., budget: str = ..., fresh: bool = ...
     ) -> MessageView:
-        """Send an ended message again, as a new one, for which the person who does so pays."""
+        """Send an ended message again, as a new one, for which the person who does so pays. One that has stalled is woken."""
+
+    @idempotent
+    async def failures(self, chosen: Selection, tenant: str | None = ...) -> list[FailureRow]:
+        """The dead letters, and the messages that have stalled for long, by cause and agent. The latest come first."""
+
+    @idempotent
+    async def retry_failed(
+        self, chosen: Selection, by: str, tenant: str | None = ..., budget: str = ...
+    ) -> Retried:
+        """`retry` these dead letters in the order of their acceptance, and wake stalled messages. `by` is for the audit log."""
+
+    @idempotent
+    async def dismiss_failed(
+        self, chosen: Selection, by: str, tenant: str | None = ..., id: str = ...
+    ) -> int:
+        """Take these dead letters off the list, or only the one with this `id`: how many there were."""
 
     @idempotent
     async def answer(
@@ -378,4 +397,4 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def trigger(self, tenant: str, service: str, name: str, event: dict[str, Any]) -> str:
-        """Accept the message for an event of a trigger, durably, and return its id. One `id` of an event is one message."""
+        """Accept the message for an event of a trigger, durably, and return its id. A redelivery gets the same, or its retry."""

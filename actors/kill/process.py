@@ -6,7 +6,7 @@ down.
 
     follow     the fence → the queue of notifications, at once; → the audit log, as soon as that accepts them
     deliver    the queue → webhooks and mail (`notify:` of aip.yaml), each receiver on its own
-    announce   approvals, effects in doubt and spent budgets → a second queue, if a receiver wants them
+    announce   approvals, effects in doubt, spent budgets and failed messages → a second queue, if a receiver wants them
     watch      events → detectors (`kill:` of aip.yaml) → orders
     site       headquarters' orders → the fence (`site:` of aip.yaml)
     lease      other nodes: their orders → the fence; orders in force, and a lease of at most 2 s → the nodes

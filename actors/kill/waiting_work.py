@@ -12,6 +12,7 @@ from aip.governance.notify.waiting import Waiting
 from aip.ids import name_in_plan, name_of_key, plain_type
 from aip.projects import DEFAULT
 from aip.results.runs import RunView
+from aip.runtime.failure_selection import Selection, failure_id
 from aip.runtime.ports import CellLost, NotSent
 from aip.stored_runs.index import RunIndex
 from aip.stored_runs.listing import RunList
@@ -23,6 +24,7 @@ from ..clients.run import RunClient
 from ..clients.shard import ShardClient
 
 ASK_S = 5.0
+FAILED_AGAIN_S = 3_600.0  # Further failures of one cause are news once in each such period.
 _AWAY = (AIPError, NotSent, CellLost, OSError)
 
 
@@ -36,7 +38,7 @@ class WaitingWork:
     async def read(self) -> tuple[list[Waiting], str]:
         """All that waits, and the error of a source that could not be read."""
         found, problem = list[Waiting](), ""
-        for source in (self._of_runs, self._of_messages, self._doubts):
+        for source in (self._of_runs, self._of_messages, self._failures, self._doubts):
             try:
                 found += [one async for one in source()]
             except Exception as error:  # noqa: BLE001 - it is audited, and must not end the kill switch's process
@@ -83,6 +85,13 @@ class WaitingWork:
                     else _name(sender)
                 )
                 yield _approval(id, one["project"] or DEFAULT, "a message", by, one)
+
+    async def _failures(self) -> AsyncIterator[Waiting]:
+        for one in await self._broker.failures(Selection()) if (self._home.state / "broker").exists() else ():
+            facts = {"cause": one["cause"], "count": one["count"], "message": one["messages"][0]}
+            period = one["last_at"] // FAILED_AGAIN_S if one["kind"] == "failed" else None
+            project = one["project"] or DEFAULT
+            yield Waiting(one["kind"], failure_id(one), project, one["agent"], facts, None, (project, period))
 
     async def _doubts(self) -> AsyncIterator[Waiting]:
         for one in await ShardClient(self._peers, timeout_s=ASK_S).doubts():

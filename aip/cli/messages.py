@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..errors import UsageError
+from ..errors import AIPError, UsageError
 from ..ids import is_channel
 from ..runtime.waits import how_to_resolve
 from .framework import text
-from .framework.arguments import DURATION, collect_inputs, input_option, parse_arguments
+from .framework.arguments import DURATION, TIME, collect_inputs, input_option, parse_arguments
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Json, Session
@@ -57,6 +57,15 @@ TAKEN = (
     Column("FROM", lambda row: row["sender"]),
     Column("CONTENT", lambda row: text.line(text.compact_json(row["content"]))),
 )
+FAILED = (
+    Column("KIND", lambda row: row["kind"]),
+    Column("CAUSE", lambda row: row["cause"]),
+    Column("AGENT", lambda row: row["agent"]),
+    Column("COUNT", lambda row: row["count"], right=True),
+    Column("SINCE", lambda row: text.moment(row["first_at"])),
+    Column("LATEST", lambda row: row["messages"][0]),
+    Column("ERROR", lambda row: text.line(row["error"])),
+)
 SUBSCRIPTIONS = (
     Column("TOPIC", lambda row: row["topic"]),
     Column("TO", lambda row: row["to"]),
@@ -70,7 +79,7 @@ SUBSCRIPTIONS = (
     cls=CommandGroup,
     examples="""
     aip messages send greeter/ada -i name=Ada
-    aip messages list --state failed
+    aip messages failed
     """,
 )
 def messages() -> None:
@@ -130,7 +139,7 @@ def _arguments(session: Session, platform: PlatformAPI, target: str, capability:
 )
 @click.option("--state", type=click.Choice(STATES), help="Only messages in this state.")
 def list_messages(session: Session, state: str | None) -> None:
-    """List messages, newest first. Those that failed are the dead letters."""
+    """List messages, newest first. `aip messages failed` has those that need a person."""
     with session.platform() as platform:
         rows = platform.messages(state or "")
     show_rows(session, rows, COLUMNS, nothing="no messages")
@@ -165,14 +174,119 @@ def cancel(session: Session, message: str) -> None:
     show_value(session, shown, lambda: session.say(f"{message} is cancelled{more}"))
 
 
-@messages.command("retry", examples="aip messages retry m-01jd3q8k2m5n7p9r0s")
-@click.argument("message")
-@click.option("--fresh", is_flag=True, help="Start it as new work, which repeats its effects.")
-def retry(session: Session, message: str, fresh: bool) -> None:
-    """Resend a message that ended without an answer, and print the new message's id."""
+def _selecting(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that select failed messages."""
+    for option in (
+        click.option(
+            "--until",
+            "until_s",
+            type=TIME,
+            default=0.0,
+            metavar="TIME",
+            help="Only those that failed up to then.",
+        ),
+        click.option(
+            "--since",
+            "since_s",
+            type=TIME,
+            default=0.0,
+            metavar="TIME",
+            help="Only those that failed since then: 2h, or a date.",
+        ),
+        click.option(
+            "--agent",
+            default="",
+            metavar="NAME",
+            help="Only those to SERVICE.AGENT, or to any agent of SERVICE.",
+        ),
+        click.option(
+            "--cause",
+            default="",
+            metavar="CODE",
+            help="Only this error code, or its beginning, such as model.",
+        ),
+    ):
+        command = option(command)
+    return command
+
+
+def _check_named(message: str | None, of_all: bool, chosen: Json) -> None:
+    if bool(message) == (of_all or any(chosen.values())):
+        raise UsageError(
+            "name either one MESSAGE, or several with --cause, --agent, --since, --until or --all",
+            hint="`aip messages failed` lists them",
+        )
+
+
+@messages.command(
+    "failed",
+    examples="""
+    aip messages failed
+    aip messages failed --agent shop --since 2h -o json
+    """,
+)
+@_selecting
+def failed(session: Session, **chosen: Any) -> None:
+    """List the dead letters by cause and agent, and the messages that have stalled for ten minutes."""
     with session.platform() as platform:
-        shown = platform.retry_message(message, fresh=fresh)
-    show_value(session, shown, lambda: session.write(shown["message"]))
+        rows = platform.failed_messages(**chosen)
+    show_rows(session, rows, FAILED, nothing="no message has failed")
+
+
+@messages.command(
+    "retry",
+    examples="""
+    aip messages retry m-01jd3q8k2m5n7p9r0s
+    aip messages retry --cause model.rejected
+    aip messages retry --agent shop --since 2h
+    """,
+)
+@click.argument("message", required=False)
+@_selecting
+@click.option("--all", "of_all", is_flag=True, help="All dead letters.")
+@click.option("--fresh", is_flag=True, help="Start one MESSAGE as new work, which repeats its effects.")
+def retry(session: Session, message: str | None, of_all: bool, fresh: bool, **chosen: Any) -> None:
+    """Resend a message that ended without an answer and print the new one's id, or resend all of a cause or period.
+
+    Durable work goes on from its records. Stalled messages are tried at once. It fails if a dead letter could not be resent.
+    """
+    _check_named(message, of_all, chosen)
+    if fresh and not message:
+        raise UsageError("--fresh repeats effects, so it takes one MESSAGE", hint="leave out --fresh")
+    with session.platform() as platform:
+        if message:
+            shown = platform.retry_message(message, fresh=fresh)
+            show_value(session, shown, lambda: session.write(shown["message"]))
+            return
+        done = platform.retry_messages(**chosen)
+    told = f"{done['retried']:,} retried" + (f", {done['woken']:,} woken" if done["woken"] else "")
+    if done["left"]:
+        raise AIPError(
+            f"{told}, {done['left']:,} left: {done['problem']}", hint="repeat this command", **done
+        )
+    show_value(session, done, lambda: session.say(told))
+
+
+@messages.command(
+    "dismiss",
+    examples="""
+    aip messages dismiss m-01jd3q8k2m5n7p9r0s
+    aip messages dismiss --cause refused.denied
+    """,
+)
+@click.argument("message", required=False)
+@_selecting
+@click.option("--all", "of_all", is_flag=True, help="All dead letters.")
+def dismiss(session: Session, message: str | None, of_all: bool, **chosen: Any) -> None:
+    """Give dead letters up. They leave the lists and the alert, and a redelivery no longer revives them."""
+    _check_named(message, of_all, chosen)
+    with session.platform() as platform:
+        count = platform.dismiss_messages(message or "", **chosen)
+    if message and not count:
+        raise UsageError(
+            f"message {message} is no dead letter of yours", hint=f"see aip messages show {message}"
+        )
+    show_value(session, {"dismissed": count}, lambda: session.say(f"{count:,} dismissed"))
 
 
 @messages.command(

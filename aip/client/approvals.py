@@ -7,6 +7,8 @@
                MESSAGE/QUESTION       the broker
     budget     RUN                    `resume`, with a larger budget
     doubt      e-…                    `resolve`, at the checkpoint shard
+    failed     failed:CAUSE:AGENT     a retry or a dismissal, at the broker
+    stalled    stalled:CAUSE:AGENT    the end of its cause
 
 An id names one approval, never the next of the same work, so a late or repeated decision changes nothing. The run and the broker
 check the person's role when they decide; `mine` in the list follows the same rule.
@@ -22,14 +24,24 @@ from typing import TYPE_CHECKING, Any
 
 from ..errors import AIPError, Denied, NotFound, UsageError
 from ..ids import name_in_plan, name_of_key, plain_type
+from ..runtime.failure_selection import failure_id
 from ..runtime.guard.approvers import PENDING_HINT, approving_role, check_answer
 from ..runtime.guard.restore_note import warned
 from ..runtime.waits import DOUBT, not_a_decision
 from ..settings import Home
 
 if TYPE_CHECKING:
-    from ..results.approvals import ApprovalRow, Asked, BudgetRow, BudgetStatus, Decided, DoubtRow, Resolved
-    from ..results.messages import WaitingMessage
+    from ..results.approvals import (
+        ApprovalRow,
+        Asked,
+        BudgetRow,
+        BudgetStatus,
+        Decided,
+        DoubtRow,
+        FailedRow,
+        Resolved,
+    )
+    from ..results.messages import FailureRow, WaitingMessage
     from ..results.runs import RunRow
     from ..runtime.state.doubt import Doubt
     from .local import Platform
@@ -151,6 +163,26 @@ def how_to_raise(run: str, status: Mapping[str, Any] | None) -> str:
     return f"aip resume {run} --budget {status['budget'].removesuffix('_micro') if status else 'UNIT'}=AMOUNT"
 
 
+def of_failure(failure: FailureRow) -> FailedRow:
+    kind, count = failure["kind"], failure["count"]
+    some = "1 message" if count == 1 else f"{count:,} messages"
+    told = f"{some} to {failure['agent']} {kind} ({failure['cause']}). {failure['error']}"
+    return {
+        **_asked(
+            failure_id(failure), kind, {"question": told.strip(), "expires_at_s": failure["expires_at"]}
+        ),
+        "project": failure["project"],
+        "requested_by": "",
+        "since_s": failure["first_at"],
+        "mine": True,
+        "failure": failure,
+    }
+
+
+def how_to_retry(failure: Mapping[str, Any]) -> str:
+    return f"aip messages retry --cause {failure['cause']} --agent {failure['agent']}"
+
+
 def of_gate(run: str, gate: Mapping[str, Any]) -> Asked:
     """The part of a row that a gate of a run's view has."""
     if "doubt" in gate:
@@ -250,6 +282,8 @@ def decide(
     of, _, name = id.partition("/")
     if (doubt := name if is_of_message(of) else of).startswith(DOUBT):
         raise not_a_decision(doubt)
+    if id.startswith(("failed:", "stalled:")):
+        raise UsageError(f"{id[:120]} is neither approved nor denied", hint="see `aip messages retry --help`")
     if not name:
         raise UsageError(
             f"{id[:80]!r} is not the id of an approval", hint="take its whole id from `aip approve`"

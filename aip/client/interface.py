@@ -39,7 +39,14 @@ if TYPE_CHECKING:
     from ..results.bank import Statement
     from ..results.identity import CouncilRow, SignedCard
     from ..results.kill import KillReport, KillStatus, OrderView, ResetView
-    from ..results.messages import MessageRow, MessageView, SubscriptionView, TakenMessage
+    from ..results.messages import (
+        FailureRow,
+        MessageRow,
+        MessageView,
+        Retried,
+        SubscriptionView,
+        TakenMessage,
+    )
     from ..results.platform import CouncilView, DecisionView, QuestionRow
     from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TypeRow
     from ..results.rehearsals import RehearsalCase
@@ -286,8 +293,11 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     ) -> None:
         """Decide a gate, or give the `answer` to a question of an agent."""
 
-    def approvals(self, *, all: bool = False) -> list[ApprovalRow]:
-        """This person's open approvals and questions, and with `all` those of others (docs/guides/approvals.md)."""
+    def approvals(self, *, all: bool = False, failed: bool = False) -> list[ApprovalRow]:
+        """This person's open approvals and questions, and with `all` those of others (docs/guides/approvals.md).
+
+        With `failed`, a row follows for each of `failed_messages`.
+        """
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         """Say of an effect in doubt that it `happened`, with this `result`, or did not. Work that waits for it goes on."""
@@ -477,6 +487,28 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
     def retry_message(self, id: str, *, fresh: bool = False) -> MessageView:
         """Resend a message that ended without an answer, as a new one. Its effects stay done, unless it starts `fresh`."""
+
+    def failed_messages(
+        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> list[FailureRow]:
+        """The dead letters, and the messages that have stalled for ten minutes, by cause and agent.
+
+        Args:
+            cause: An error's code or its beginning, such as `model`; of stalled messages `outage`, `key`, `budget` or `pause`.
+            agent: `SERVICE.AGENT`, or `SERVICE` for all its agents.
+            since_s: Only those that have failed from this Unix time on.
+            until_s: Only those that have failed up to this time.
+        """
+
+    def retry_messages(
+        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> Retried:
+        """Resend the dead letters that `failed_messages` selects, from their records, and wake the stalled ones."""
+
+    def dismiss_messages(
+        self, id: str = "", *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> int:
+        """Give up the dead letters that `failed_messages` selects, or only the one with this `id`: how many there were."""
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
         """Answer the questions of a message's agent, by their ids or names."""

@@ -33,6 +33,7 @@ from aip.actors.records.running import find, sockets_of
 
 from ..errors import AIPError, PlatformUnavailable
 from ..ids import is_channel
+from ..runtime.failure_selection import Selection
 from ..settings import Home
 from .interface import Call, Json, KillSwitch, PlatformAPI, Sent, TranscriptSource, forwarded
 
@@ -56,9 +57,11 @@ if TYPE_CHECKING:
     from ..results.identity import CouncilRow, SignedCard
     from ..results.kill import OrderView
     from ..results.messages import (
+        FailureRow,
         MessageDecision,
         MessageRow,
         MessageView,
+        Retried,
         SubscriptionView,
         TakenMessage,
         WaitingMessage,
@@ -458,13 +461,14 @@ class Platform(PlatformAPI):
         """Decide a gate, or give the `answer` to a question. `role`, the person's in the project, is by default looked up."""
         self._act(run_id, "decide", by, task=task, approve=approve, comment=comment, role=role, answer=answer)
 
-    def approvals(self, *, all: bool = False) -> list[ApprovalRow]:
+    def approvals(self, *, all: bool = False, failed: bool = False) -> list[ApprovalRow]:
         from . import approvals
 
         runs, doubts = self._run_list.unfinished(), self._doubts()
         found = approvals.waiting(
             self.home, runs, self.waiting_messages(), whoami(), "", doubts, self._budgets()
         )
+        found += map(approvals.of_failure, self.failed_messages() if failed else ())
         return [row for row in found if all or row["mine"]]
 
     def _budgets(self, project: str | None = None) -> list[BudgetStatus]:
@@ -597,6 +601,28 @@ class Platform(PlatformAPI):
 
     def retry_message(self, id: str, *, fresh: bool = False) -> MessageView:
         return self.get(self.broker.retry(id, fresh=fresh))
+
+    def failed_messages(
+        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> list[FailureRow]:
+        return self._failures(Selection(cause, agent, since_s, until_s))
+
+    def _failures(self, chosen: Selection, project: str | None = None) -> list[FailureRow]:
+        if not (self.home.state / "broker").exists():
+            return []
+        return self.get(self.broker.failures(chosen, project))
+
+    def retry_messages(
+        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> Retried:
+        return self.get(self.broker.retry_failed(Selection(cause, agent, since_s, until_s), whoami()))
+
+    def dismiss_messages(
+        self, id: str = "", *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> int:
+        return self.get(
+            self.broker.dismiss_failed(Selection(cause, agent, since_s, until_s), whoami(), id=id)
+        )
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
         return self.get(self.broker.answer(id, answers))

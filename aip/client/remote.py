@@ -42,7 +42,14 @@ if TYPE_CHECKING:
     from ..results.bank import Statement
     from ..results.identity import CouncilRow, IssuedKey, SignedCard
     from ..results.kill import KillReport, KillStatus, OrderView, ResetView
-    from ..results.messages import MessageRow, MessageView, SubscriptionView, TakenMessage
+    from ..results.messages import (
+        FailureRow,
+        MessageRow,
+        MessageView,
+        Retried,
+        SubscriptionView,
+        TakenMessage,
+    )
     from ..results.platform import CouncilView, DecisionView, QuestionRow, ScheduleView
     from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TypeRow
     from ..results.rehearsals import RehearsalCase
@@ -315,6 +322,26 @@ class RemotePlatform(PlatformAPI):
     def retry_message(self, id: str, *, fresh: bool = False) -> MessageView:
         return self._post(f"/messages/{_part(id)}/retry", {"fresh": True} if fresh else {})
 
+    def failed_messages(
+        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> list[FailureRow]:
+        return self._get(
+            "/messages/failed", **_given(cause=cause, agent=agent, since_s=since_s, until_s=until_s)
+        )
+
+    def retry_messages(
+        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> Retried:
+        return self._post(
+            "/messages/retry", _given(cause=cause, agent=agent, since_s=since_s, until_s=until_s)
+        )
+
+    def dismiss_messages(
+        self, id: str = "", *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> int:
+        body = _given(message=id, cause=cause, agent=agent, since_s=since_s, until_s=until_s)
+        return int(self._post("/messages/dismiss", body)["dismissed"])
+
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
         return self._post(f"/messages/{_part(id)}/answers", {"answers": answers})
 
@@ -433,8 +460,8 @@ class RemotePlatform(PlatformAPI):
         given = {} if answer is None else {"answer": answer}
         self._act(run_id, "approve", by, task=task, approve=approve, comment=comment, **given)
 
-    def approvals(self, *, all: bool = False) -> list[ApprovalRow]:
-        return self._get("/approvals", all=all)
+    def approvals(self, *, all: bool = False, failed: bool = False) -> list[ApprovalRow]:
+        return self._get("/approvals", all=all, failed="true" if failed else "false")
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         return self._post(
@@ -525,6 +552,10 @@ def _with_body(body: Any, headers: Mapping[str, str] | None = None, **sent: Any)
 
 def has_events(answer: httpx2.Response) -> bool:
     return answer.headers.get("content-type", "").startswith(EVENTS)
+
+
+def _given(**values: Any) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value}
 
 
 def _part(name: str) -> str:

@@ -46,7 +46,8 @@ async def approvals(request: Request) -> Response:
     if request.state.caller.role is Role.USER:
         found = await _of_end_user(request)
     else:
-        found = await service_of(request).approvals(caller_of(request, scope, Role.VIEWER))
+        failed = "failed" not in request.query_params or bool_parameter(request, "failed")
+        found = await service_of(request).approvals(caller_of(request, scope, Role.VIEWER), failed)
     if not bool_parameter(request, "all"):
         found = [row for row in found if row["mine"]]
     if id := request.query_params.get("id"):
@@ -91,6 +92,11 @@ APPROVAL_ROUTES = [
         approvals,
         "Approvals, questions and effects in doubt that wait for you, the oldest first",
         parameters=[
+            Parameter(
+                "failed",
+                "`false`: without the rows of failed and stalled messages, which come last",
+                "boolean",
+            ),
             Parameter("all", "`true`: after them those of others that you may read", "boolean"),
             Parameter("id", "Only the one with this id"),
             LIMIT,

@@ -13,6 +13,7 @@ from ..governance.effects.destination import URL_CHARS_MAX
 from ..governance.effects.webhook import signing_key
 from ..projects import Role
 from ..protocols.message_bodies import Draft, SettleBody, SubscribeBody, TakeBody
+from ..runtime.failure_selection import Selection
 from . import acp
 from .messages import CallersMessages
 from .openapi import Operation, Parameter
@@ -24,6 +25,7 @@ from .requests import (
     NoDetails,
     RequestBody,
     caller_of,
+    float_parameter,
     idempotency_key,
     int_parameter,
     json_response,
@@ -40,6 +42,22 @@ class MessageBody(RequestBody):
 
 class MessageRetry(RequestBody):
     fresh: bool = False  # As new work, which repeats its effects.
+
+
+class FailedMessages(RequestBody):
+    """Without a field: all dead letters that the caller may retry."""
+
+    cause: Annotated[str, Field(max_length=300)] = ""
+    agent: Annotated[str, Field(max_length=300)] = ""
+    since_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+    until_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+
+    def selection(self) -> Selection:
+        return Selection(self.cause, self.agent, self.since_s, self.until_s)
+
+
+class Dismissal(FailedMessages):
+    message: Annotated[str, Field(max_length=300)] = ""
 
 
 class MessageAnswers(RequestBody):
@@ -87,6 +105,23 @@ async def cancel(request: Request) -> Response:
 async def retry(request: Request) -> Response:
     found, body = _messages(request), await read_body(request, MessageRetry)
     return json_response(await found.retry(request.path_params["message"], body.fresh))
+
+
+async def failed(request: Request) -> Response:
+    found, given = _messages(request, Role.VIEWER), request.query_params
+    since_s, until_s = (float_parameter(request, name) or 0.0 for name in ("since_s", "until_s"))
+    chosen = Selection(given.get("cause", ""), given.get("agent", ""), since_s, until_s)
+    return json_response((await found.failures(chosen))[:LISTED_MAX])
+
+
+async def retry_failed(request: Request) -> Response:
+    found, body = _messages(request), await read_body(request, FailedMessages)
+    return json_response(await found.retry_failed(body.selection()))
+
+
+async def dismiss_failed(request: Request) -> Response:
+    found, body = _messages(request), await read_body(request, Dismissal)
+    return json_response({"dismissed": await found.dismiss_failed(body.selection(), body.message)})
 
 
 async def answer(request: Request) -> Response:
@@ -156,6 +191,24 @@ MESSAGE_ROUTES = [
         "Messages of the project, newest first",
         parameters=[Parameter("state", "Only messages in this state"), LIMIT],
     ),
+    Operation(
+        "/messages/failed",
+        failed,
+        "Dead letters, and messages that have stalled for long, by cause and agent",
+        parameters=[
+            Parameter("cause", "Only this error code, or those that begin with it"),
+            Parameter("agent", "Only this agent, or those of this service"),
+            Parameter("since_s", "Only from this Unix time on", "number"),
+            Parameter("until_s", "Only up to this Unix time", "number"),
+        ],
+    ),
+    Operation(
+        "/messages/retry",
+        retry_failed,
+        "Send dead letters again, and wake stalled messages",
+        body=FailedMessages,
+    ),
+    Operation("/messages/dismiss", dismiss_failed, "Give dead letters up", body=Dismissal),
     Operation("/messages/{message}", message, "One message, with its answer, question or error"),
     *(
         Operation(f"/messages/{{message}}/{path}", handler, summary, body=kind)

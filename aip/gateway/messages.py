@@ -15,14 +15,17 @@ from ..errors import AIPError, NotFound
 from ..ids import is_channel
 from ..protocols.message_bodies import Draft, SettleBody, SubscribeBody, TakeBody
 from ..results.messages import (
+    FailureRow,
     MessageRow,
     MessageUpdate,
     MessageView,
+    Retried,
     SubscriptionView,
     TakenMessage,
     WatchedMessage,
     WebhookView,
 )
+from ..runtime.failure_selection import Selection
 from ..runtime.new_message import NewMessage
 from . import privacy
 from .auth import Caller
@@ -76,6 +79,20 @@ class CallersMessages:
         """The caller's own messages of a conversation, the oldest first."""
         found = await self._broker.sent(sender_of(self._caller.person), self._tenant, conversation=name)
         return sorted(found["messages"], key=lambda one: (one["accepted_at"], one["message"]))
+
+    async def failures(self, chosen: Selection) -> list[FailureRow]:
+        return await self._broker.failures(privacy.own_failures(self._caller, chosen), self._tenant)
+
+    async def retry_failed(self, chosen: Selection) -> Retried:
+        await self._service.check_stored(self._caller)
+        own = privacy.own_failures(self._caller, chosen)
+        return await self._broker.retry_failed(own, self._caller.person, self._tenant, payer(self._caller))
+
+    async def dismiss_failed(self, chosen: Selection, id: str) -> int:
+        own = privacy.own_failures(self._caller, chosen)
+        return await self._broker.dismiss_failed(
+            own, self._caller.person, self._tenant, id and await self._readable(id)
+        )
 
     # One message ----------------------------------------------------------------------------------------------------
 

@@ -12,8 +12,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
+
 from ..projects import Role
 from ..results.messages import MessageView
+from ..runtime.failure_selection import Selection
 from ..runtime.guard.conversations import conversation_owner, is_of_another, owner_name
 from .auth import Caller
 
@@ -28,6 +31,11 @@ def sees_message(caller: Caller, message: Mapping[str, Any]) -> bool:
 
 def reads_message(caller: Caller, message: Mapping[str, Any]) -> bool:
     return not any(is_of_another(message[end], caller.person) for end in ("sender", "recipient"))
+
+
+def own_failures(caller: Caller, chosen: Selection) -> Selection:
+    """Limit a selection to the failed messages that the caller may list and retry."""
+    return msgspec.structs.replace(chosen, person=caller.person, is_admin=caller.role is Role.ADMIN)
 
 
 def without_content(message: MessageView) -> MessageView:

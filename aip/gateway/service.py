@@ -60,6 +60,7 @@ from ..results.messages import WaitingMessage
 from ..results.registry import Announced, ReputationRow, ReputationView, TypeRow
 from ..results.runs import LogLine, RunRow, RunView
 from ..runtime.delivery.calls import Listener
+from ..runtime.failure_selection import Selection
 from ..runtime.guard.conversations import conversation_key
 from ..runtime.guard.credential import Claims, Credential, attributes_of
 from ..runtime.turns.caller_log import LogReader
@@ -444,7 +445,7 @@ class Service:
         await self._in_thread(action, self.platform)
         return await self._in_thread(self.platform.run, run)
 
-    async def approvals(self, caller: Caller) -> Sequence[Mapping[str, Any]]:
+    async def approvals(self, caller: Caller, failed: bool = False) -> Sequence[Mapping[str, Any]]:
         """The open approvals and questions in the caller's project that the caller may decide or read."""
         tenant, role, may_decide = caller.project.tenant, str(caller.role), caller.role >= Role.OPERATOR
         scopes = caller.scopes or ("runs", "agents")
@@ -464,6 +465,9 @@ class Service:
         found = await self._in_thread(
             approvals.waiting, self.home, runs, seen, caller.person, role, doubts, budgets
         )
+        if failed and "agents" in scopes:
+            own = privacy.own_failures(caller, Selection())
+            found += map(approvals.of_failure, await self._in_thread(self.platform._failures, own, tenant))
         return found if may_decide else [{**row, "mine": False} for row in found]
 
     async def decide(

@@ -20,8 +20,8 @@
 A message whose work has begun is also refused, in any open state, when its service ends.
 
 `Messages` is pure. Each method that changes something returns journal records, which the caller journals and applies
-(`apply`), so that a restarted process has the state of the last one. Messages that failed are the dead letters: a person can
-send them again, as new messages.
+(`apply`), so that a restarted process has the state of the last one. Messages that failed are the dead letters (`failures.py`): a
+person can send them again, as new messages. Lack of room forgets neither them nor the key of an event (`event_ids.py`).
 
 **Order.** Messages of one sender to one recipient form a *line*. The first of a line is delivered, and tried again, before the
 next. A message that asks, is held or is scheduled is outside its line, and joins it at the end; one that has stalled keeps
@@ -71,11 +71,14 @@ from ..runtime.guard.question import decode_answers, questions_in
 from ..runtime.journal.pages import Pages
 from ..runtime.journal.records import Form, Lift, Record
 from ..runtime.new_message import Timer as Timer
+from ..runtime.outages import outside_cause
 from ..settings import Home
 from . import topics, webhooks
 from .addresses import unversioned
 from .chat_log import Chat, Decision, Turn, call_of
 from .chats import CHAT, Chats, Stored
+from .event_ids import EventIds, is_trigger
+from .failures import AGAIN, FAILED_KEPT_S, FRESH, Groups, group_of, needs_person
 from .retries import FAILURES_MAX as FAILURES_MAX
 from .retries import Stalls, cause_of, keeps_place, retry_after
 from .topics import Subscription, Topics
@@ -125,6 +128,7 @@ NEXT: Mapping[State, frozenset[State]] = {
     State.SCHEDULED: frozenset({State.ACCEPTED, State.SCHEDULED, State.REFUSED}) | _STOPPED,
     **dict.fromkeys((State.DONE, State.FAILED, State.REFUSED, *_STOPPED), frozenset()),
 }
+_UNANSWERED = State.FAILED, State.REFUSED, State.EXPIRED
 _WAITS = State.HELD, State.ASKING, State.SCHEDULED
 ENDED = frozenset(state for state, following in NEXT.items() if not following)
 
@@ -170,6 +174,17 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cancels: Cancels | None = None  # Of a clean-up.
     attempts: int = 0  # A written limit, for errors of any cause.
     within_s: float = 0.0  # A written deadline: no attempt begins later after its acceptance.
+    event: str = ""  # Of the retry of an event: the key of its first message.
+
+    @property
+    def event_key(self) -> str:
+        """The key under which a redelivery finds it; "" for a message that is no event."""
+        return self.event or (self.key if is_trigger(self.sender) else "")
+
+    @property
+    def retry_of(self) -> str:
+        id, _, how = self.key.rpartition("/")
+        return id if how in (AGAIN, FRESH) else ""
 
     @property
     def deadline(self) -> float:
@@ -227,6 +242,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     waits: tuple[Wait, ...] = ()  # They stay open while the work runs again.
     stalls: int = 0  # Attempts that have met an outside cause, and are no `failures`.
     is_stalled: bool = False  # It waits for the next attempt after such a one.
+    is_dismissed: bool = False  # A person has given this dead letter up.
 
 
 def age_from(message: Message, progress: Progress) -> float:
@@ -264,6 +280,7 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     subscriptions: list[Subscription] = []
     chats: list[Chat] = []  # Up to version 5.
     stored: Stored = msgspec.field(default_factory=Stored)
+    events: dict[int, bytes] = {}
 
 
 _snapshot = msgspec.msgpack.Decoder(_Snapshot)
@@ -285,7 +302,10 @@ class Messages:
         self._progress: dict[str, Progress] = {}
         self._lines: dict[Line, dict[str, None]] = {}  # Messages that are accepted or at work, in order.
         self._waiting: Counter[str] = Counter()  # Their number, by recipient.
-        self._ended: dict[str, None] = {}  # In the order in which they ended.
+        self._ended: dict[str, None] = {}  # In the order in which they ended, but for dead letters.
+        self.dead_letters = Groups()
+        self.delayed = Groups()  # Open messages whose last error has an outside cause.
+        self.events = EventIds()
         self._by_key: dict[str, str] = {}
         self.webhooks = Webhooks(lambda id: without_answer(self._progress[id]))
         self._by_sender: dict[str, dict[str, None]] = {}
@@ -456,7 +476,8 @@ class Messages:
             raise QueueFull(
                 f"{waiting_max} messages wait for {recipient}, the limit", retry_after_s=RETRY_AFTER_S
             )
-        excess = self.size_bytes + ahead.size_bytes + sum(map(_size, alike)) - SIZE_BYTES_MAX
+        room_bytes = SIZE_BYTES_MAX - self.events.size_bytes
+        excess = self.size_bytes + ahead.size_bytes + sum(map(_size, alike)) - room_bytes
         if excess > 0:
             forgotten = []
             for id in islice(self._ended, len(ahead.forgotten), None):  # Those before are forgotten already.
@@ -464,14 +485,16 @@ class Messages:
                     break
                 excess -= _size(self._messages[id], self._progress[id])
                 forgotten.append(id)
-            if excess > 0:
+            # A retry takes the room of its dead letter, which the next message may then have forgotten.
+            if excess > 0 and not all(one.retry_of in self.dead_letters for one in alike):
                 raise QueueFull(
-                    f"the messages of this project that have not ended take {SIZE_BYTES_MAX >> 20} MiB, the limit",
+                    f"the open and failed messages of this project take {SIZE_BYTES_MAX >> 20} MiB, the limit",
+                    hint="retry or dismiss those of `aip messages failed`" if self.dead_letters else "",
                     retry_after_s=RETRY_AFTER_S,
                 )
             ahead.forgotten.update(dict.fromkeys(forgotten))
             ahead.written += [(_FORGOTTEN, id.encode()) for id in forgotten]
-        ahead.size_bytes = SIZE_BYTES_MAX + excess - self.size_bytes
+        ahead.size_bytes = room_bytes + excess - self.size_bytes
         ahead.waiting[recipient] = waiting
         ahead.by_key.update(zip(map(_key, alike), alike, strict=True))
         ahead.accepted.append(alike)
@@ -573,19 +596,25 @@ class Messages:
             message,
             id=new_id("m", now, rng),
             accepted_at=now,
-            key=f"{id}/again",
+            key=f"{id}/{AGAIN}",
+            event=message.event_key,
             work=message.work or id,
             budget=budget,
             timer=None,
         )
 
+    def dismiss(self, id: str) -> Written:
+        """Take a dead letter off the list."""
+        return self.continued(id, msgspec.structs.replace(self._progress[id], is_dismissed=True))
+
     def outdated(self, now: float) -> list[Written]:
         """Expire messages that wait for too long, and forget those that ended long ago."""
         written = self.chats.outdated(now)
-        for id in self._ended:
-            if now - self._progress[id].at < KEPT_S:
-                break
-            written.append((_FORGOTTEN, id.encode()))
+        for ids, kept_s in ((self._ended, KEPT_S), (self.dead_letters, FAILED_KEPT_S)):
+            for id in ids:
+                if now - self._progress[id].at < kept_s:
+                    break
+                written.append((_FORGOTTEN, id.encode()))
         for id, message in self._messages.items():
             if now - message.accepted_at < KEPT_S:
                 break
@@ -651,14 +680,22 @@ class Messages:
     def snapshot(self) -> bytes:
         # Both maps get and lose each id together, so they have one order.
         kept = list(zip(self._messages.values(), self._progress.values(), strict=True))
-        order = list(chain(self._ended, *self._lines.values(), self.held, self.asking, self.scheduled))
+        order = list(
+            chain(
+                self._ended, self.dead_letters, *self._lines.values(), self.held, self.asking, self.scheduled
+            )
+        )
+        events = {number: bytes(entries) for number, entries in self.events.buckets.items()}
         return _encode(
-            _Snapshot(kept, order, self.webhooks.snapshot(), self.topics.all(), [], self.chats.stored())
+            _Snapshot(
+                kept, order, self.webhooks.snapshot(), self.topics.all(), [], self.chats.stored(), events
+            )
         )
 
     def restore(self, snapshot: bytes) -> None:
         found = _snapshot.decode(snapshot)
         self.chats.restore(found.stored)
+        self.events = EventIds(found.events)
         for message, progress in found.kept:
             self._add([message], progress)
             self.size_bytes += _size(message, progress)
@@ -716,6 +753,10 @@ class Messages:
             sent[id] = None
             if message.key:
                 self._by_key[message.key] = id
+            if message.event:
+                self._by_key[message.event] = id
+            if self.dead_letters and (retried := message.retry_of) in self.dead_letters:
+                self._place_ended(*self.get(retried))
             if message.timer is not None and message.timer.key:
                 self._timers[_timer_key(message)] = id
             if message.cancels is not None:
@@ -728,7 +769,7 @@ class Messages:
         made = msgspec.structs.replace(
             message, id=own_id, accepted_at=now, key="", work=work, said=(), timer=None, cancels=cancels
         )
-        made = msgspec.structs.replace(made, attempts=0, within_s=0.0)
+        made = msgspec.structs.replace(made, attempts=0, within_s=0.0, event="")
         progress = Progress(State.ACCEPTED, now, answers=ended.answers, approved=ended.approved, since=now)
         self._add([made], progress)
         self._join([made])
@@ -749,6 +790,8 @@ class Messages:
         self.size_bytes += _size(message, progress) - _size(message, before)
         self._progress[id] = progress
         self._place(message, progress)
+        if before.state in ENDED:
+            return  # It was dismissed.
         if message.cancels is not None and progress.state in ENDED:
             self.on_clean_up(message, progress)
         if id in self.chats:
@@ -762,8 +805,12 @@ class Messages:
     def _place(self, message: Message, progress: Progress) -> None:
         """Keep a message in its line exactly while it is accepted, at work or stalled."""
         id, line = message.id, message.line
-        if progress.stalls:
+        if progress.stalls or id in self.delayed:
             self.stalled.place(message, progress)
+            if progress.state not in ENDED and progress.error and (cause := outside_cause(progress.error)):
+                self.delayed.put(id, group_of(message, cause))
+            else:
+                self.delayed.discard(id)
         if progress.state is State.WORKING and progress.lease:
             self.taken[id] = None
         else:
@@ -786,10 +833,22 @@ class Messages:
             if not self._waiting[message.recipient]:
                 del self._waiting[message.recipient]
         if progress.state in ENDED:
-            self._ended[id] = None
+            self._place_ended(message, progress)
         if progress.state is State.DONE and id in self.chats:
             self._answered[id] = _size(message, progress)
             self._answered_bytes += self._answered[id]
+
+    def _place_ended(self, message: Message, progress: Progress) -> None:
+        id = message.id
+        if (
+            progress.state in _UNANSWERED
+            and needs_person(message, progress)
+            and not any(f"{id}/{how}" in self._by_key for how in (AGAIN, FRESH))
+        ):
+            self.dead_letters.put(id, group_of(message, progress.error.code if progress.error else "expired"))
+        else:
+            self.dead_letters.discard(id)
+            self._ended[id] = None
 
     def _place_waiting(self, message: Message, progress: Progress) -> None:
         """Keep track of a message that begins or ends a wait outside its line."""
@@ -817,9 +876,13 @@ class Messages:
         self._waiting[alike[0].recipient] += len(alike)
 
     def _forget(self, id: str) -> None:
-        message = self._messages.pop(id)
-        self.size_bytes -= _size(message, self._progress.pop(id))
+        message, progress = self._messages.pop(id), self._progress.pop(id)
+        self.size_bytes -= _size(message, progress)
         self._ended.pop(id, None)
+        self.dead_letters.discard(id)
+        if (event := message.event_key) and self._by_key.get(event) == id:
+            del self._by_key[event]
+            self.events.add(event, id, progress.at + KEPT_S)
         self._answered_bytes -= self._answered.pop(id, 0)
         self.chats.forget(id)
         self.webhooks.forget(id)
@@ -900,6 +963,6 @@ def _size(message: Message, progress: Progress | None = None) -> int:
     size_bytes = OVERHEAD_BYTES + len(message.payload) + len(message.credential)
     if message.said:
         size_bytes += sum(map(len, message.said))
-    if progress and (progress.waits or progress.state is State.HELD):
+    if progress and (progress.waits or progress.state is State.HELD or progress.state in _UNANSWERED):
         size_bytes += len(_encode((progress.error, progress.waits)))
     return size_bytes + len(progress.answer) + len(progress.answers) if progress else size_bytes

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
+from itertools import islice
 from typing import Any
 
 import msgspec
 
 from ..errors import from_record, to_record
 from ..results.messages import (
+    FailureRow,
     MessageRow,
     MessageView,
     SubscriptionView,
@@ -16,14 +19,18 @@ from ..results.messages import (
     WebhookView,
 )
 from ..runtime import codec
+from ..runtime.failure_selection import Selection
 from ..runtime.guard.approval import Asked, audit_name
 from ..runtime.guard.question import questions_in
 from ..runtime.waits import combined
 from .approvals import asked_in, waits_of
-from .messages import ENDED, Message, Messages, Progress, State, Wait
+from .failures import FAILED_KEPT_S, STALLED_AFTER_S, is_chosen
+from .messages import ENDED, KEPT_S, Message, Messages, Progress, State, Wait, age_from
 from .topics import Subscription
 from .webhooks import Webhook
 
+IDS_MAX = 20  # Of a row of failures.
+ERROR_CHARS_MAX = 500
 _DUE = State.ACCEPTED, State.HELD, State.SCHEDULED
 
 
@@ -72,6 +79,49 @@ def shown(messages: Messages, id: str) -> MessageView:
         code = progress.error.code if progress.error else ""
         view["clean_up"] = {"message": message.id, "state": str(progress.state), "code": code}
     return view
+
+
+def failures(messages: Messages, chosen: Selection, now: float) -> Iterator[FailureRow]:
+    """A row for each cause and agent of the dead letters, and of the messages that have stalled for long."""
+    for kind, groups in (("failed", messages.dead_letters), ("stalled", messages.delayed)):
+        rows: dict[tuple[str, str], list[dict[str, None]]] = {}
+        for group, ids in groups.members.items():
+            if not is_chosen(group, chosen):
+                continue
+            has_period = chosen.since_s or chosen.until_s
+            meant = {id: None for id in ids if chosen.has_time(_time(messages, id))} if has_period else ids
+            if meant:
+                rows.setdefault((group.cause, group.agent), []).append(meant)
+        for (cause, agent), parts in rows.items():
+            row = _failure(messages, kind, cause, agent, parts)
+            if kind == "failed" or now - row["first_at"] >= STALLED_AFTER_S:
+                yield row
+
+
+def _time(messages: Messages, id: str) -> float:
+    message, progress = messages.get(id)
+    return progress.at if progress.state in ENDED else age_from(message, progress)
+
+
+def _failure(
+    messages: Messages, kind: str, cause: str, agent: str, parts: Collection[dict[str, None]]
+) -> FailureRow:
+    ends = [id for ids in parts for id in islice(reversed(ids), IDS_MAX)]
+    latest = sorted(ends, key=lambda id: -_time(messages, id))[:IDS_MAX]
+    first_at = min(_time(messages, next(iter(ids))) for ids in parts)
+    message, progress = messages.get(latest[0])
+    return {
+        "kind": kind,
+        "cause": cause,
+        "agent": agent,
+        "project": message.tenant,
+        "count": sum(map(len, parts)),
+        "first_at": first_at,
+        "last_at": _time(messages, latest[0]),
+        "expires_at": first_at + (FAILED_KEPT_S if kind == "failed" else KEPT_S),
+        "messages": latest,
+        "error": progress.error.message[:ERROR_CHARS_MAX] if progress.error else "",
+    }
 
 
 def waiting(message: Message, progress: Progress) -> list[WaitingMessage]:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Any, TypedDict
 
+from .messages import FailureRow
+
 
 class Asked(TypedDict):
-    """`kind` is `approval`, `question` (with the `schema` of its answer), `budget` or `doubt`."""
+    """`kind` is `approval`, `question` (with the `schema` of its answer), `budget`, `doubt`, `failed` or `stalled`."""
 
     id: str
     kind: str
@@ -62,6 +64,12 @@ class DoubtRow(ApprovalRow):
     """An effect in doubt: `capability` is its name, and `schema` that of its result, where that is known."""
 
     key: str
+
+
+class FailedRow(ApprovalRow):
+    """Messages that have failed for good, or have stalled for long."""
+
+    failure: FailureRow
 
 
 class Resolved(TypedDict):

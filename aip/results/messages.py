@@ -24,6 +24,34 @@ class MessageRow(TypedDict):
     clean_up_of: NotRequired[str]  # The message whose work this one cancels.
 
 
+class FailureRow(TypedDict):
+    """Messages to one agent that have `failed` for one error code, or are `stalled` by one cause (`kind`).
+
+    `messages` has the ids of the latest twenty, and `error` the text of the last. `expires_at`: the first is then forgotten,
+    or expires.
+    """
+
+    kind: str
+    cause: str
+    agent: str
+    project: str
+    count: int
+    first_at: float
+    last_at: float
+    expires_at: float
+    messages: list[str]
+    error: str
+
+
+class Retried(TypedDict):
+    """Dead letters that were sent again, stalled messages that were woken, and dead letters that are `left` for a `problem`."""
+
+    retried: int
+    woken: int
+    left: int
+    problem: str
+
+
 class CleanUpView(TypedDict):
     """The message that runs the `finally` blocks of stopped work. `code` is that of its error or its wait."""
 

@@ -33,6 +33,15 @@ groups:
         expr: sum(increase(aip_effects_total{outcome="unknown"}[10m])) > 0
         labels: {severity: page}
         annotations: {summary: "An effect was begun and nobody knows its outcome."}
+      - alert: AipMessagesFailed
+        expr: sum(aip_messages_failed) > 0
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $value }} accepted messages have failed for good; see aip messages failed."}
+      - alert: AipMessagesStalled
+        expr: sum(aip_messages_stalled) > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $value }} messages wait for a model, a key or a budget; see aip messages failed."}
       - alert: AipBudgetSpent
         expr: sum(aip_budgets{state="spent"}) > 0
         labels: {severity: page}

@@ -250,7 +250,7 @@ class Double:
     ) -> None:
         self.acts.append(("decide", run_id, task, approve, comment, *([] if answer is None else [answer])))
 
-    def approvals(self, *, all: bool = False) -> list[Json]:
+    def approvals(self, *, all: bool = False, failed: bool = False) -> list[Json]:
         return [row for row in self.waiting if all or row["mine"]]
 
     def decide_approval(
@@ -372,6 +372,22 @@ class Double:
 
     def retry_message(self, id: str, *, fresh: bool = False) -> Json:
         return self._change_message("retry", id, *["fresh"] * fresh)
+
+    def failed_messages(
+        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> list[Json]:
+        return []
+
+    def retry_messages(
+        self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> Json:
+        self.acts.append(("retry", cause, agent, since_s, until_s))
+        return {"retried": 2, "woken": 0, "left": len(self.sent), "problem": "no room"}
+
+    def dismiss_messages(
+        self, id: str = "", *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
+    ) -> int:
+        return 0
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> Json:
         return self._change_message("answer", id, answers)

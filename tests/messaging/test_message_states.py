@@ -105,6 +105,7 @@ def test_waiting_messages_expire_after_seven_days_and_ended_ones_are_forgotten_a
     box = accepted(message("m-1"), message("m-2", at=10.0))
     put(box, *box.outdated(messages.KEPT_S))
     assert [str(box.get(id)[1].state) for id in ("m-1", "m-2")] == ["expired", "accepted"]
+    put(box, box.dismiss("m-1"))
     put(box, *box.outdated(2 * messages.KEPT_S))
     assert [message.id for message, _ in box.listed("expired")] == ["m-2"]
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from ray_kit import until
+from test_ray_failed_work import office  # noqa: F401
 
 from aip.client import Platform
 from aip.settings import Home
@@ -133,3 +134,16 @@ def test_the_main_way_through_the_console(page: Any, running: Platform, tmp_path
     page.get_by_role("button", name="Stop now").click()
     expect(page.locator("header .state")).to_have_text("killed")
     until(lambda: running.run(slow)["state"] == "killed")
+
+
+def test_one_button_retries_the_failed_messages_of_a_cause(page: Any, link: str, office: Any) -> None:  # noqa: F811
+    for id in "ab":
+        office.reaches(office.send(id), "failed")
+    office.mend()
+    page.goto(f"{link.partition('/console')[0]}/console?approval=failed:user.usage:{office.name}.clerk")
+    row = page.get_by_role("region", name="Messages failed")
+    sync_api.expect(row).to_contain_text(f"2 messages to {office.name}.clerk failed")
+    row.get_by_role("button", name="Retry…").click()
+    page.get_by_role("dialog").get_by_role("button", name="Retry").click()
+    office.has_booked_once(*"ab")
+    sync_api.expect(row).to_have_count(0)

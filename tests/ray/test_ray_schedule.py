@@ -18,6 +18,7 @@ from aip.actors.records.run_spec import RunSpec
 from aip.actors.root.schedules import Schedules
 from aip.errors import NotFound, UsageError
 from aip.orchestration.schedules import CatchUp, Overlap, Schedule
+from aip.projects import QuotaExceeded
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.records import Record
 from aip.runtime.journal.state_journal import StateJournal
@@ -216,3 +217,25 @@ async def test_only_a_schedule_with_a_time_to_come_keeps_the_platform_up(tmp_pat
             for _ in range(20):
                 await asyncio.sleep(0)  # It looks again.
             assert timetable.active is active, verb
+
+
+@pytest.mark.parametrize(("catch_up", "started"), [(CatchUp.ONE, 1), (CatchUp.NONE, 0)])
+async def test_a_time_waits_for_its_projects_quota_unless_it_is_never_caught_up(tmp_path, catch_up, started):
+    home, runs = Home(tmp_path), {}
+    schedule = Schedule("poll", "0 0 1 1 *", time.time(), "r-template", catch_up=catch_up)
+    template = RunSpec("r-template", b"", "plan.yaml", msgspec.msgpack.encode({}), {}, [], "", 0.0)
+
+    async def refuse(spec):
+        raise QuotaExceeded("spent for today", retry=True)
+
+    async with life(home, runs, Fate(-1)) as (timetable, keeping):
+        keeping.cancel()
+        await timetable._create(schedule, template)
+        entry, submit = timetable._entry("poll"), timetable._submit
+        timetable._keep(entry, msgspec.structs.replace(entry.progress, owed=(time.time(),)))
+        timetable._submit = refuse
+        await timetable._serve(entry)
+        assert entry.progress.trouble == "spent for today"
+        timetable._submit = submit
+        await timetable._serve(entry)
+    assert len(runs) == started

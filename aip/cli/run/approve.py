@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...client.approvals import how_to_raise, is_of_message, not_waiting, of_gate
+from ...client.approvals import how_to_raise, how_to_retry, is_of_message, not_waiting, of_gate
 from ...errors import UsageError
 from ...runtime.waits import DOUBT, how_to_resolve, not_a_decision
 from ..framework import text
@@ -19,6 +19,9 @@ from .view import check_task
 
 if TYPE_CHECKING:
     from ...client.interface import PlatformAPI
+
+
+IDS_SHOWN = 5  # Of failed messages.
 
 
 @click.command(
@@ -74,7 +77,7 @@ def approve(
         raise UsageError("--all only applies to the list", hint="decide each approval by its ID")
     with session.platform() as platform:
         if address is None:
-            _list(session, platform.approvals(all=of_all))
+            _list(session, platform.approvals(all=of_all, failed=True))
         else:
             _decide(session, platform, address, deny, answer, comment, changes)
 
@@ -84,7 +87,7 @@ def _list(session: Session, rows: Sequence[Json]) -> None:
         show_rows(session, rows, (), nothing="you have no pending approvals")
         return
     session.write("\n\n".join("\n".join(_lines(row)) for row in rows))
-    if any(row["kind"] not in ("budget", "doubt") for row in rows):
+    if any(row["kind"] in ("approval", "question") for row in rows):
         session.say("\nnext  aip approve ID   or   aip approve ID --deny --comment TEXT")
 
 
@@ -107,6 +110,8 @@ def _lines(row: Json) -> Iterator[str]:
         ("expires", text.moment(row["expires_at_s"])),
         ("renews", text.moment((row.get("status") or {}).get("renews_at_s"))),
         ("next", how_to_raise(row["run"], row.get("status")) if row["kind"] == "budget" else ""),
+        ("latest", " ".join(row["failure"]["messages"][:IDS_SHOWN]) if "failure" in row else ""),
+        ("next", text.line(how_to_retry(row["failure"])) if row["kind"] == "failed" else ""),
         ("next", how_to_resolve(row["id"]) if row["kind"] == "doubt" else ""),
     )
     yield from (f"  {title:<9}  {value.strip()}" for title, value in fields if value)

@@ -1,6 +1,7 @@
 // The page of all runs: first what waits for a person, then the newest ones.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly, get, keep, request} from './api.js'
+import {failure} from './failures.js'
 import {address, bar, command, count, duration, figure, icon, moment, money, now, number, person, question, text, tone} from './parts.js'
 
 const PAGE = 50
@@ -62,6 +63,7 @@ export function runsPage(app) {
   const waits = one => {
     const link = one.run ? html`<a href=${address({run: one.run, task: one.task}, '')}>${text(one.plan) || 'its run'}</a> · ` : nothing
     if (one.kind === 'budget') return app.outOfBudget(one.run, one.status ?? {spent: one.usd_micro, limit: one.usd_micro_max}, html`${link}${text(one.question)}`, reading.now)
+    if (one.failure) return failure(app, one.failure, reading.now)
     const facts = [
       text(one.task), one.key && `${text(one.agent)}, key ${text(one.key)}`, one.requested_by && `from ${person(one.requested_by)}`, `since ${moment(one.since_s)}`,
       one.expires_at_s && `until ${moment(one.expires_at_s)}`,

@@ -58,7 +58,7 @@ EXAMPLE: dict[str, Any] = {
         "webhook": {"url": "https://pager.example/hooks/aip", "secret": "secret:PAGER_HOOK"},
         "from_level": "pause",
     },
-    "finance": {"slack": {"url": "secret:SLACK_URL"}, "events": ["approval", "doubt", "budget"]},
+    "finance": {"slack": {"url": "secret:SLACK_URL"}, "events": ["approval", "doubt", "budget", "failed"]},
     "night-shift": {
         "smtp": {
             "host": "mail.example",
@@ -117,8 +117,8 @@ class Receiver(Section):
     webhook: Webhook | None = None
     slack: Slack | None = None
     smtp: Smtp | None = None
-    events: list[Literal["kill", "approval", "doubt", "budget"]] = Field(
-        default=["kill"], min_length=1, description="Any of kill, approval, doubt, budget."
+    events: list[Literal["kill", "approval", "doubt", "budget", "failed", "stalled"]] = Field(
+        default=["kill"], min_length=1, description="Any of kill, approval, doubt, budget, failed, stalled."
     )
     project: Annotated[str, Field(description="The project whose work it hears of.")] = "default"
     arguments: Annotated[bool, Field(description="Whether it gets unlabelled arguments.")] = True

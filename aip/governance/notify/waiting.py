@@ -23,7 +23,13 @@ ARGUMENTS_CHARS_MAX = 1_000  # The console shows them all.
 IDS_MAX = 100  # Of a summary.
 WINDOW_S = 60.0
 BUDGET_QUIET_S = 86_400.0  # A service's limit is spent whenever it has refused its last call, which may change with each call.
-TITLES = {"approval": "Approval needed", "doubt": "Effect in doubt", "budget": "Budget spent"}
+TITLES = {
+    "approval": "Approval needed",
+    "doubt": "Effect in doubt",
+    "budget": "Budget spent",
+    "failed": "Messages failed",
+    "stalled": "Messages stalled",
+}
 
 Change = tuple[
     str, list[str], bool

@@ -1,0 +1,214 @@
+"""Requests about messages that need a person (`aip.messaging.failures`): lists, retries and dismissals.
+
+A retry is a new message under the idempotency key of the first, so its work goes on from its records. Its own key follows from
+the first one's id: a request that is repeated, or that meets a redelivery, makes no second one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from aip.errors import AIPError, Denied, UsageError, from_record
+from aip.ids import type_of
+from aip.messaging import views
+from aip.messaging.chat_log import Turn
+from aip.messaging.failures import FRESH, is_chosen
+from aip.messaging.messages import ENDED, Message, Progress, State
+from aip.messaging.retries import WOKEN_MAX
+from aip.results.messages import FailureRow, MessageView, Retried
+from aip.runtime.failure_selection import Selection
+from aip.runtime.waits import DIVERGED
+from aip.telemetry.metrics import Measure
+
+from ..base.process import Process
+from ..clients.broker import BrokerClient
+from ..ipc.request import handles
+from .project import ProjectMessages
+from .requests import WAIT_S
+from .store import MessageStore
+
+CHOSEN_MAX = 10_000  # Of one request, which then takes a few seconds.
+BATCH = 200  # Of one write. Then other work has its turn.
+
+
+class FailedWork:
+    def __init__(self, broker: Process, store: MessageStore) -> None:
+        self._broker = broker
+        self._store = store
+
+    def measures(self) -> Iterable[Measure]:
+        found = [one.messages for one in self._store.projects.values()]
+        yield Measure("aip_messages_failed", sum(len(one.dead_letters) for one in found))
+        yield Measure("aip_messages_stalled", sum(len(one.delayed) for one in found))
+
+    @handles(BrokerClient.failures)
+    async def _failures(self, chosen: Selection, tenant: str | None = None) -> list[FailureRow]:
+        now, projects = self._broker.clock(), self._store.projects_of(tenant)
+        rows = [row for one in projects for row in views.failures(one.messages, chosen, now)]
+        return sorted(rows, key=lambda row: -row["last_at"])
+
+    @handles(BrokerClient.retry)
+    async def _retry(
+        self, id: str, tenant: str | None = None, budget: str = "", fresh: bool = False
+    ) -> MessageView:
+        project = self._store.find(id, tenant)
+        if project.messages.get(id)[1].is_stalled and not fresh:
+            project.delivery.wake(id)
+            await project.journal.durable()
+            return views.shown(project.messages, id)
+        if not fresh and (found := project.messages.clean_up_of(id)):
+            await project.updates.settled(found[0].id, WAIT_S)
+        (made,) = await self._retried(self._store.find(id, tenant), [id], budget, fresh)
+        if isinstance(made, AIPError):
+            raise made
+        return views.shown(project.messages, made)
+
+    @handles(BrokerClient.retry_failed)
+    async def _retry_failed(
+        self, chosen: Selection, by: str, tenant: str | None = None, budget: str = ""
+    ) -> Retried:
+        done: Retried = {"retried": 0, "woken": 0, "left": 0, "problem": ""}
+        for project in self._store.projects_of(tenant):
+            ids, before = _dead_letters(project, chosen), done["retried"]
+            for batch in _batches(ids[: CHOSEN_MAX - before]):
+                listed = [id for id in batch if id in project.messages.dead_letters]
+                for made in await self._retried(project, listed, budget):
+                    if isinstance(made, AIPError):
+                        done["problem"] = made.message
+                    else:
+                        done["retried"] += 1
+            done["left"] += sum(id in project.messages.dead_letters for id in ids)
+            done["woken"] += _wake(project, chosen)
+            await project.journal.durable()
+            self._note("messages.retried", project, ids, chosen, by, done["retried"] - before)
+        if done["left"] and not done["problem"]:
+            done["problem"] = f"one request retries {CHOSEN_MAX} messages at most"
+        return done
+
+    @handles(BrokerClient.dismiss_failed)
+    async def _dismiss_failed(
+        self, chosen: Selection, by: str, tenant: str | None = None, id: str = ""
+    ) -> int:
+        count = 0
+        for project in [self._store.find(id, tenant)] if id else self._store.projects_of(tenant):
+            messages, before = project.messages, count
+            ids = [one for one in _dead_letters(project, chosen) if id in ("", one)]
+            for batch in _batches(ids):
+                written = [messages.dismiss(one) for one in batch if one in messages.dead_letters]
+                project.delivery.write(*written)
+                count += len(written)
+                await asyncio.sleep(0)
+            await project.journal.durable()
+            self._note("messages.dismissed", project, ids, chosen, by, count - before)
+        return count
+
+    def _note(
+        self, kind: str, project: ProjectMessages, ids: list[str], chosen: Selection, by: str, count: int
+    ) -> None:
+        if count:
+            detail = {name: getattr(chosen, name) for name in ("cause", "agent", "since_s", "until_s")}
+            detail |= {"by": by, "count": count, "tenant": project.tenant}
+            self._broker.feed.note(kind, ids[0], {name: one for name, one in detail.items() if one})
+
+    async def redelivered(self, project: ProjectMessages, id: str) -> str:
+        """Go on with the message of an event that has come again: its id, or that of its retry. A denial stays final."""
+        messages = project.messages
+        if id in messages.dead_letters:
+            message, progress = messages.get(id)
+            error = progress.error and from_record(progress.error)
+            if not (progress.state is State.REFUSED and isinstance(error, Denied)):
+                (made,) = await self._retried(project, [id], message.budget)
+                if isinstance(made, str):
+                    return made
+                if made.retryable:  # Its sender tries again. Otherwise it stays listed.
+                    raise made
+        elif id in messages:
+            project.delivery.wake(id)
+        await project.journal.durable()
+        return id
+
+    async def _retried(
+        self, project: ProjectMessages, ids: list[str], budget: str, fresh: bool = False
+    ) -> list[str | AIPError]:
+        """Send ended messages again, in this order: of each the id of the new one, or the error that refuses it."""
+        messages, answers, plain = project.messages, list[str | AIPError](), list[Message | AIPError]()
+        for id in ids:
+            try:
+                again = self._again(project, id, budget, fresh)
+                error = messages.get(id)[1].error
+                if fresh or not (again.cancels or (error is not None and error.code == DIVERGED)):
+                    plain.append(again)
+                    continue
+                answers += await self._store.keep(plain)
+                plain = []
+                answers.append((await self._continued(project, id, again)).id)
+            except AIPError as refusal:
+                plain.append(refusal)
+        return answers + await self._store.keep(plain)
+
+    def _again(self, project: ProjectMessages, id: str, budget: str, fresh: bool) -> Message:
+        messages = self._store.find(id, project.tenant).messages
+        found = messages.clean_up_of(id)
+        if not fresh and found and found[1].state not in ENDED:  # It would cancel the work that goes on.
+            raise UsageError(
+                f"the clean-up of message {id} has not ended: it is {found[1].state}",
+                hint=f"see what it waits for: aip messages show {found[0].id}; or start new work with --fresh",
+            )
+        again = messages.again(id, self._broker.clock(), self._broker.rng, budget)
+        if fresh and again.cancels:
+            raise UsageError(
+                f"message {id} is the clean-up of {again.cancels.id}, and needs the records of that work",
+                hint="leave out --fresh",
+            )
+        return msgspec.structs.replace(again, work="", key=f"{id}/{FRESH}") if fresh else again
+
+    async def _continued(self, project: ProjectMessages, id: str, again: Message) -> Message:
+        """Accept the retry of a clean-up, or of work whose steps have diverged, with its decisions, and a turn's history."""
+        messages, types, written = project.messages, self._store.types, []
+        await types.read([again.recipient])
+        message, before = self._store.find(id, None).messages.get(id)
+        if known := messages.with_key(again.key):
+            return messages.get(known)[0]
+        if id in messages.chats:
+            payload = project.turns.arguments(message, types.manifest(type_of(message.recipient)))
+            again, (chat, turn) = msgspec.structs.replace(again, payload=payload), messages.chats.turn(id)
+            written = messages.chats.send(
+                chat, again.recipient, Turn(again.id, turn.prompt, again.accepted_at)
+            )
+        now = again.accepted_at
+        since = now if again.cancels else None
+        progress = Progress(
+            State.ACCEPTED, now, answers=before.answers, approved=before.approved, since=since
+        )
+        await project.commit(*messages.accept(again), messages.continued(again.id, progress), *written)
+        project.delivery.serve(again.line)
+        return again
+
+
+def _dead_letters(project: ProjectMessages, chosen: Selection) -> list[str]:
+    """In the order of their acceptance, which a retry keeps for each line."""
+    messages = project.messages
+    ids = (
+        id for group, ids in messages.dead_letters.members.items() if is_chosen(group, chosen) for id in ids
+    )
+    found = [message for message, progress in map(messages.get, ids) if chosen.has_time(progress.at)]
+    return [one.id for one in sorted(found, key=lambda one: one.accepted_at)]
+
+
+def _wake(project: ProjectMessages, chosen: Selection) -> int:
+    """Wake the first of each group of stalled messages. If they get through, they wake the others."""
+    messages, count = project.messages, 0
+    for ids in [list(ids) for group, ids in messages.delayed.members.items() if is_chosen(group, chosen)]:
+        woken = 0
+        for id in ids:
+            if woken < WOKEN_MAX and chosen.has_time(messages.get(id)[0].accepted_at):
+                woken += project.delivery.wake(id)
+        count += woken
+    return count
+
+
+def _batches(ids: list[str]) -> Iterator[list[str]]:
+    return (ids[start : start + BATCH] for start in range(0, len(ids), BATCH))

@@ -1,0 +1,57 @@
+"""The keys of events whose messages are forgotten, so that a redelivery is still known (semantics Q20). Pure.
+
+An entry is 36 bytes in a bucket's array, where a dictionary would take 200: a project has room for seven million.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Mapping
+
+from ..ids import key_of
+
+_DIGEST_BYTES = 12
+_ENTRY = struct.Struct(f"!{_DIGEST_BYTES}s20sI")  # Digest of the key, id of its message, and until when.
+_BUCKETS = 4_096
+_SENDERS = tuple(f"client/{key_of(f'user:{kind}/')}" for kind in ("webhook", "cron"))
+
+
+def is_trigger(sender: str) -> bool:
+    return sender.startswith(_SENDERS)
+
+
+def _place(key: str) -> tuple[int, bytes]:
+    digest = hashlib.sha256(key.encode()).digest()
+    return int.from_bytes(digest[-2:]) % _BUCKETS, digest[:_DIGEST_BYTES]
+
+
+class EventIds:
+    def __init__(self, buckets: Mapping[int, bytes] = {}) -> None:
+        self.buckets = {number: bytearray(entries) for number, entries in buckets.items()}
+        self.size_bytes = sum(map(len, buckets.values()))
+
+    def add(self, key: str, id: str, until: float) -> None:
+        number, digest = _place(key)
+        self.buckets.setdefault(number, bytearray()).extend(_ENTRY.pack(digest, id.encode(), int(until) + 1))
+        self.size_bytes += _ENTRY.size
+
+    def message(self, key: str) -> str:
+        """The id of the event's last message; "" for an unknown event."""
+        number, digest = _place(key)
+        entries = self.buckets.get(number, b"")
+        if (at := entries.rfind(digest)) < 0:
+            return ""
+        id: bytes = _ENTRY.unpack_from(entries, at)[1]
+        return id.rstrip(b"\0").decode()
+
+    def expire(self, now: float) -> None:
+        """Entries come nearly in the order of their times, so only the first ones of a bucket are read."""
+        for number, entries in list(self.buckets.items()):
+            end = 0
+            while end < len(entries) and _ENTRY.unpack_from(entries, end)[2] <= now:
+                end += _ENTRY.size
+            del entries[:end]
+            self.size_bytes -= end
+            if not entries:
+                del self.buckets[number]

@@ -1,0 +1,152 @@
+"""Dead letters stay listed until a person acts, and lack of room forgets neither them nor the ids of events."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from test_message_states import RNG, accepted, fail, message, put
+
+from aip.errors import ApprovalDenied, BudgetExceeded, Denied, InvalidPayload
+from aip.ids import key_of
+from aip.messaging import Message, Messages, QueueFull, messages, views
+from aip.messaging.event_ids import EventIds
+from aip.messaging.failures import FAILED_KEPT_S, STALLED_AFTER_S
+from aip.messaging.messages import KEPT_S
+from aip.models.errors import Rejected, Unreachable
+from aip.runtime.failure_selection import Selection
+from aip.runtime.guard.conversations import conversation_key
+
+HOOK = f"client/{key_of('user:webhook/shop.orders')}"
+BAD = InvalidPayload("no")
+
+
+def event(number: int) -> Message:
+    return message(f"m-{number}", HOOK, f"shop.clerk@1/event-{number}", key=f"{HOOK} {number}")
+
+
+def listed(box: Messages, now: float = 0.0, **chosen: Any) -> list[tuple[str, str, int]]:
+    rows = views.failures(box, Selection(**chosen), now)
+    return sorted((row["cause"], row["agent"], row["count"]) for row in rows)
+
+
+def restored(box: Messages) -> Messages:
+    copy = Messages()
+    copy.restore(box.snapshot())
+    assert copy.size_bytes == box.size_bytes
+    return copy
+
+
+def finish(box: Messages, id: str) -> None:
+    put(box, box.begin(id, 0.0))
+    put(box, box.done(id, b"", 0.0))
+
+
+def test_dead_letters_are_selected_by_cause_agent_and_period() -> None:
+    box = accepted(*map(event, range(3)), message("m-3", recipient="shopping.desk@1/a"))
+    for at, error in enumerate([BAD, Rejected("", status=404), Rejected("", status=404), Denied("no")]):
+        fail(box, f"m-{at}", error, 10.0 * (at + 1))
+    rejected, invalid = ("model.rejected", "shop.clerk", 2), ("payload.invalid", "shop.clerk", 1)
+    for one in (box, restored(box)):
+        assert listed(one) == [rejected, invalid, ("refused.denied", "shopping.desk", 1)]
+        assert (listed(one, cause="model"), listed(one, cause="mod")) == ([rejected], [])
+        assert listed(one, agent="shop") == [rejected, invalid]
+        assert listed(one, since_s=15.0, until_s=25.0) == [("model.rejected", "shop.clerk", 1)]
+
+
+def test_what_a_person_knows_of_or_has_decided_is_no_dead_letter() -> None:
+    chat = message("chat", "client/user:ada", f"desk@1/{conversation_key('user:ada', 'c')}")
+    box = accepted(chat, *map(message, ("denied", "cancelled", "retried", "dismissed")))
+    for id in ("chat", "retried", "dismissed"):
+        fail(box, id, BAD)
+    fail(box, "denied", ApprovalDenied("no", by="user:bob"))
+    put(box, *box.cancel("cancelled", 0.0), box.dismiss("dismissed"))
+    put(box, *box.accept(box.again("retried", 1.0, RNG)))
+    assert listed(box) == listed(restored(box)) == []
+
+
+def test_the_timers_of_a_conversation_are_listed_for_its_person_alone() -> None:
+    agent = f"desk@1/{conversation_key('user:ada', 'c')}"
+    box = accepted(message("m-1", agent, agent))
+    fail(box, "m-1", BAD)
+    people = [{}, {"person": "user:ada"}, {"person": "user:bob"}, {"person": "user:eve", "is_admin": True}]
+    assert [len(listed(box, **one)) for one in people] == [1, 1, 0, 0]
+
+
+def test_a_stall_is_listed_once_it_has_lasted_also_during_an_attempt() -> None:
+    box = accepted(event(1), event(2))
+    fail(box, "m-1", Unreachable("503"))
+    fail(box, "m-2", BudgetExceeded("spent", account="r-1"))
+    put(box, box.begin("m-1", 1.0))
+    assert listed(box, 60.0) == []
+    assert listed(restored(box), STALLED_AFTER_S) == [
+        ("budget", "shop.clerk", 1),
+        ("outage", "shop.clerk", 1),
+    ]
+    put(box, box.done("m-1", b"", 2.0), *box.cancel("m-2", 2.0))
+    assert listed(box, STALLED_AFTER_S) == []
+
+
+def test_a_list_reads_a_few_messages_however_many_have_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    box, read = accepted(*map(event, range(2_000))), list[str]()
+    for number in range(2_000):
+        fail(box, f"m-{number}", BAD)
+    get = box.get
+    monkeypatch.setattr(box, "get", lambda id: read.append(id) or get(id))
+    assert (listed(box), len(read) < 50) == ([("payload.invalid", "shop.clerk", 2_000)], True)
+
+
+def test_a_dead_letter_stays_for_thirty_days() -> None:
+    box = accepted(event(1))
+    fail(box, "m-1", BAD)
+    put(box, *box.outdated(FAILED_KEPT_S - 1))
+    assert listed(box)
+    put(box, *box.outdated(FAILED_KEPT_S))
+    assert (listed(box), box.size_bytes) == ([], 0)
+
+
+@pytest.mark.parametrize("way_out", ["retry", "dismiss"])
+def test_dead_letters_refuse_new_work_until_a_person_acts(
+    monkeypatch: pytest.MonkeyPatch, way_out: str
+) -> None:
+    monkeypatch.setattr(messages, "SIZE_BYTES_MAX", 2_500)
+    box = accepted(event(1), event(2))
+    for id in ("m-1", "m-2"):
+        fail(box, id, BAD)
+    with pytest.raises(QueueFull) as refused:
+        box.accept(event(3))
+    assert "aip messages failed" in refused.value.hint
+    if way_out == "retry":
+        put(box, *box.accept(again := box.again("m-1", 1.0, RNG)))
+        finish(box, again.id)
+    else:
+        put(box, box.dismiss("m-1"))
+    put(box, *box.accept(event(3)))
+    assert list(box.dead_letters) == ["m-2"]
+
+
+def test_the_id_of_an_event_outlasts_its_message_for_seven_days(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(messages, "SIZE_BYTES_MAX", 5_000)
+    box, count = Messages(), 0
+    with pytest.raises(QueueFull):  # When the ids alone fill the room.
+        for count in range(1_000):
+            put(box, *box.accept(event(count)))
+            finish(box, f"m-{count}")
+    box = restored(box)
+    keys = [event(number).key for number in range(count)]
+    assert [box.with_key(key) or box.events.message(key) for key in keys] == [f"m-{n}" for n in range(count)]
+    assert (count > 100, box.events.message(event(count).key)) == (True, "")
+    box.events.expire(KEPT_S - 1)
+    assert box.events.message(keys[0])
+    box.events.expire(KEPT_S + 1)
+    assert (box.events.size_bytes, box.events.buckets) == (0, EventIds().buckets)
+
+
+def test_the_key_of_an_event_leads_to_its_latest_retry() -> None:
+    box, id = accepted(event(1)), "m-1"
+    for now in (1.0, 2.0):
+        fail(box, id, BAD, now)
+        put(box, *box.accept(again := box.again(id, now, RNG)))
+        put(box, box.forget(id))
+        id = again.id
+    assert (restored(box).with_key(event(1).key), box.get(id)[0].work) == (id, "m-1")
