@@ -282,6 +282,7 @@ class CellProcess(Process):
                 config=config,
                 data_dir=data_dir,
                 refuses_ungoverned=bool(self.pool.refuses_ungoverned),
+                repeated_tools=self.pool.tools_to_repeat,
             )
         return made
 

@@ -87,6 +87,13 @@ class PoolSpec(msgspec.Struct, frozen=True):
     plain_results: bool | msgspec.UnsetType = msgspec.UNSET
     # Its plan has `ungoverned: refuse`. Unset, it is no part of the pool's id.
     refuses_ungoverned: bool | msgspec.UnsetType = msgspec.UNSET
+    repeated_tools: tuple[str, ...] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )  # Its plan's `repeat_framework_tools`.
+
+    @property
+    def tools_to_repeat(self) -> tuple[str, ...] | None:
+        return None if self.repeated_tools is msgspec.UNSET else self.repeated_tools
 
     def __post_init__(self) -> None:
         if not self.code_root:  # A stored pool may have former names of our own classes.

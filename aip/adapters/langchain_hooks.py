@@ -18,11 +18,12 @@ from ..errors import ApprovalDenied, Denied
 from ..runtime.durable.playback import NotReplayed
 from ..runtime.terms import Function
 from ..runtime.transcripts.transcript import REHEARSAL
+from ..runtime.turns.ungoverned import UNSERVED
 from .context_changes import closure_of
-from .model_choice import plan_model_for
+from .model_choice import gives_way, plan_model_for
 from .recorded_call import AGAIN, TYPED
 from .turn_limits import NotRun, TurnLimits, governed_turn
-from .ungoverned import is_refusing, ungoverned
+from .ungoverned import ungoverned
 
 OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to another agent anyway.
 BLOCKS = "it is called synchronously on the event loop"
@@ -37,16 +38,33 @@ def install_models(module: ModuleType) -> None:
     stream, astream = kind.stream, kind.astream
 
     def _generate_with_cache(self: Any, *given: Any, **options: Any) -> Any:
-        return generate(_answering_in_thread(self, options), *given, **options)
+        with _Request(self, options) as asked:
+            return generate(asked.model_in_thread(), *given, **asked.options)
+        return generate(self, *given, **options)
 
     async def _agenerate_with_cache(self: Any, *given: Any, **options: Any) -> Any:
-        return await agenerate(await _answering(self, options), *given, **options)
+        async with (asked := _Request(self, options)):
+            return await agenerate(await asked.model(), *given, **asked.options)
+        return await agenerate(self, *given, **options)
 
     def governed_stream(self: Any, *given: Any, **options: Any) -> Iterator[Any]:
-        yield from stream(_answering_in_thread(self, options), *given, **options)
+        with _Request(self, options) as asked:
+            for chunk in stream(asked.model_in_thread(), *given, **asked.options):
+                asked.may_give_way = False
+                yield chunk
+            return
+        yield from stream(self, *given, **options)
 
     async def governed_astream(self: Any, *given: Any, **options: Any) -> AsyncIterator[Any]:
-        async with contextlib.aclosing(astream(await _answering(self, options), *given, **options)) as chunks:
+        async with (
+            _Request(self, options) as asked,
+            contextlib.aclosing(astream(await asked.model(), *given, **asked.options)) as chunks,
+        ):
+            async for chunk in chunks:
+                asked.may_give_way = False
+                yield chunk
+            return
+        async with contextlib.aclosing(astream(self, *given, **options)) as chunks:
             async for chunk in chunks:
                 yield chunk
 
@@ -56,44 +74,65 @@ def install_models(module: ModuleType) -> None:
     kind.astream = functools.wraps(astream)(governed_astream)
 
 
-def _turn_of(model: Any) -> TurnLimits | None:
-    """The turn whose guard a model would pass. The plan's own and LangChain's fakes pass none."""
-    return None if type(model).__module__.startswith(("aip.", "langchain_core.")) else governed_turn()
+class _Request:
+    """One request to a chat model. As a context, it swallows the error with which the plan's model gives way."""
 
+    def __init__(self, model: Any, options: dict[str, Any]) -> None:
+        self._model, self.options, self.may_give_way = model, dict(options), False
+        # The plan's own models and LangChain's fakes pass no guard.
+        is_harmless = type(model).__module__.startswith(("aip.", "langchain_core."))
+        self._turn = None if is_harmless else governed_turn()
 
-async def _answering(model: Any, options: dict[str, Any]) -> Any:
-    """The model that is to answer in place of `model`."""
-    if (turn := _turn_of(model)) is None:
+    async def model(self) -> Any:
+        """The model that is to answer, for which `options` are rewritten."""
+        if (turn := self._turn) is None:
+            return self._model
+        from .langchain_requests import address_of, hosted_tool, name_of, needs_search, stand_in
+
+        model, why = self._model, UNSERVED
+        if hosted := hosted_tool(self.options):
+            why = f"it needs the vendor's {hosted}"
+        elif not turn.is_older:
+            url, searches = address_of(model), needs_search(model, self.options)
+            choice = plan_model_for(turn, name_of(model), url, of_framework=True, needs_search=searches)
+            if found := await turn.on_loop(choice):
+                self.may_give_way = True
+                return stand_in(model, found, self.options)
+        self._report(turn, why)
         return model
-    from .langchain_requests import address_of, hosted_tool, name_of, needs_search, stand_in, vendor_setting
 
-    name, why = name_of(model), "no model of the plan serves it"
-    if hosted := hosted_tool(options):
-        why = f"it needs the vendor's {hosted}"
-    elif not turn.is_older:
-        url, searches = address_of(model), needs_search(model, options)
-        # Such a model works with its own client, so only `serves` or `ungoverned: refuse` may make it fail.
-        setting = "" if is_refusing(turn) else vendor_setting(model)
-        if found := await turn.on_loop(
-            plan_model_for(
-                turn, name, url, of_framework=True, needs_search=searches, needs_pattern=bool(setting)
-            )
-        ):
-            return stand_in(model, found, options)
-        why = f"it sets {setting}, which no model of the plan takes" if setting else why
-    ungoverned(turn, f"model {name}", why)
-    return model
+    def model_in_thread(self) -> Any:
+        if (turn := self._turn) is None:
+            return self._model
+        if not turn.loop.is_blocked():
+            return turn.from_thread(self.model())
+        self._report(turn, BLOCKS)
+        return self._model
 
+    def _report(self, turn: TurnLimits, why: str) -> None:
+        from .langchain_requests import name_of
 
-def _answering_in_thread(model: Any, options: dict[str, Any]) -> Any:
-    if (turn := _turn_of(model)) is None:
-        return model
-    if not turn.loop.is_blocked():
-        return turn.from_thread(_answering(model, options))
-    from .langchain_requests import name_of
+        ungoverned(turn, f"model {name_of(self._model)}", why)
 
-    ungoverned(turn, f"model {name_of(model)}", BLOCKS)
-    return model
+    async def __aenter__(self) -> _Request:
+        return self
+
+    async def __aexit__(self, _: Any, error: BaseException | None, __: Any) -> bool:
+        if self._turn is None or not self.may_give_way or not isinstance(error, Exception):
+            return False
+        from .langchain_requests import name_of
+
+        if why := await gives_way(self._turn, name_of(self._model), error):
+            self._report(self._turn, why)
+        return bool(why)
+
+    def __enter__(self) -> _Request:
+        return self
+
+    def __exit__(self, _: Any, error: BaseException | None, __: Any) -> bool:
+        if self._turn is None or not self.may_give_way or not isinstance(error, Exception):
+            return False
+        return self._turn.from_thread(self.__aexit__(None, error, None))
 
 
 # Tools ------------------------------------------------------------------------------------------------------------------

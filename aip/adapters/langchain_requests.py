@@ -83,12 +83,6 @@ def hosted_tool(options: dict[str, Any]) -> str:
     return next((one for one in kinds if one and not one.startswith("web_search")), "")
 
 
-def vendor_setting(model: Any) -> str:
-    """A setting of the model that only its own vendor can obey."""
-    settings = _settings(model)
-    return next((name for name in OF_THE_VENDOR if settings.get(name) is not None), "")
-
-
 def needs_search(model: Any, options: dict[str, Any]) -> bool:
     asked = {**_settings(model), **options}
     return asked.get("web_search_options") is not None or any(map(_hosted, options.get("tools") or ()))

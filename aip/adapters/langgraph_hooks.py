@@ -31,6 +31,7 @@ from typing import Any
 from ..llm.model_tools import digest
 from ..runtime.durable.asked import NODE, READ_IN_STEPS
 from ..runtime.durable.recorder import StepsDiverged
+from . import langgraph_by_hand as by_hand
 from .context_changes import closure_of, is_authors
 from .langgraph_rewind import FRESH, rewound
 from .recorded_call import SEND
@@ -150,7 +151,10 @@ def install_nodes(module: ModuleType) -> None:
             return run(task, *given, **options)
         with _sending(graph.run.turn, task), _still_cut_off():
             if not graph.is_recorded:
-                with graph.run.entered(), graph.run.turn.unchanged_context():
+                calls, turn = by_hand.open_calls(graph, task), graph.run.turn
+                with graph.run.entered(), turn.unchanged_context(), by_hand.watched(graph, task, calls):
+                    if calls and not turn.loop.is_blocked():
+                        turn.from_thread(by_hand.before(graph, task, calls))
                     return run(task, *given, **options)
             return graph.run.turn.loop.around(
                 lambda: run(task, *given, **options), lambda later: _node(graph, task, later)
@@ -162,7 +166,7 @@ def install_nodes(module: ModuleType) -> None:
         with _sending(graph.run.turn, task):
             if not graph.is_recorded:
                 with graph.run.entered(), graph.run.turn.unchanged_context():
-                    return await arun(task, *given, **options)
+                    return await _watched(graph, task, lambda: arun(task, *given, **options))
             return await _node(graph, task, lambda: arun(task, *given, **options))
 
     module.run_with_retry = functools.wraps(run)(run_with_retry)  # type: ignore[attr-defined]
@@ -202,6 +206,14 @@ def _sending(turn: TurnLimits, task: Any) -> Iterator[None]:
             SEND.reset(token)
 
 
+async def _watched(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]], execution: int = 1) -> Any:
+    calls = by_hand.open_calls(graph, task)
+    with by_hand.watched(graph, task, calls):
+        if calls:
+            await graph.run.turn.on_loop(by_hand.before(graph, task, calls, execution))
+        return await run()
+
+
 async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> Any:
     from .langgraph_interrupts import answer_here, is_answered_here
     from .langgraph_nodes import Execution
@@ -216,7 +228,7 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
             graph.is_checked = True
             await _check_input(graph)
         for number in itertools.count(1):
-            execution = Execution(graph, task, run)
+            execution = Execution(graph, task, functools.partial(_watched, graph, task, run, number))
             ended = await turn.once(
                 name, f"node {task.name}", execution.run, execution.as_read, shared, scope, NODE
             )

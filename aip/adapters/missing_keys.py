@@ -3,25 +3,34 @@
 A constructor that fails for want of a key runs again with `PLACEHOLDER`. The environment stays as it is: a placeholder there
 would hide the real key in a `.env` file or in `aip secret`, and would reach child processes. No request leaves with it
 (`check_key`), so a vendor gets no prompt that was meant for the plan's model.
+
+Code that catches the constructor's error has a plan of its own for a missing key, and gets that error. The exception is a turn
+under `ungoverned: refuse`, where no key of the code has a use.
 """
 
 from __future__ import annotations
 
 import functools
 import re
+import sys
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
 from ..errors import UsageError
+from ..runtime.durable.introspection import is_caught
+from ..runtime.turns.frameworks import current_turn
 from ..runtime.turns.ungoverned import UNSERVED, cure
 
 PLACEHOLDER = "no-key-is-set-and-no-model-of-the-plan-serves-this"
+KEYLESS = "_aip_keyless"  # Marks a provider: each SDK keeps its key elsewhere.
+HOOKED = ("openai.", "anthropic.")
 _LACKS_KEY = re.compile(r"[A-Z]_API_KEY\b")
 
 
 def check_key(client: Any, model: str, why: str = "") -> None:
     """Raise if a client would send a request with the placeholder. `why` says what keeps it from the plan's models."""
-    if getattr(client, "api_key", None) != PLACEHOLDER:
+    if getattr(client, "api_key", None) != PLACEHOLDER and not hasattr(client, KEYLESS):
         return
     what = f"model {model}" if model else "this request"
     raise UsageError(
@@ -40,23 +49,58 @@ def install_google(module: ModuleType) -> None:
 
 
 def install_providers(module: ModuleType) -> None:
-    """pydantic-ai imports the class of a provider when a model first names it."""
+    def cover(kind: Any) -> None:
+        if "__init__" in vars(kind):
+            _do_without_key(kind, KEYLESS)
+
+    _for_subclasses(module.Provider, cover)
+
+
+def install_models(module: ModuleType) -> None:
+    _for_subclasses(module.Model, _check_provider)
+
+
+def install_embeddings(module: ModuleType) -> None:
+    _for_subclasses(module.EmbeddingModel, _check_provider)
+
+
+def _for_subclasses(base: Any, change: Callable[[Any], None]) -> None:
+    """pydantic-ai imports the classes for a vendor when a model first names it."""
 
     def cover(kind: Any) -> None:
-        if kind.__module__.startswith("pydantic_ai.") and "__init__" in vars(kind):
-            _do_without_key(kind)
+        if kind.__module__.startswith("pydantic_ai."):
+            change(kind)
         for one in kind.__subclasses__():
             cover(one)
 
+    before = vars(base).get("__init_subclass__")
+
     def __init_subclass__(kind: Any, /, **options: Any) -> None:
-        super(module.Provider, kind).__init_subclass__(**options)
+        (before.__get__(None, kind) if before else super(base, kind).__init_subclass__)(**options)
         cover(kind)
 
-    module.Provider.__init_subclass__ = classmethod(__init_subclass__)
-    cover(module.Provider)
+    base.__init_subclass__ = classmethod(__init_subclass__)
+    cover(base)
 
 
-def _do_without_key(kind: Any) -> None:
+def _check_provider(kind: Any) -> None:
+    """Check the requests of a model whose SDK has no hook. Those of `openai` and `anthropic` may yet go to the plan."""
+
+    def checked(send: Any) -> Any:
+        @functools.wraps(send)
+        def request(self: Any, *given: Any, **options: Any) -> Any:
+            provider: Any = vars(self).get("_provider")
+            if hasattr(provider, KEYLESS) and not type(provider.client).__module__.startswith(HOOKED):
+                check_key(provider, self.model_name)
+            return send(self, *given, **options)
+
+        return request
+
+    for name in vars(kind).keys() & {"request", "request_stream", "count_tokens", "embed"}:
+        setattr(kind, name, checked(vars(kind)[name]))
+
+
+def _do_without_key(kind: Any, mark: str = "") -> None:
     original = kind.__init__
 
     @functools.wraps(original)
@@ -64,11 +108,17 @@ def _do_without_key(kind: Any) -> None:
         try:
             original(self, *given, **options)
         except Exception as error:
-            if options.get("api_key") or not _LACKS_KEY.search(str(error)):
+            if options.get("api_key") or not _LACKS_KEY.search(str(error)) or _is_expected(error):
                 raise
             try:
                 original(self, *given, **{**options, "api_key": PLACEHOLDER})
             except TypeError:  # It takes its key otherwise.
                 raise error from None
+            if mark:
+                setattr(self, mark, True)
 
     kind.__init__ = __init__
+
+
+def _is_expected(error: Exception) -> bool:
+    return not getattr(current_turn(), "refuses_ungoverned", False) and is_caught(error, sys._getframe(1))

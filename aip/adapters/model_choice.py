@@ -2,6 +2,9 @@
 
 In durable work the plan's models are a recorded step, so a replay chooses as the first attempt did, also after an update of its
 service. Each scope records them once: a replay skips the tools and nodes that have finished, with the steps within them.
+
+A program that works with its own client must not fail for a choice that nobody has made. So a model that does not `serve` the
+name gives way to that client where it cannot take a request, unless the plan refuses what is ungoverned.
 """
 
 from __future__ import annotations
@@ -11,12 +14,16 @@ from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from ..agent import turn_of
+from ..errors import AIPError, InvalidPayload
 from ..providers.serving import MODELS, Served, by_name, by_pattern, own_address, usual_model
+from .errors import aip_error_in
+from .ungoverned import is_refusing
 
 if TYPE_CHECKING:
     from .turn_limits import TurnLimits
 
 STEP = "aip.models"
+UNFIT = (0, 400, 422)  # The statuses of `model.rejected` for a wrong request; with 0, nothing was sent.
 
 _known: WeakKeyDictionary[TurnLimits, dict[str, list[Served]]] = WeakKeyDictionary()  # By scope.
 
@@ -50,6 +57,19 @@ async def plan_model_for(
         return turn.model
     usual = usual_model(models)
     return usual["name"] if usual and (usual["searches"] or not needs_search) else ""
+
+
+async def gives_way(turn: TurnLimits, name: str, error: Exception) -> str:
+    """Why the code's own model `name` is to take a request that has failed with `error`; "" if that error stands."""
+    cause = aip_error_in(error)
+    if cause is None or not _is_unfit(cause) or is_refusing(turn) or turn.is_older:
+        return ""
+    return "" if by_pattern(await turn.on_loop(_models(turn)), name) else cause.message
+
+
+def _is_unfit(error: AIPError) -> bool:
+    is_rejected = error.code == "model.rejected" and error.details.get("status", 0) in UNFIT
+    return is_rejected or isinstance(error, InvalidPayload)
 
 
 async def _models(turn: TurnLimits) -> list[Served]:

@@ -18,7 +18,7 @@ import dataclasses
 import functools
 import importlib
 import json
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
 from types import ModuleType
@@ -32,7 +32,7 @@ from .chat_completions import openai_client
 from .context_changes import closure_of, is_recordable
 from .errors import aip_error_in, not_a_function
 from .hosted_search import CALL, search_call_of, search_options
-from .model_choice import plan_model_for
+from .model_choice import gives_way, plan_model_for
 from .own_client import own_answer, own_stream
 from .recorded_call import AGAIN, TYPED
 from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn
@@ -197,9 +197,19 @@ def _model(original: Any) -> Any:
     def get_model(agent: Any, run_config: Any) -> Any:
         if (here := _current()) is None:
             return original(agent, run_config)
-        if name := here.models[id(agent)]:
-            return _plan_model_class()(here.run, name)
-        return _own_model(here.run.turn, original(agent, run_config))
+        turn = here.run.turn
+        if not (name := here.models[id(agent)]):
+            return _own_model(turn, original(agent, run_config))
+
+        async def instead(error: Exception) -> Any:
+            named = _named(here, agent)[0]
+            if (here.run.is_first and turn.model) or not (why := await gives_way(turn, named, error)):
+                with _unwrapped():
+                    raise error
+            ungoverned(turn, f"model {named or 'of the SDK'}", why)
+            return _own_model(turn, original(agent, run_config))
+
+        return _plan_model_class()(here.run, name, instead)
 
     return get_model
 
@@ -225,23 +235,40 @@ def _plan_model_class() -> Any:
     agents = _sdk()
 
     class PlanModel(agents.OpenAIChatCompletionsModel):  # type: ignore[misc,name-defined]
-        def __init__(self, run: Run, name: str) -> None:
-            self.answering = _Answering(run, name)
+        """`instead` gives the model that takes a request which this one has failed, or raises."""
+
+        def __init__(self, run: Run, name: str, instead: Callable[[Exception], Awaitable[Any]]) -> None:
+            self.answering, self.instead = _Answering(run, name), instead
             super().__init__(name, openai_client(self.answering))
 
         async def get_response(self, *given: Any, **options: Any) -> Any:
-            with _unwrapped():
+            try:
                 response = await super().get_response(**_searching(given, options))
-            response.output[:0] = self.answering.searches
-            return response
+            except Exception as error:  # noqa: BLE001 - `instead` raises it
+                own = await self.instead(error)
+            else:
+                response.output[:0] = self.answering.searches
+                return response
+            return await own.get_response(*given, **options)
 
         async def stream_response(self, *given: Any, **options: Any) -> AsyncIterator[Any]:
-            with _unwrapped():
+            has_begun = False
+            try:
                 async with aclosing(super().stream_response(**_searching(given, options))) as events:
                     async for event in events:
+                        has_begun = True
                         if event.type == "response.completed":
                             event.response.output[:0] = self.answering.searches
                         yield event
+                return
+            except Exception as error:
+                if has_begun:
+                    with _unwrapped():
+                        raise
+                own = await self.instead(error)
+            async with aclosing(own.stream_response(*given, **options)) as events:
+                async for event in events:
+                    yield event
 
     return PlanModel
 

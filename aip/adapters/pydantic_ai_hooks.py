@@ -22,7 +22,7 @@ from .chat_completions import BASE_URL, openai_client
 from .context_changes import closure_of, is_recordable
 from .errors import aip_error_in
 from .hosted_search import not_given, search_options
-from .model_choice import plan_model_for
+from .model_choice import gives_way, plan_model_for
 from .own_client import own_answer
 from .recorded_call import AGAIN, TYPED
 from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn, timeless_digest
@@ -69,6 +69,25 @@ def install(module: ModuleType) -> None:
     module.Agent.iter = functools.wraps(original)(governed)
 
 
+def install_validators(module: ModuleType) -> None:
+    original = module.OutputValidator.validate
+
+    @functools.wraps(original)
+    async def validate(self: Any, result: Any, run_context: Any) -> Any:
+        if (turn := governed_turn()) is None or run_context.partial_output:
+            return await original(self, result, run_context)
+        name = getattr(self.function, "__name__", "")
+        return await turn.once(
+            f"validator.{name}.{timeless_digest(result)}",
+            f"the output validator {name}",
+            lambda: original(self, result, run_context),
+            lambda valid: TYPED if is_recordable(valid) else AGAIN,
+            [run_context.deps, *closure_of(self.function)],
+        )
+
+    module.OutputValidator.validate = validate
+
+
 def _is_of_client(error: Exception) -> bool:
     return type(error).__name__ in ("ModelAPIError", "APIConnectionError")
 
@@ -88,7 +107,7 @@ async def _chosen(agent: Any, run: Run, options: dict[str, Any]) -> Any:
     if options.get("model") is None and any(getattr(one, "get_model", lambda: None)() for one in own):
         return None
     name = await _name_in_plan(run.turn, model, needed, bool(needed))
-    return _plan_model(run, name, needed, getattr(model, "settings", None)) if name else None
+    return _plan_model(run, name, needed, model) if name else None
 
 
 def _needed_tools(capabilities: list[Any]) -> list[Any]:
@@ -137,14 +156,19 @@ async def _name_in_plan(turn: TurnLimits, model: Any, native: list[Any], needs_s
     return await turn.on_loop(plan_model_for(turn, name, url, of_framework=True, needs_search=needs_search))
 
 
-def _plan_model(run: Run, name: str, needed: list[Any], settings: Any = None) -> Any:
+def _plan_model(run: Run, name: str, needed: list[Any], own: Any = None) -> Any:
+    """`own` is the code's model, or its name, in whose place this one answers."""
     from pydantic_ai.providers.openai import OpenAIProvider
 
     provider = OpenAIProvider(openai_client=openai_client(RunModel(run, name)))
     profile: Any = None
     if needed:
         profile = {**(provider.model_profile(name) or {}), "openai_chat_supports_web_search": True}
-    return _plan_model_class()(name, provider=provider, settings=settings, profile=profile)
+    made = _plan_model_class()(
+        name, provider=provider, settings=getattr(own, "settings", None), profile=profile
+    )
+    made.own = None if _is_plans(_innermost(own)) else own
+    return made
 
 
 @functools.cache
@@ -152,6 +176,8 @@ def _plan_model_class() -> Any:
     from pydantic_ai.models.openai import OpenAIChatModel
 
     class PlanModel(OpenAIChatModel):
+        own: Any = None
+
         def unsupported_native_tool_settings(self, native_tool: Any) -> frozenset[str]:
             """The plan's model obeys or refuses those of a search itself."""
             is_search = native_tool.kind == "web_search"
@@ -176,6 +202,49 @@ def _plan_model_class() -> Any:
     return PlanModel
 
 
+@functools.cache
+def _own_model_class() -> Any:
+    from pydantic_ai.models import CompletedStreamedResponse
+    from pydantic_ai.models.wrapper import WrapperModel
+
+    class OwnModel(WrapperModel):
+        """The code's model, to which the plan's has given way. Its answers are recorded whole."""
+
+        def __init__(self, wrapped: Any, run: Run, step: int) -> None:
+            super().__init__(wrapped)
+            self._run, self._step = run, step
+
+        async def _recorded(self, messages: Any, ask: Any) -> Any:
+            with self._run.entered():
+                return await own_answer(self._run.turn, _asked(self._step, messages), ask)
+
+        async def request(self, messages: Any, *given: Any, **options: Any) -> Any:
+            return await self._recorded(messages, lambda: self.wrapped.request(messages, *given, **options))
+
+        @asynccontextmanager
+        async def request_stream(
+            self, messages: Any, model_settings: Any, model_request_parameters: Any, run_context: Any = None
+        ) -> AsyncIterator[Any]:
+            async def read() -> Any:
+                given = messages, model_settings, model_request_parameters, run_context
+                async with self.wrapped.request_stream(*given) as events:
+                    async for _ in events:
+                        pass
+                    return events.get()
+
+            answer = await self._recorded(messages, read)
+            yield CompletedStreamedResponse(
+                answer, model_request_parameters=model_request_parameters, replay_events=True
+            )
+
+    return OwnModel
+
+
+def _asked(step: int, messages: Any) -> Any:
+    parts = messages[-1].parts
+    return [step, [getattr(one, "content", "") for one in parts if one.part_kind != "system-prompt"]]
+
+
 # Tools ------------------------------------------------------------------------------------------------------------------
 
 
@@ -197,7 +266,8 @@ def guard_class() -> Any:
         async def prepare_model_request(self, ctx: Any, request_context: Any) -> Any:
             """Catch a model that a selector, a fallback or `override` has put in."""
             turn, model = self.run.turn, _innermost(request_context.model)
-            if _is_plans(model) or model.system in WITHOUT_VENDOR:
+            is_settled = _is_plans(model) or isinstance(request_context.model, _own_model_class())
+            if is_settled or model.system in WITHOUT_VENDOR:
                 return request_context
             asked = request_context.model_request_parameters
             local = {getattr(one, "unless_native", None) for one in asked.function_tools}
@@ -207,7 +277,7 @@ def guard_class() -> Any:
                 if not getattr(one, "optional", True) and one.unique_id not in local
             ]
             if name := await _name_in_plan(turn, model, asked.native_tools, bool(needed)):
-                request_context.model = _plan_model(self.run, name, needed, model.settings)
+                request_context.model = _plan_model(self.run, name, needed, model)
             else:
                 ungoverned(turn, f"model {model.model_name}", "no model of the plan serves it")
             return request_context
@@ -215,12 +285,19 @@ def guard_class() -> Any:
         async def wrap_model_request(self, ctx: Any, *, request_context: Any, handler: Any) -> Any:
             if self.has_plan_model:
                 return await handler(request_context)
-            parts = request_context.messages[-1].parts
-            asked = [getattr(one, "content", "") for one in parts if one.part_kind != "system-prompt"]
+            asked = _asked(ctx.run_step, request_context.messages)
             with self.run.entered():
-                return await own_answer(
-                    self.run.turn, [ctx.run_step, asked], lambda: handler(request_context)
-                )
+                return await own_answer(self.run.turn, asked, lambda: handler(request_context))
+
+        async def on_model_request_error(self, ctx: Any, *, request_context: Any, error: Exception) -> Any:
+            turn, own = self.run.turn, getattr(_innermost(request_context.model), "own", None)
+            name = str(getattr(_innermost(own), "model_name", own))
+            if own is None or not (why := await gives_way(turn, name, error)):
+                raise error
+            from pydantic_ai.exceptions import RetryModelRequest
+
+            ungoverned(turn, f"model {name}", why)
+            raise RetryModelRequest(_own_model_class()(own, self.run, ctx.run_step))
 
         async def handle_deferred_tool_calls(self, ctx: Any, *, requests: Any) -> Any:
             """Let calls go on to `wrap_tool_execute`, which has them approved; ask the caller for external results."""

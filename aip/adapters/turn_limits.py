@@ -41,7 +41,7 @@ from ..ids import capability_name
 from ..llm.chat_history import Exchange, History, model_messages
 from ..llm.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
 from ..llm.tool_list import ends_the_ask
-from ..runtime.durable.asked import BY_HAND, CALLBACK, LIKE
+from ..runtime.durable.asked import BY_HAND, CALLBACK, HANDED, LIKE
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, StepsDiverged
 from ..runtime.durable.turn_keys import Scope
 from ..runtime.guard.correction import Correction, in_force, note_for_model
@@ -211,6 +211,7 @@ class TurnLimits:
         )
         self.asks_caller = False  # The interrupts of a graph are questions to the caller.
         self.threads: set[tuple[Any, ...]] = set()  # Of checkpointers, to which this attempt has written.
+        self.guarded: Counter[str] = Counter()  # The calls of the author's tools, by name.
         self.keys = turn.keys
         assert self.keys.task is not None
         self.loop = TurnLoop(self.keys.task.get_loop())
@@ -434,6 +435,7 @@ class TurnLimits:
             self.check_can_wait(name)
         if not self.has_tools:
             raise NotRun(Denied(NO_TOOLS))
+        self.guarded[name] += 1
         key, needs = f"{self.ctx.idempotency_key}:{scope.name}", self.approval if needs_approval else None
         with self._stopping():
             try:
@@ -470,25 +472,34 @@ class TurnLimits:
             self._admitted[digest(name, given)].append(scope)
 
     async def admit(self, answer: Mapping[str, Any], but: Sequence[str] = ()) -> None:
-        """Apply the rules to the tool calls of an answer that the author's code will carry out by itself.
-
-        A refusal ends the run: no model can be told of it, and code that caught it would go on as if the call had failed.
-        """
+        """Apply the rules to the tool calls of an answer that the author's code will carry out by itself."""
         calls = [one for one in answer["tool_calls"] if one["name"] not in (*but, *self.tools)]
         if calls and not self.is_older:
-            outcomes = await asyncio.gather(
-                *(self.approve(one["name"], _arguments_of(one)) for one in calls), return_exceptions=True
-            )
-            for outcome in filter(None, outcomes):
-                if isinstance(outcome, NotRun):
-                    self._end(outcome.error)
-                raise outcome
+            await self.apply_rules(calls)
+            await self.note_handed(calls)
             for one in calls if self.is_recorded else ():
                 self._handed[one["id"]] = (
                     one["name"],
                     digest(one["name"], _plain(_arguments_of(one))),
                     self.running,
                 )
+
+    async def apply_rules(self, calls: Sequence[Mapping[str, Any]]) -> None:
+        """A refusal ends the run: no model can be told of it, and code that caught it would go on as if the call had failed."""
+        outcomes = await asyncio.gather(
+            *(self.approve(one["name"], _arguments_of(one)) for one in calls), return_exceptions=True
+        )
+        for outcome in filter(None, outcomes):
+            if isinstance(outcome, NotRun):
+                self._end(outcome.error)
+            raise outcome
+
+    async def note_handed(self, calls: Sequence[Mapping[str, Any]], number: int = 0) -> None:
+        """Record that the author's code gets these calls, so that a replay knows that they may have been made."""
+        if names := sorted(
+            {re.sub(r"\W", "_", one["name"]) or "_" for one in calls if one["name"] not in self.tools}
+        ):
+            await self.once(HANDED + ".".join((str(number), *names)), "the calls of a model", _admitted, str)
 
     async def _note_by_hand(self, messages: History) -> None:
         """Tell the recorder of a call that the asking code has carried out itself. A replay of that code repeats it."""

@@ -26,11 +26,11 @@ from types import FrameType, ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from ..errors import InvalidPayload, UsageError
+from ..errors import AIPError, InvalidPayload, UsageError
 from ..runtime.turns.ungoverned import BLOCKS, UNSERVED
 from .chat_completions import BASE_URL
 from .missing_keys import PLACEHOLDER, check_key
-from .model_choice import plan_model_for
+from .model_choice import gives_way, plan_model_for
 from .turn_limits import TurnLimits, governed_turn
 from .ungoverned import is_refusing, passed_models, ungoverned
 from .vendor_formats import FORMATS, RESPONSE_ID, Format
@@ -82,10 +82,10 @@ def install(module: ModuleType) -> None:
             asked = _Request(turn, self, options)
             if asked.format and turn.loop.is_blocked():
                 asked.why = BLOCKS
-            elif asked.format and turn.from_thread(asked.choose_model()):
+            elif asked.format and turn.from_thread(asked.begin()):
                 if asked.is_streamed:
                     return processed(self, cast_to, options, how, stream=Events(asked.events_in_thread()))
-                return processed(self, cast_to, options, how, json=turn.from_thread(asked.answer()))
+                return processed(self, cast_to, options, how, json=asked.answer)
             asked.report()
         check_key(self, _model_of(options))
         return send(self, cast_to, options, **how)
@@ -97,10 +97,10 @@ def install(module: ModuleType) -> None:
             asked = _Request(turn, self, options)
             if asked.format and not turn.loop.is_here and turn.loop.is_blocked():
                 asked.why = BLOCKS
-            elif asked.format is not None and await turn.on_loop(asked.choose_model()):
+            elif asked.format is not None and await turn.on_loop(asked.begin()):
                 if asked.is_streamed:
                     return await processed(self, cast_to, options, how, stream=Events(asked.events()))
-                return await processed(self, cast_to, options, how, json=await turn.on_loop(asked.answer()))
+                return await processed(self, cast_to, options, how, json=asked.answer)
             asked.report()
         check_key(self, _model_of(options))
         return await send_async(self, cast_to, options, **how)
@@ -181,6 +181,7 @@ class _Request:
         self._sdk = type(options).__module__.partition(".")[0]
         self._path: str = options.url.partition("?")[0]
         self._plan_model = self._previous = ""
+        self.answer: dict[str, Any] = {}  # Or the first part of a stream.
         self.format: Format | None = None
         self.why, self.is_streamed = UNSERVED, False
         if options.method.lower() != "post" or self._path not in FORMATS:
@@ -207,8 +208,27 @@ class _Request:
         except (AttributeError, LookupError, TypeError, ValueError):
             self.why = "AIP cannot read its request"
 
-    async def choose_model(self) -> bool:
-        """Whether a model of the plan will answer."""
+    async def begin(self) -> bool:
+        """Whether a model of the plan has answered, or has begun to."""
+        assert self.format is not None
+        if not await self._choose_model():
+            return False
+        try:
+            if self.is_streamed:
+                self._parts = self._turn.chat_stream(self.format.arguments, self._plan_model)
+                self.answer = await anext(self._parts)
+                return True
+            answer = await self._turn.chat(self.format.arguments, self._plan_model)
+        except AIPError as error:
+            self.why = await gives_way(self._turn, self._model, error)
+            if self.why:
+                return False
+            raise
+        await self._turn.admit(answer)
+        self.answer = self.format.whole(answer)
+        return True
+
+    async def _choose_model(self) -> bool:
         assert self.format is not None
         key = getattr(self._client, "api_key", None) or getattr(self._client, "auth_token", None)
         is_own = self.format.is_stored or key != os.environ.get(f"{self._sdk.upper()}_API_KEY")
@@ -230,22 +250,19 @@ class _Request:
         check_key(self._client, self._model, self.why)
         ungoverned(self._turn, what, self.why, of_framework=False)
 
-    async def answer(self) -> dict[str, Any]:
-        assert self.format is not None
-        answer = await self._turn.chat(self.format.arguments, self._plan_model)
-        await self._turn.admit(answer)
-        return self.format.whole(answer)
-
     async def events(self) -> AsyncGenerator[bytes, None]:
         """Server-sent events. Closing them early cancels the call of the model."""
         assert self.format is not None
-        async with aclosing(self._turn.chat_stream(self.format.arguments, self._plan_model)) as parts:
-            async for part in parts:
+        part: dict[str, Any] | None = self.answer
+        loop = self._turn.loop
+        async with aclosing(self._parts if loop.is_here else loop.parts(self._parts)) as parts:
+            while part is not None:
                 if "delta" not in part:
                     await self._turn.on_loop(self._turn.admit(part))
                 for event in self.format.events(part):
                     name = f"event: {event['type']}\n" if "type" in event else ""
                     yield f"{name}data: {json.dumps(event)}\n\n".encode()
+                part = await anext(parts, None)
 
     def events_in_thread(self) -> Iterator[bytes]:
         events = self.events()

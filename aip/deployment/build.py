@@ -286,6 +286,8 @@ def _spec(
             inner = parse(text, name, DEFAULT_LIMITS)
             if plan.refuses_ungoverned:
                 inner = replace(inner, refuses_ungoverned=True)
+            if inner.repeated_tools is None:
+                inner = replace(inner, repeated_tools=plan.repeated_tools)
             if inner.serves:
                 message = f"{task.plan} has no tasks: a run of it serves calls and does not end"
                 hint = "submit it by itself, and call its agents"
@@ -548,7 +550,7 @@ def single(
         manifest = code.contained_manifests(home, [entry], image)[entry]
     else:
         manifest = code.manifests(home, [entry])[entry]
-    spec = _pool_of(agent, code, project, refuses_ungoverned=bool(like and like.refuses_ungoverned))
+    spec = _pool_of(agent, code, project, like=like)
     for message, hint in unclear_conditions(manifest):
         raise UsageError(f"{entry}: {message}", hint=hint)
     kind = _kind(agent, manifest["type"], spec.pool, code)
@@ -576,7 +578,7 @@ def _pools(
         together = (
             f"{project}/{bundle.digest[:12]}" if plan.together and code is bundle and not agent.data else ""
         )
-        spec = _pool_of(agent, code, project, together, plan.refuses_ungoverned and code is bundle)
+        spec = _pool_of(agent, code, project, together, plan if code is bundle else None)
         pool = spec.pool
         kind = types[name] = _kind(agent, manifests[name]["type"], pool, code)
         use = uses.get(pool) or PoolUse(spec, {})
@@ -624,8 +626,9 @@ def _class_and_config(
 
 
 def _pool_of(
-    agent: AgentSpec, code: Code, project: str, together: str = "", refuses_ungoverned: bool = False
+    agent: AgentSpec, code: Code, project: str, together: str = "", like: Plan | PoolSpec | None = None
 ) -> PoolSpec:
+    """`like` has the plan's settings for frameworks."""
     if agent.use in WELL_KNOWN.values() or (agent.use in SERVED_BY.values() and not is_contained(agent)):
         return well_known_pool(project)
     spec = PoolSpec(
@@ -644,7 +647,8 @@ def _pool_of(
         data=agent.data or msgspec.UNSET,
         node=agent.node,
         together=together,
-        refuses_ungoverned=refuses_ungoverned or msgspec.UNSET,
+        refuses_ungoverned=bool(like and like.refuses_ungoverned) or msgspec.UNSET,
+        repeated_tools=msgspec.UNSET if like is None or like.repeated_tools is None else like.repeated_tools,
     )
     return _named(code, spec, project)
 

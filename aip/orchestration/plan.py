@@ -295,6 +295,7 @@ class Plan:
     schedules: tuple[tuple[Schedule, Mapping[str, Any]], ...] = ()  # With inputs. Their `plan` is a file.
     triggers: tuple[dict[str, Any], ...] = ()
     refuses_ungoverned: bool = False
+    repeated_tools: tuple[str, ...] | None = None  # `repeat_framework_tools`.
 
     @property
     def serves(self) -> tuple[str, ...]:

@@ -752,6 +752,7 @@ async def platform(
     data_dir: str | os.PathLike[str] | None = None,
     skip_time: bool = False,
     ungoverned: Literal["allow", "refuse"] = "allow",
+    repeat_framework_tools: Sequence[str] | None = None,
 ) -> AsyncIterator[TestPlatform]:
     """A platform with these agents: classes, functions or `configured` ones. At the end each agent's `on_stop` runs.
 
@@ -767,7 +768,10 @@ async def platform(
         data_dir: The `ctx.data_dir` of all agents; by default a temporary folder.
         skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
         ungoverned: As in a plan: whether agents may send requests to vendors past the guard.
+        repeat_framework_tools: As in a plan: the tools that run again after a crash has cut them off; by default all.
     """
+    if isinstance(repeat_framework_tools, str):
+        raise UsageError(f"repeat_framework_tools={repeat_framework_tools!r}: write a list of names")
     if ungoverned not in ("allow", "refuse"):
         raise UsageError(f"ungoverned={ungoverned!r}: write allow or refuse")
 
@@ -787,6 +791,8 @@ async def platform(
     for kind in kinds:
         kind.data_dir = kind.data_dir or data
         kind.refuses_ungoverned |= ungoverned == "refuse"
+        if repeat_framework_tools is not None:
+            kind.repeated_tools = tuple(repeat_framework_tools)
     running = TestPlatform(
         kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver, policy, skip_time
     )

@@ -16,13 +16,14 @@ from adapter_kit import results
 from chat_kit import chat, obedient
 from langchain.agents import create_agent
 from langgraph.prebuilt import ToolRuntime
+from vendor_kit import running
 
 import aip
 from aip.adapters import langgraph, openai_agents
 from aip.adapters.pydantic_ai import agent_of
 from aip.errors import UsageError
 from aip.runtime.durable.recorder import StepsDiverged
-from aip.testing import ScriptedModel, configured, platform
+from aip.testing import ScriptedModel, configured, platform, tool_call
 
 
 @dataclass
@@ -146,3 +147,35 @@ async def test_a_conversation_keeps_the_changes_of_its_context(make: Any) -> Non
 def test_an_object_in_place_of_a_function_is_refused(make: Any) -> None:
     with pytest.raises(UsageError, match="takes a function"):
         make(context=Wallet("everybody"))
+
+
+async def test_an_output_validator_and_a_test_for_approval_run_once() -> None:
+    seen: list[str] = []
+
+    def refund(order: str) -> str:
+        return "refunded"
+
+    def is_large(*_: Any) -> bool:
+        seen.append("tested")
+        return False
+
+    toolset = pydantic_ai.FunctionToolset([refund]).approval_required(is_large)
+    agent = pydantic_ai.Agent(deps_type=list, toolsets=[toolset])
+
+    @agent.output_validator
+    def check(ctx: pydantic_ai.RunContext[list[str]], text: str) -> str:
+        seen.append(text)
+        ctx.deps.append(text)
+        if not ctx.retry:
+            raise pydantic_ai.ModelRetry("once more")
+        return text.upper()
+
+    async def program(ctx: aip.Context) -> Any:
+        drafts: list[str] = []
+        result = await agent.run("Hello", deps=drafts, model="openai:gpt-4o")
+        return [result.output, drafts, await ctx.question("Was that right?", name="right")]
+
+    writer = ScriptedModel("writer", tool_call("refund", order="A1"), "first", "second")
+    async with platform(running(program), writer, answers={"right": "yes"}) as p:
+        assert await p.call("app/a", "durable") == ["SECOND", ["first", "second"], "yes"]
+    assert seen == ["tested", "first", "second"]

@@ -232,7 +232,7 @@ async def test_an_option_that_the_search_lacks_is_refused(
     framework: str, api: str, options: Any, named: str
 ) -> None:
     with scripted() as server:
-        async with platform(Program, model(server, api=api, web_search=True)) as p:
+        async with platform(Program, model(server, api=api, web_search=True, serves=["*"])) as p:
             with pytest.raises(AIPError, match=named):
                 await p.call("program/a", "search", framework=framework, options=options)
     assert server.requests == []
@@ -276,10 +276,10 @@ async def test_the_thinking_of_a_model_is_obeyed(name: str, options: Any, api: s
     assert server.requests[0].items() >= sent.items()
 
 
-@pytest.mark.parametrize(("options", "named"), [(THINKING, "thinking of 2000")])
+@pytest.mark.parametrize(("options", "named"), [({"top_k": 5}, "top_k"), (THINKING, "thinking of 2000")])
 async def test_a_setting_of_a_model_that_cannot_be_obeyed_is_refused(options: Any, named: str) -> None:
     with scripted() as server:
-        async with platform(Program, model(server)) as p:
+        async with platform(Program, model(server, serves=["*"])) as p:
             with pytest.raises(AIPError, match=named):
                 await p.call("program/a", "tuned", name=CLAUDE, options=options)
     assert server.requests == []

@@ -326,24 +326,6 @@ async def test_a_name_alone_takes_no_request_from_a_client_with_its_own_key(
         assert await p.call("app/a", "durable") == answer
 
 
-@pytest.mark.parametrize("given", [{"logit_bias": {1: 1}}, {"extra_body": {"route": "eu"}}], ids="".join)
-async def test_a_model_with_a_setting_of_its_vendor_keeps_its_client_unless_the_plan_insists(
-    vendor: Server, given: Any
-) -> None:
-    async def ask(_: aip.Context) -> str:
-        return (await ChatOpenAI(model="gpt-4o", **given).ainvoke("Hello")).text
-
-    (name,) = given
-    for model, setting in ((writer(), "allow"), (ScriptedModel("writer"), "refuse")):
-        async with platform(running(ask), model, ungoverned=setting) as p:
-            with pytest.raises(aip.errors.InvalidPayload, match=name):
-                await p.call("app/a", "durable")
-    assert vendor.requests == []
-    async with platform(running(ask), ScriptedModel("writer")) as p:
-        assert await p.call("app/a", "durable") == "from the vendor"
-        assert reported(p) == [("model gpt-4o", f"it sets {name}, which no model of the plan takes")]
-
-
 async def test_an_id_from_another_turn_goes_to_no_vendor(vendor: Server) -> None:
     async def program(ctx: aip.Context) -> None:
         more: Any = {"previous_response_id": ledger[0]} if ledger else {}

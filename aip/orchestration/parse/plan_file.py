@@ -126,6 +126,11 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     )
     if found.choice("ungoverned", v.UNGOVERNED) == "refuse":
         plan = replace(plan, refuses_ungoverned=True)
+    if "repeat_framework_tools" in found:
+        tools = found.texts(
+            "repeat_framework_tools", v.TOOL_PATTERN_FORM, "write names of tools, such as search or get_*"
+        )
+        plan = replace(plan, repeated_tools=tuple(name for name, _ in tools))
     if "tasks" not in found and "agents" in found:
         _check_service(reader, found, plan)
     if "schedules" in found:

@@ -104,6 +104,7 @@ def _plan() -> Schema:
         "finally": _named(v.NAME_FORM, {"$ref": "#/$defs/closing_task"}) | {"minProperties": 1},
         "untrusted": {"enum": ["approval", "deny"]},
         "ungoverned": {"enum": list(v.UNGOVERNED)},
+        "repeat_framework_tools": _texts(v.TOOL_PATTERN_FORM),
         "transcripts": {"anyOf": [{"enum": ["off", False]}, _text(DURATION_FORM)]},
         "outputs": _named(v.NAME_FORM, {}),
         "schedules": _named(v.PART_FORM, _section("schedule", schedule, ("plan", "cron"))),

@@ -36,6 +36,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "transcripts": "How long transcripts are kept: 1m to 3660d, or off for no longer than their work; 30d if left out.",
         "untrusted": "approval or deny: the treatment of calls that write or send after a conversation has read outside text.",
         "ungoverned": "allow or refuse requests to vendors that no model of the plan answers; allow if left out.",
+        "repeat_framework_tools": "The tools of frameworks that run again after a crash has cut them off; all if left out.",
         "outputs": "The results of the run: values with ${{ … }} over inputs, run and tasks.",
         "schedules": "Of a service: plans that run at set times, and are updated and ended with it.",
         "triggers": "Of a service: messages to its agents at set times, or for signed webhooks.",
@@ -372,6 +373,7 @@ USD_MAX = AMOUNT_MAX // 1_000_000
 PRICE_USD_MAX = 10_000  # Per million tokens; a higher price is a mistake.
 SLOT_PRICE_USD_MAX = 10_000  # Of a slot and hour, likewise.
 TRANSCRIPTS = "aip.transcripts"  # The label with `transcripts`: "off", or whole seconds.
+TOOL_PATTERN_FORM = r"^[A-Za-z0-9_.*-]{1,128}$"
 UNGOVERNED = ("allow", "refuse")
 UNTRUSTED = ("approval", "deny")
 TRANSCRIPTS_S_MIN, TRANSCRIPTS_S_MAX = 60.0, 3_660 * 86_400.0

@@ -16,6 +16,8 @@ DIGEST_BYTES = 16
 NODE, CALLBACK = "aip.node.", "aip.callback."
 # Ends with the name of a tool that a model has asked for, and whose result the code now has without a governed call.
 BY_HAND = "by_hand."
+# Goes on with a number and the names of the tools whose calls the author's code gets next, all joined by dots.
+HANDED = "handed."
 # Begins the name of a single scope whose request is matched by rule 3 of `replay.py`: its instructions may have changed.
 LIKE = "like."
 MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
@@ -24,6 +26,17 @@ READ_IN_STEPS = (
     "`ctx.step` (or use `ctx.now`, `ctx.uuid`, `ctx.random`), and give effects a key=. See what is done with `aip transcript "
     "show`; `aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its effects"
 )
+
+
+@dataclass(frozen=True, slots=True)
+class Repeat:
+    """Tool calls that an earlier attempt may have made, and that have no outcome on record."""
+
+    tools: tuple[str, ...]
+    key: str  # As an effect.
+    has_happened: bool  # The code has gone on to ask its model.
+    was_asked_about: bool  # The last attempt has ended in doubt about them.
+    has_steps: bool
 
 
 @dataclass(slots=True)
@@ -49,6 +62,12 @@ class Asked:
         False  # Set by the recorder: this call is made again only to cancel the work of its receiver.
     )
     is_own: bool = False  # The function of this `ctx.step` is AIP's.
+    repeat: Repeat | None = None  # Set by the recorder.
+
+    @property
+    def is_of_framework(self) -> bool:
+        """Whether this step runs a tool, a node or a callback."""
+        return self.runs_framework or (self.has_code and self.kind == "call")
 
     @property
     def runs_framework(self) -> bool:

@@ -161,30 +161,47 @@ def _handlers(function: CodeType, file: str) -> list[tuple[range, str]]:
     codes = {one.__name__: one.code for one in kinds if issubclass(one, ENDS_THE_ATTEMPT)}
     if not codes:
         return []
+    if (guarded := _guarded_lines(function, file)) is None:
+        return [(range(sys.maxsize), code) for code in codes.values()]
+    return [(lines, codes[name]) for lines, names in guarded for name in names & codes.keys()]
+
+
+def is_caught(error: BaseException, frame: FrameType | None) -> bool:
+    """Whether the author's code would catch an error that this frame raises, before it leaves the task or the import."""
+    kinds = {one.__name__ for one in type(error).__mro__}
+    while frame is not None and not module_of(frame).startswith(("asyncio.", "aip.runtime.turns.agent_type")):
+        guarded = _guarded_lines(frame.f_code, frame.f_code.co_filename) if is_authors(frame, "") else None
+        if any(frame.f_lineno in lines and names & kinds for lines, names in guarded or ()):
+            return True
+        frame = frame.f_back
+    return False
+
+
+@functools.lru_cache(CODES_MAX)
+def _guarded_lines(function: CodeType, file: str) -> list[tuple[range, set[str]]] | None:
+    """The bodies of a function's `try` and `with`, and the names of the errors that end there. None without its source."""
     import ast
     import linecache
 
     try:
         module = ast.parse("".join(linecache.getlines(file)))
     except SyntaxError:  # The file was edited since its import.
-        module = ast.parse("")
-    if not module.body:
-        return [(range(sys.maxsize), code) for code in codes.values()]
+        return None
     found = []
     for node in ast.walk(module):
         if isinstance(node, ast.Try | ast.TryStar):
             again = [
                 one for one in node.handlers if ast.unparse(one.body[-1]) in ("raise", f"raise {one.name}")
             ]
-            named = [one.type for one in node.handlers if one.type and one not in again]
+            named = [one.type or ast.Name("BaseException") for one in node.handlers if one not in again]
         elif isinstance(node, ast.With):
             named = [one.context_expr for one in node.items]
         else:
             continue
-        lines = range(node.body[0].lineno, (node.body[-1].end_lineno or 0) + 1)
-        names = {getattr(one, "attr", getattr(one, "id", "")) for some in named for one in ast.walk(some)}
-        found += [(lines, codes[name]) for name in names & codes.keys()]
-    return found
+        if node.lineno >= function.co_firstlineno:  # Else it is around the definition, not around the call.
+            names = {getattr(one, "attr", getattr(one, "id", "")) for some in named for one in ast.walk(some)}
+            found.append((range(node.body[0].lineno, (node.body[-1].end_lineno or 0) + 1), names))
+    return found if module.body else None
 
 
 # Tasks ------------------------------------------------------------------------------------------------------------------

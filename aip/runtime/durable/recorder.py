@@ -38,7 +38,6 @@ from ...errors import (
     Killed,
     Sleeping,
     Undelivered,
-    UsageError,
     from_record,
     to_record,
 )
@@ -79,14 +78,15 @@ from ..transcripts.transcript import ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT
 from ..transcripts.transcript import StepsDiverged as StepsDiverged
 from ..transcripts.transcript import TooManySteps as TooManySteps
 from ..waits import WAITS as WAITS
-from .asked import BY_HAND, CALLBACK, NODE, READ_IN_STEPS, difference, identity_of, lines_of
 from .asked import MODEL_CAPABILITIES as MODEL_CAPABILITIES
+from .asked import NODE, READ_IN_STEPS, difference, identity_of, lines_of
 from .asked import Asked as Asked
 from .asked import kind_of as kind_of
 from .replay import Event, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
 from .stream_parts import Parts, decode_parts
 from .turn_keys import Code, StepKeys, Unsettled
+from .unrecorded_calls import UnrecordedCalls
 
 STEPS_MAX = 50_000  # Of one piece of work: each attempt reads them all. An ask may make 2,000 times 17.
 RENEWED_BEFORE_S = 600.0  # With less time left, the loop of an agent goes on in a new attempt at its message.
@@ -136,10 +136,7 @@ class Recorder:
         self._records = lanes_of(Transcript(), "")
         self._lanes: dict[str, Lane] = {}
         self._parents: dict[int, Slot] = {}  # Steps with a function, by their serials.
-        self._after_tool: set[Lane] = (
-            set()
-        )  # Lanes whose latest step is the call of a tool, or its admission.
-        self._by_hand: dict[Lane, str] = {}  # A tool that the code of a lane has carried out in no step.
+        self._unrecorded = UnrecordedCalls(Transcript())
         self._first_runs: dict[tuple[object, ...], int] = {}  # The step of each node of a graph.
         self._keys = StepKeys()
         self._sequencer = Sequencer(turn)
@@ -200,7 +197,7 @@ class Recorder:
         attempt, entries = await steps.open(work)
         recorder = cls(turn, steps, clock, id, attempt, entries)
         before = Transcript(map(decode_entry, entries))
-        last = before.outcome
+        last, recorder._unrecorded = before.outcome, UnrecordedCalls(before)
         # A run that starts a further attempt after an answer has rejected that answer (R9).
         is_rejected = (
             last and last.state == "succeeded" and not envelope.chain and before.attempts[-1].name != name
@@ -337,10 +334,10 @@ class Recorder:
         if watch := vars(self._steps).get("watch"):  # `check_replay` sees each result before the agent does.
             make = functools.partial(watch, asked, make)
         with self._slot(asked) as slot:
-            self._note_by_hand(slot.lane, asked)
+            self._unrecorded.note(slot.lane, asked)
             try:
                 begun, ended = await self._begin(slot, asked, check)
-                asked.number = begun.number
+                asked.number, asked.repeat = begun.number, self._unrecorded.repeat(asked, slot.record)
                 if ended is None and (unsettled := self._unsettled(slot)) is not None:
                     unsettled.keys.pop(begun.key, None)
                     asked.unsettled = unsettled
@@ -349,7 +346,7 @@ class Recorder:
                 if asked.has_code and self.state.notes and not self._has_settled:
                     await self._code.settle()  # The other branches may still replay changes of state.
                     self._has_settled = True
-                if self.has_records and _is_of_framework(asked):
+                if self.has_records and asked.is_of_framework:
                     await self._catch_up(slot)
                 if asked.has_code:
                     self._code.performs()
@@ -358,7 +355,7 @@ class Recorder:
                 except Exception as error:
                     if asked.cancels and _has_unwound(error, slot.record):
                         await self._sequencer.doom(slot)
-                    if refusal := self._cannot_wait(asked, error):
+                    if refusal := self._unrecorded.cannot_wait(asked, error):
                         await self._end(slot, asked, error=refusal)
                         raise refusal from None
                     await self._end(slot, asked, error=error)
@@ -368,28 +365,6 @@ class Recorder:
             except asyncio.CancelledError:
                 await self._cancelled(slot, asked, self._clock() - began_s)
                 raise
-
-    def _note_by_hand(self, lane: Lane, asked: Asked) -> None:
-        _, mark, tool = asked.name.rpartition("/")[2].partition(CALLBACK + BY_HAND)
-        if mark and lane in self._after_tool:
-            self._by_hand.setdefault(lane, tool.rpartition("-")[0])
-        elif asked.kind == "call" and asked.has_code:
-            self._after_tool.add(lane)
-        else:
-            self._after_tool.discard(lane)
-
-    def _cannot_wait(self, asked: Asked, error: Exception) -> UsageError | None:
-        """The error for the approval of a tool, if the attempt after it would repeat a call that is in no record."""
-        if not isinstance(error, ApprovalNeeded) or not _is_of_framework(asked):
-            return None
-        for lane, tool in self._by_hand.items():
-            if not lane.name or (lane.parent and lane.parent.state == "running"):
-                return UsageError(
-                    f"{asked.capability} needs an approval, and the work cannot wait for it: "
-                    f"its own code has carried out {tool}, and would do that again afterwards",
-                    hint="carry out the model's calls in `ctx.effect` or `ctx.step`, or as tools of a framework",
-                )
-        return None
 
     async def _catch_up(self, slot: Slot) -> None:
         """Let a framework's tool run only once those in other lanes have replayed their changes to its context."""
@@ -781,7 +756,7 @@ class Recorder:
             await self._sequencer.outlast_acts(slot)
         if self._is_closed:
             return
-        if slot.is_cut_off and _is_of_framework(asked):
+        if slot.is_cut_off and asked.is_of_framework:
             raise asyncio.CancelledError  # Its outcome is what the framework has made of that cancellation.
         assert slot.begun is not None
         raised = asked.raised or error
@@ -918,11 +893,6 @@ def _has_unwound(error: Exception, record: Step | None) -> bool:
 
 def _call(slot: Slot) -> tuple[str, str, bytes]:
     return slot.lane.name, slot.asked.family, slot.asked.digest
-
-
-def _is_of_framework(asked: Asked) -> bool:
-    """Whether a step runs a tool, a node or a callback."""
-    return asked.runs_framework or (asked.has_code and asked.kind == "call")
 
 
 def _node(slot: Slot) -> tuple[object, ...]:

@@ -375,6 +375,12 @@ class Step:
     version: str = ""  # The type of the agent that began it, with the digest of its code.
     has_notes: bool = False  # As the attempt that began it.
     inner: list[Step] = field(default_factory=list)  # The steps of its function.
+    has_lost_outcome: bool = False  # It has begun again without one.
+
+    @property
+    def was_cut_off(self) -> bool:
+        """Whether a try at it has begun and not ended, and no later one has given its outcome."""
+        return not self.is_replayed and (self.ended is None or self.has_lost_outcome)
 
     @property
     def may_have_acted(self) -> bool:
@@ -446,6 +452,8 @@ class Transcript:
     def _begin(self, entry: StepBegun, place: float) -> None:
         self._errors.clear()  # The work went on with these errors, so it has to meet them again.
         step = self.steps.get(entry.number)
+        if step is not None and step.ended is None:
+            step.has_lost_outcome = True
         if step is None:
             step = self.steps[entry.number] = Step(entry, begun_place=place)
             if entry.lane and entry.lane.startswith("#"):

@@ -198,6 +198,7 @@ def _made(kind: Any, content: Any, more: Any) -> Any:
         made = kind(*content)
     elif hasattr(kind, "model_construct"):
         made = kind.model_construct(_fields_set=set(more[0]), **content)
+        object.__setattr__(made, "__pydantic_fields_set__", set(more[0]))  # OpenAI's models add all others.
         for name, item in more[1].items():
             setattr(made, name, item)
     elif issubclass(kind, msgspec.Struct):

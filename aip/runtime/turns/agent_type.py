@@ -30,6 +30,7 @@ class AgentType:
     config: Mapping[str, Any] = field(default_factory=dict)
     data_dir: Callable[[], Path] | None = None  # Makes the folder of `ctx.data_dir`.
     refuses_ungoverned: bool = False  # Its plan has `ungoverned: refuse`.
+    repeated_tools: tuple[str, ...] | None = None  # Its plan's `repeat_framework_tools`.
 
     def make(self) -> Agent:
         """A new instance with its configuration. Raises `UserError` where the code or its configuration is wrong."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...errors import ApprovalNeeded, Sleeping
+from ...errors import AIPError, ApprovalNeeded, Sleeping
 from .. import codec
 from ..agent_error import agent_error
 from ..durable.branches import Branches, is_authors_capability
@@ -26,6 +26,7 @@ from ..terms import Approval, Function, Terms
 from ..transcripts.transcript import Origin, StateRecords, StepKind, StepsDiverged, party
 from ..waits import CANCEL, cancelled, stop_of
 from .actions import SENT, Actions
+from .repeated_tools import result_on_record
 from .turn import DIVERGED, CellTurn, PartTurn
 
 if TYPE_CHECKING:
@@ -198,6 +199,8 @@ class DurableTurn:
 
         async def make(_: str, key: str, tool: Any) -> Any:
             async def run() -> Any:
+                if asked.repeat and (known := await result_on_record(turn, asked, asked.repeat)) is not None:
+                    return [known]  # As `adapters/recorded_call.py` has a result.
                 try:
                     return await tool()
                 except Exception as error:
@@ -328,7 +331,13 @@ class DurableTurn:
         around, origin = Scope(name.rpartition("/")[0]), self._code.origin(action=action)
         asked = Asked("step", around, name, origin.arguments, is_exact=False, origin=origin)
         asked.is_own = str(getattr(action, "__module__", "")).startswith("aip.")
-        return await self._step(asked, make, action)
+        result = await self._step(asked, make, action)
+        if asked.repeat:
+            try:
+                await result_on_record(self.turn, asked, asked.repeat)
+            except AIPError as error:
+                await self._recorder.abort(asked, error)
+        return result
 
     async def sleep(self, name: str, duration_s: float) -> None:
         turn, clock = self.turn, self.turn.cell.clock

@@ -1,0 +1,114 @@
+"""Governs the nodes of an author that get a model's tool calls in their input, and may carry them out by themselves.
+
+The rules apply to such a call when its model answers (`TurnLimits.admit`), unless a `ToolNode` of the graph has that tool. Then
+they apply before a node that cannot pass the call on to it. A call that another node answers without the guard is ungoverned.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from .ungoverned import ungoverned
+
+if TYPE_CHECKING:
+    from .langgraph_hooks import GraphRun
+
+EDGE = "branch:to:"  # Begins the channel that starts a node.
+_OF_MIDDLEWARE = re.compile(r".+\.(before|after)_(model|agent)")
+
+
+def open_calls(graph: GraphRun, task: Any) -> list[dict[str, Any]]:
+    """The unanswered calls in the input of an author's node, in the form of a model's answer."""
+    if graph.run.turn.is_older or not _is_authors(graph, task):
+        return []
+    return [
+        {"id": one["id"], "name": one["name"], "arguments": json.dumps(one["args"], default=str)}
+        for value in _values(task.input)
+        for one in _calls_in(value)
+    ]
+
+
+async def before(graph: GraphRun, task: Any, calls: list[dict[str, Any]], execution: int = 1) -> None:
+    """Apply the rules to those that no `ToolNode` will get, and record that the node has them."""
+    turn = graph.run.turn
+    if not _may_pass_on(graph, task.name):
+        await turn.apply_rules([one for one in calls if one["name"] in graph.tools])
+    await turn.note_handed(calls, execution)
+
+
+@contextmanager
+def watched(graph: GraphRun, task: Any, calls: list[dict[str, Any]]) -> Iterator[None]:
+    """Report the results that a node writes for the tools of a `ToolNode`, if no such call has passed the guard meanwhile."""
+    turn, scratchpad = graph.run.turn, task.config["configurable"]["__pregel_scratchpad"]
+    guarded = turn.guarded.copy()
+    yield
+    # After an interrupt, such a result is a person's answer in the place of the tool's.
+    if turn.is_older or scratchpad.resume or not _is_authors(graph, task):
+        return
+    written = [one for _, value in task.writes for one in (value if isinstance(value, list) else [value])]
+    names = {
+        one["id"]: one["name"] for one in (*calls, *(call for one in written for call in _calls_in(one)))
+    }
+    answered = {
+        names.get(_field(one, "tool_call_id"), "") for one in written if _field(one, "status") != "error"
+    }
+    for name in sorted(answered.intersection(graph.tools) if answered - {""} else ()):
+        if turn.guarded[name] == guarded[name] and name not in turn.tools:
+            ungoverned(
+                turn, f"tool {name}", f"node {task.name} has answered its call, and not the `ToolNode`"
+            )
+
+
+def _is_authors(graph: GraphRun, task: Any) -> bool:
+    """Whether a task runs neither a `ToolNode`, nor a graph, nor a middleware, nor the entry of its graph."""
+    node = graph.nodes.get(task.name)
+    if node is None or task.name.startswith("__") or _OF_MIDDLEWARE.fullmatch(task.name):
+        return False
+    return not _has_tools(node) and not hasattr(node.bound, "nodes")
+
+
+def _has_tools(node: Any) -> bool:
+    return hasattr(getattr(node.bound, "runnable", node.bound), "tools_by_name")
+
+
+def _field(value: Any, name: str) -> Any:
+    """That of a message, which a node may write as a map."""
+    found = value.get(name) if isinstance(value, dict) else getattr(value, "__dict__", {}).get(name)
+    return found if isinstance(found, str | list) else ""
+
+
+def _values(given: Any) -> list[Any]:
+    """An input, and the fields of its state."""
+    return [given, *(given if isinstance(given, dict) else getattr(given, "__dict__", {})).values()]
+
+
+def _calls_in(value: Any) -> list[Any]:
+    """Those of a message, of the last one of a list, or the call that a `Send` has brought."""
+    last = value[-1] if isinstance(value, list) and value else value
+    if isinstance(last, dict):
+        listed = value if isinstance(value, list) else [value]
+        return [one for one in listed if _field(one, "type") == "tool_call" and "args" in one]
+    return list(_field(last, "tool_calls")) if _field(last, "type") == "ai" else []
+
+
+def _may_pass_on(graph: GraphRun, name: str) -> bool:
+    """Whether a node may lead to a `ToolNode` otherwise than through one that leads to it, as its model's does."""
+    following = _following(graph.nodes[name])
+    return not following or any(
+        _has_tools(graph.nodes[one]) or name not in _following(graph.nodes[one])
+        for one in following & graph.nodes.keys()
+    )
+
+
+def _following(node: Any) -> set[str]:
+    """The nodes that its edges and declared commands lead to. Without any, it ends the graph or chooses at run time."""
+    found = set()
+    for writer in node.writers:
+        declared = [one[0] for one in node.writers[0].get_static_writes(writer) or ()]
+        channels = [*declared, *(getattr(one, "channel", "") for one in getattr(writer, "writes", ()))]
+        found |= {one.removeprefix(EDGE) for one in channels if one.startswith(EDGE)}
+    return found

@@ -1,0 +1,94 @@
+"""Decides on a framework's tool that may have acted in an earlier attempt, and has no outcome on record (semantics W24).
+
+    the plan's `repeat_framework_tools`    the tool
+    is left out, or matches it             runs again, with the audit entry `tool.repeated`
+    does not match it                      is an effect in doubt, until a person says whether it has happened
+
+A call that the author's code carries out by itself cannot be skipped, so its work stops if it has happened.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+from ...errors import Fenced
+from ...ids import project_of
+from .. import codec
+from ..durable.asked import Asked, Repeat
+from ..guard.credential import person_of
+from ..state.doubt import SAYS_CHARS_MAX, Doubt, doubt_id, report
+from ..transcripts.transcript import StepsDiverged
+from .turn import CellTurn, person_detail
+
+KEY = "repeat_framework_tools"
+REPEATED = "tool.repeated"
+HAPPENED = "done"  # What the model reads, if the person gives no result.
+
+
+async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str | None:
+    """The result that a person has given for the call; None if it is to be made. Raises `EffectInDoubt` until then."""
+    cell, patterns = turn.cell, turn.activation.kind.repeated_tools
+    held = [] if patterns is None else [one for one in repeat.tools if not _matches(one, patterns)]
+    if not held:
+        if not repeat.has_steps:  # Else it is a replay, as that of a sub-agent is.
+            detail = {"tools": list(repeat.tools), "id": turn.envelope.id, "run": turn.run}
+            tenant = {"tenant": turn.envelope.tenant} if turn.envelope.tenant else {}
+            cell.audit.note(REPEATED, turn.agent, {**detail, **tenant, **person_detail(turn.envelope)})
+        return None
+    if repeat.has_happened:
+        raise _would_repeat(held)
+    ledger, incarnation, name = cell.checkpoints, turn.activation.incarnation, ", ".join(held)
+    try:
+        grant = await ledger.begin_effect(turn.agent, incarnation, repeat.key, name, False)
+    except Fenced as error:
+        cell.fence_out(turn.activation, error)
+        raise
+    if grant.status == "done":
+        if asked.kind != "call":
+            raise _would_repeat(held)
+        return _as_text(codec.decode(grant.result or b"\xc0"))
+    if grant.status == "doubt" or not repeat.was_asked_about:
+        raise await report(ledger, _doubt(turn, asked, repeat.key, name))
+    await ledger.end_effect(
+        turn.agent, incarnation, repeat.key, None
+    )  # The person has said: it did not happen.
+    return None
+
+
+def _matches(tool: str, patterns: Sequence[str]) -> bool:
+    """The names of steps have `_` for all other signs."""
+    return any(fnmatchcase(re.sub(r"\W", "_", tool), re.sub(r"[^\w*]", "_", one)) for one in patterns)
+
+
+def _as_text(result: Any) -> str:
+    if result is None:
+        return HAPPENED
+    return result if isinstance(result, str) else json.dumps(codec.as_json(result), ensure_ascii=False)
+
+
+def _would_repeat(tools: Sequence[str]) -> StepsDiverged:
+    return StepsDiverged(
+        f"the code has carried out {', '.join(tools)} by itself in an earlier attempt, and would do that again",
+        hint=f"carry out the model's calls in `ctx.effect` or `ctx.step`; if a repeat is harmless, add the tool to `{KEY}` "
+        "in the plan, and retry the work",
+    )
+
+
+def _doubt(turn: CellTurn, asked: Asked, key: str, name: str) -> Doubt:
+    envelope = turn.envelope
+    return Doubt(
+        doubt_id(turn.cell.new_id()),
+        turn.agent,
+        key,
+        name,
+        turn.cell.clock(),
+        f"an earlier attempt ended while this tool was at work, and the plan's `{KEY}` does not have it",
+        turn.run,
+        envelope.tenant or project_of(turn.agent),
+        person_of(envelope.credential),
+        says=_as_text(codec.decode(asked.payload))[:SAYS_CHARS_MAX] if asked.kind == "call" else "",
+    )

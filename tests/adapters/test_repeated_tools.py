@@ -1,0 +1,246 @@
+"""W24: with `repeat_framework_tools`, a crash makes no other tool act twice; without it, a repeat is in the audit log."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import openai
+import pydantic_ai
+import pytest
+from crash_kit import CELL, Crash, across
+from langchain_core.messages import ToolMessage
+from langchain_openai import ChatOpenAI
+from langgraph.graph import MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
+from nesting_kit import KINDS, Basket, expected, graph_input, ledger, obedient
+from vendor_kit import reported, running, vendors
+
+import aip
+from aip.adapters import current_context
+from aip.errors import Denied, EffectInDoubt
+from aip.runtime.durable.recorder import StepsDiverged
+from aip.runtime.turns.ungoverned import UngovernedRefused
+from aip.runtime.waits import each
+from aip.testing import ScriptedModel, TestPlatform, platform
+
+KEY = {"idempotency_key": "work"}
+ONE = json.dumps([[["pay", {"order": "A"}]]])
+TWO = json.dumps([[["pay", {"order": "A"}]], [["pay", {"order": "B"}]]])
+NESTED = json.dumps([[["ask", {"kind": "pydantic", "prompt": ONE}]]])
+FRAMEWORKS = ["openai", "pydantic", "langchain", "sync-graph"]
+SCHEMA = {"type": "object", "properties": {"order": {"type": "string"}, "why": {"type": "string"}}}
+
+
+@pytest.fixture(autouse=True)
+def vendor(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    ledger.clear()
+    with vendors(monkeypatch) as server:
+        yield
+        assert server.requests == []
+
+
+def shop(program: Any, **options: Any) -> Any:
+    return platform(running(program), ScriptedModel("writer", *[obedient] * 50, serves=["*"]), **options)
+
+
+def pay(order: str, why: str = "") -> str:
+    """Pay for an order."""
+    ledger.append(("pay", order))
+    return "paid"
+
+
+async def own_loop(prompt: str, in_steps: bool = False) -> str:
+    messages: Any = [{"role": "user", "content": prompt}]
+    tools: Any = [{"type": "function", "function": {"name": "pay", "parameters": SCHEMA}}]
+    while True:
+        reply = await openai.AsyncOpenAI().chat.completions.create(model="x", messages=messages, tools=tools)
+        messages.append(message := reply.choices[0].message)
+        if not message.tool_calls:
+            return str(message.content)
+        for call in message.tool_calls:
+            order = json.loads(call.function.arguments)["order"]
+            result = await current_context().step("pay", pay, order) if in_steps else pay(order)
+            messages.append({"role": "tool", "tool_call_id": call.id, "content": result})
+
+
+async def crashed(p: TestPlatform, writes: int) -> tuple[Crash, Any]:
+    """The answer or the error of the attempt after a crash."""
+    crash = Crash(p.cells[CELL], writes)
+    try:
+        return crash, await across(p, crash, lambda: p.call("app/a", "durable", fields=KEY))
+    except (EffectInDoubt, StepsDiverged) as error:
+        return crash, error
+
+
+async def outcomes(program: Any, prompt: str, **options: Any) -> Counter[str]:
+    """Crash before each write in turn. A person resolves each doubt by the ledger."""
+    seen = Counter[str]()
+    for writes in range(1_000):
+        ledger.clear()
+        async with shop(program, **options) as p:
+            crash, outcome = await crashed(p, writes)
+            if isinstance(outcome, EffectInDoubt):
+                (doubt,) = each(outcome)
+                listed = p.checkpoints.table.doubts[doubt.details["doubt"]]
+                order = json.loads(listed.says)["order"] if listed.says else "A"
+                happened = ("pay", order) in ledger
+                seen["happened" if happened else "did not happen"] += 1
+                p.resolve_effect(listed.id, happened, "paid" if happened else None)
+                (outcome,) = await asyncio.gather(
+                    p.call("app/a", "durable", fields=KEY), return_exceptions=True
+                )
+        assert Counter(ledger) <= expected(prompt), writes
+        if isinstance(outcome, StepsDiverged):
+            assert "has carried out pay by itself" in outcome.message, writes
+            seen["stopped"] += 1
+        else:
+            assert outcome.startswith("Done"), (writes, outcome)
+            assert Counter(ledger) == expected(prompt), writes
+        if not crash.before:
+            return seen
+    raise AssertionError
+
+
+@pytest.mark.parametrize(("kind", "prompt"), [*((one, ONE) for one in FRAMEWORKS), ("openai", NESTED)])
+async def test_a_tool_that_a_crash_cuts_off_waits_for_a_person(kind: str, prompt: str) -> None:
+    seen = await outcomes(lambda _: KINDS[kind](prompt, Basket()), prompt, repeat_framework_tools=["a*"])
+    assert seen == {"happened": 1}
+
+
+async def test_a_node_that_carries_out_a_call_does_so_once() -> None:
+    seen = await outcomes(lambda _: KINDS["by-hand"](ONE, Basket()), ONE, repeat_framework_tools=[])
+    assert seen["happened"] == seen["stopped"] == 1
+    assert seen["did not happen"]
+
+
+async def test_an_own_loop_repeats_no_call() -> None:
+    seen = await outcomes(lambda _: own_loop(ONE), ONE, repeat_framework_tools=[])
+    assert seen["stopped"] > seen["happened"] > 0
+
+
+async def test_an_own_loop_with_steps_goes_on_past_its_finished_calls() -> None:
+    async with shop(lambda _: own_loop(TWO, in_steps=True), repeat_framework_tools=[]) as p:
+        count = (await crashed(p, 10**6))[0].writes
+    ledger.clear()
+    async with shop(lambda _: own_loop(TWO, in_steps=True), repeat_framework_tools=[]) as p:
+        assert (await crashed(p, count - 2))[1].startswith("Done")
+    assert Counter(ledger) == expected(TWO)
+
+
+async def test_each_crash_asks_anew_and_a_call_that_did_not_happen_runs() -> None:
+    started = asyncio.Queue[None]()
+
+    async def slow(order: str, why: str) -> str:
+        """Pay for an order."""
+        started.put_nowait(None)
+        if len(doubts) < 2:
+            await asyncio.Event().wait()
+        return pay(order)
+
+    async def program(_: aip.Context) -> str:
+        agent = pydantic_ai.Agent("openai:gpt-4o", tools=[pydantic_ai.Tool(slow, name="pay")])
+        return (await agent.run(ONE)).output
+
+    doubts: list[str] = []
+    async with shop(program, repeat_framework_tools=["note"]) as p:
+        for generation in (2, 3):
+            call = asyncio.ensure_future(p.call("app/a", "durable", fields=KEY))
+            await started.get()
+            Crash(p.cells[CELL], 0).loses("append")
+            call.cancel()
+            await asyncio.gather(call, return_exceptions=True)
+            p.add_cell(CELL, generation=generation).start()
+            for _ in range(2):
+                with pytest.raises(EffectInDoubt, match="repeat_framework_tools") as caught:
+                    await p.call("app/a", "durable", fields=KEY)
+            doubts.append(caught.value.details["doubt"])
+            p.resolve_effect(doubts[-1], False)
+        assert (await p.call("app/a", "durable", fields=KEY)).startswith("Done")
+    assert (ledger, len(set(doubts))) == ([("pay", "A")], 2)
+
+
+@pytest.mark.parametrize("kind", ["pydantic", "by-hand", "own loop"])
+async def test_without_the_key_each_repeat_is_in_the_audit_log(kind: str) -> None:
+    repeats = 0
+    for writes in range(1_000):
+        ledger.clear()
+        async with shop(lambda _: KINDS[kind](ONE, Basket()) if kind in KINDS else own_loop(ONE)) as p:
+            crash, answer = await crashed(p, writes)
+            assert answer.startswith("Done")
+            if len(ledger) > 1:
+                repeats += 1
+                assert [detail["tools"] for _, detail in p.audit.of("tool.repeated")] == [["pay"]]
+        if not crash.before:
+            break
+    assert repeats
+
+
+@pytest.mark.parametrize("kind", [*FRAMEWORKS, "by-hand"])
+async def test_an_approval_leaves_nothing_in_doubt(kind: str, tmp_path: Path) -> None:
+    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: approval}]")
+    options: Any = {"policy": tmp_path, "approver": lambda _: True, "repeat_framework_tools": []}
+    async with shop(lambda _: KINDS[kind](TWO, Basket()), **options) as p:
+        assert (await p.call("app/a", "durable")).startswith("Done")
+    assert Counter(ledger) == expected(TWO)
+
+
+# A node beside a `ToolNode` that has the same tool ------------------------------------------------------------------------
+
+
+def beside(how: str) -> Any:
+    """The call of `pay` goes to a node of its own, stays in the model's node, or passes a review."""
+
+    def carried_out(message: Any) -> list[ToolMessage]:
+        return [ToolMessage(pay(**one["args"]), tool_call_id=one["id"]) for one in message.tool_calls]
+
+    async def think(state: MessagesState) -> Any:
+        answer = await ChatOpenAI(model="gpt-4o").bind_tools([pay]).ainvoke(state["messages"])
+        return {"messages": [answer, *(carried_out(answer) if how == "same node" else [])]}
+
+    def own(state: MessagesState) -> Any:
+        return {"messages": carried_out(state["messages"][-1]) if how == "own node" else []}
+
+    def route(state: MessagesState) -> str:
+        return "own" if getattr(state["messages"][-1], "tool_calls", None) else "__end__"
+
+    graph: Any = StateGraph(MessagesState).add_node(think).add_node(own).add_node("tools", ToolNode([pay]))
+    graph.add_edge("__start__", "think").add_edge("tools", "think")
+    graph.add_conditional_edges("think", route, ["own", "tools", "__end__"])
+    graph.add_edge("own", "tools" if how == "review" else "think")
+
+    async def program(_: aip.Context) -> list[str]:
+        return [one.text for one in (await graph.compile().ainvoke(graph_input(ONE)))["messages"]]
+
+    return program
+
+
+async def test_a_rule_holds_for_a_node_that_goes_back_to_the_model(tmp_path: Path) -> None:
+    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
+    async with shop(beside("own node"), policy=tmp_path) as p:
+        with pytest.raises(Denied):
+            await p.call("app/a", "durable")
+    async with shop(beside("review"), policy=tmp_path, ungoverned="refuse") as p:
+        assert (await p.call("app/a", "durable"))[2].startswith("refused: ")
+    assert ledger == []
+
+
+@pytest.mark.parametrize("capability", ["durable", "plain"])
+@pytest.mark.parametrize("how", ["own node", "review"])
+async def test_an_allowed_call_passes_such_a_node(how: str, capability: str) -> None:
+    async with shop(beside(how), ungoverned="refuse", repeat_framework_tools=[]) as p:
+        assert (await p.call("app/a", capability))[2] == "paid"
+    assert ledger == [("pay", "A")]
+
+
+async def test_a_call_that_its_models_node_answers_is_ungoverned() -> None:
+    async with shop(beside("same node")) as p:
+        await p.call("app/a", "durable")
+        assert reported(p) == [("tool pay", "node think has answered its call, and not the `ToolNode`")]
+    async with shop(beside("same node"), ungoverned="refuse") as p:
+        with pytest.raises(UngovernedRefused):
+            await p.call("app/a", "durable")
