@@ -74,3 +74,18 @@ def test_each_command_does_what_it_says(platform: Double) -> None:
         ("unsubscribe", "topic/news", "greeter/ada"),
         ("subscribe", "topic/news", "queue/orders", ""),
     ]
+
+
+@pytest.mark.parametrize(
+    "words", ["retry", "dismiss", "retry m-1 --all", "retry m-1 --cause model", "retry --all --fresh"]
+)
+def test_many_messages_are_never_chosen_by_accident(platform: Double, words: str) -> None:
+    typed(platform, *words.split(), code=2)
+    assert platform.acts == []
+
+
+def test_a_retry_that_leaves_dead_letters_fails(platform: Double) -> None:
+    typed(platform, "retry", "--cause", "model", "--agent", "shop", code=1)
+    assert platform.acts == [("retry", "model", "shop", 0.0, 0.0)]
+    platform.sent.clear()
+    assert json.loads(typed(platform, "retry", "--all", "-o", "json"))["retried"] == 2
