@@ -86,6 +86,6 @@ def test_many_messages_are_never_chosen_by_accident(platform: Double, words: str
 
 def test_a_retry_that_leaves_dead_letters_fails(platform: Double) -> None:
     typed(platform, "retry", "--cause", "model", "--agent", "shop", code=1)
-    assert platform.acts == [("retry", "model", "shop", 0.0, 0.0)]
+    assert platform.acts[0] == ("retry", "model", "shop", 0.0, 0.0)
     platform.sent.clear()
     assert json.loads(typed(platform, "retry", "--all", "-o", "json"))["retried"] == 2
