@@ -45,7 +45,7 @@ from aip.runtime.guard.question import encode_answers
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.host import INNER_CLIENTS
 from aip.runtime.new_message import NewMessage
-from aip.runtime.ports import Checkpoints
+from aip.runtime.ports import CellLost, Checkpoints, NotSent
 from aip.runtime.state.succession import MOVES_MAX
 from aip.runtime.turns.caller_log import LogReader
 from aip.settings import Limits
@@ -353,8 +353,25 @@ class ClientCell:
             await asyncio.sleep(RENEW_EVERY_S)
             try:
                 adopt(self.placement, self._cell, await self._join())
-            except PlatformUnavailable:
-                continue  # The orchestrator restarts for longer than usual. Calls meanwhile end in an error.
+            except PlatformUnavailable as away:
+                await self._end_lost_calls(away)
+
+    async def _end_lost_calls(self, away: PlatformUnavailable) -> None:
+        """End the calls that wait for a cell that is gone. No membership tells of that while the orchestrator stays away."""
+        router = self._cell.router
+
+        async def check(cell: str) -> None:
+            try:
+                async with asyncio.timeout(RENEW_EVERY_S):
+                    await CellClient(self.peers, cell).ping.once(b"")
+            except (NotSent, CellLost):
+                router.calls.fail_calls_to(cell)
+            except (TimeoutError, AIPError):
+                return  # It lives, and may still answer.
+
+        for address in list(self._waking):
+            router.give_up(address, away)
+        await asyncio.gather(*map(check, {call.cell for call in router.calls if call.cell}))
 
     async def _catch_up(self, target: str) -> None:
         """Ask for the membership if it lacks the target's type: the push that has a new type may be late, or lost."""

@@ -62,6 +62,7 @@ LATE_IMPORTS = (
 # The raylet needs 3 per worker. The usual limit is 1,024 on Linux, and 256 on macOS.
 OPEN_FILES_WANTED = 65_536
 TITLE = "aip: fork server"
+PAGE = "fork-server"
 REQUESTS_MAX = 128  # Waiting ones; the fork takes a millisecond.
 # The kernel ends workers before Ray itself when memory is short. Ray sets this for the process that it has started.
 OOM_SCORE = "1000"
@@ -84,6 +85,8 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
             importlib.import_module(module)
     if "AIP_HOME" in os.environ:
         _analyse_policy(Home.find())
+    if "AIP_HOME" in os.environ and "--head" in sys.argv:
+        _claim_page(Home.find())
     del sys.modules[WORKER]  # It is run again in each worker, as its main module.
     gc.collect()
     gc.freeze()  # The collector would write to the shared memory of all processes, and so copy it.
@@ -99,6 +102,14 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
             os.close(parent)
             _run(connection)
         connection.close()
+
+
+def _claim_page(home: Home) -> None:
+    """Have the node agent end this process if it stays stopped, since no other would start. It needs no heartbeat for that."""
+    from ..records.health import HealthPage
+
+    with contextlib.suppress(OSError), contextlib.closing(HealthPage(home.platform / "health", PAGE)) as page:
+        page.claim()  # Not on a full disk, where the platform has to start all the same.
 
 
 def _analyse_policy(home: Home) -> None:

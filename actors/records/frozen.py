@@ -1,7 +1,7 @@
 """Finds frozen processes by their health pages, and ends them. Their supervisors then start the next ones, as after a crash.
 
 A process is frozen when its event loop has not beaten for `limits.frozen_s`. Cells and hosts of runs have `loop_fatal_s` and
-`GRACE_S` instead. The node agent watches every other process of its node, and is watched in turn (`base/process.py`).
+`GRACE_S` instead, and gateways less. The node agent watches all other processes of its node, and is watched (`base/process.py`).
 
     while a process does not beat                  the time counts
     it is stopped, sleeps or waits for the disk    in full
@@ -40,6 +40,10 @@ GRACE_S = 5.0  # The watchdog of a cell acts first, since it can report more.
 SIGKILL_GRACE_S = 5.0  # The kernel takes milliseconds, except in an uninterruptible wait.
 GONE_EVERY_S = 0.01
 SILENT_S = 5.0  # A process that is only busy does not take the platform out of its load balancer.
+GATEWAY = "gateway-"
+GATEWAY_SHARE = (
+    0.6  # Of `frozen_s`. A replica has no state to lose, and its successor starts 10 s slower than an actor.
+)
 SHARED = ("cell-", RUN_HOST)  # Processes in which one agent or run can hold up the others.
 
 
@@ -58,7 +62,7 @@ def patience_with(pulse: Pulse, limits: Limits) -> Patience:
         return Patience(limits.loop_fatal_s + GRACE_S, cpu_weight=5.0)
     if pulse.name.startswith(RUN) and pulse.working_on:  # A run gets its own process for such steps (R15).
         return Patience(limits.frozen_s, cpu_weight=0.0)
-    return Patience(limits.frozen_s)
+    return Patience(limits.frozen_s * (GATEWAY_SHARE if pulse.name.startswith(GATEWAY) else 1.0))
 
 
 @dataclass(slots=True)

@@ -20,10 +20,11 @@ import psutil
 from aip.system import release_free_memory
 
 from ..base.supervisor import Branch
+from ..records.frozen import GATEWAY
 from ..records.health import read_all
 
 EVERY_S = 60.0
-PASSING = ("run-", "runs-", "cell-", "gateway-")
+PASSING = ("run-", "runs-", "cell-", GATEWAY)
 
 
 async def keep_removing(

@@ -19,7 +19,7 @@ from starlette.responses import HTMLResponse, Response
 from starlette.routing import Match, Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from aip.actors.records.frozen import watched
+from aip.actors.records.frozen import GATEWAY, watched
 
 from ..errors import AIPError, NotFound, UsageError
 from ..settings import Home
@@ -118,7 +118,7 @@ def application(
     async def lifespan(app: FastAPI) -> AsyncIterator[None]:
         async with AsyncExitStack() as stack:
             if is_watched:
-                await stack.enter_async_context(watched(home.platform / "health", f"gateway-{os.getpid()}"))
+                await stack.enter_async_context(watched(home.platform / "health", f"{GATEWAY}{os.getpid()}"))
             await service.open()
             stack.push_async_callback(service.close)
             await stack.enter_async_context(service.replicas.opened(app, service.sockets))

@@ -62,6 +62,7 @@ class Watcher:
         (BROKER, computing(0.125), 201),
         (BROKER, computing(0.0), None),
         (BROKER, lambda _: None, None),
+        (replace(BROKER, name="gateway-7"), stopped, 15),
         (CELL, stopped, 35),
         (CELL, computing(0.25), 36),
         (CELL, computing(0.0), None),

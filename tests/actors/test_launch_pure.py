@@ -546,6 +546,7 @@ def test_a_healthy_machine_has_nothing_to_complain_of() -> None:
         ({"token_mode": 0o644}, "permissions", "fail"),
         ({"platform_mode": 0o755}, "permissions", "fail"),
         ({"record_state": "stale"}, "platform", "warn"),
+        ({"silent": (("broker", 12.0),)}, "platform", "warn"),
         ({"record_state": "corrupt"}, "platform", "fail"),
         ({"shm_free_bytes": 64 * 2**20}, "shared memory", "warn"),
         ({"shm_free_bytes": None}, "shared memory", "warn"),

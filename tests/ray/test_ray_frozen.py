@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import signal
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 import httpx
 import psutil
 import pytest
-from ray_kit import pids, until
+from ray_kit import AGENTS, kill9, pids, until
 
 from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import free_port
-from aip.actors.records.frozen import silent_processes
+from aip.actors.records.frozen import GRACE_S, silent_processes
 from aip.actors.records.health import read_pulses
-from aip.actors.records.processes import is_alive, signal_all
+from aip.actors.records.processes import is_alive, owned_processes, signal_all
 from aip.actors.serving import deployment as serving
 from aip.client import Platform, connect
 from aip.errors import PlatformUnavailable
@@ -59,7 +60,9 @@ def is_ready(platform: Platform) -> bool:
 @contextmanager
 def frozen(platform: Platform, *names: str) -> Iterator[None]:
     """Stop these processes. At the end of the block each must be dead, and in the audit log."""
-    processes = {name: psutil.Process(beating(platform)[name]) for name in names}
+    pulses = read_pulses(platform.home.platform / "health", names)
+    assert len(pulses) == len(names)
+    processes = {one.name: psutil.Process(one.pid) for one in pulses}
     for process in processes.values():
         process.send_signal(signal.SIGSTOP)
     try:
@@ -73,6 +76,20 @@ def frozen(platform: Platform, *names: str) -> Iterator[None]:
         return {one["detail"]["pid"] for one in entries if one["kind"] == "process.killed_blocked"}
 
     until(lambda: {one.pid for one in processes.values()} <= noted(), PATIENCE_S)
+
+
+def test_a_pause_of_all_processes_replaces_none(platform: Platform) -> None:
+    address = platform.deploy(AGENTS, "agents:Counter/paused")
+    platform.call(address, "add", {"amount": 1}, timeout_s=PATIENCE_S)
+    before, paused = pids(platform), owned_processes(platform.record)
+    signal_all(paused, "suspend")
+    try:
+        time.sleep(platform.record.in_force.loop_fatal_s + 2 * GRACE_S)
+    finally:
+        signal_all(paused, "resume")
+    assert platform.call(address, "add", {"amount": 1}, timeout_s=PATIENCE_S) == 2
+    until(lambda: is_ready(platform), PATIENCE_S)
+    assert before.items() <= pids(platform).items()
 
 
 def test_the_frozen_core_and_gateway_are_replaced_and_a_waiting_request_is_answered(
@@ -98,7 +115,7 @@ def test_the_frozen_core_and_gateway_are_replaced_and_a_waiting_request_is_answe
 
     until(answers, PATIENCE_S)
     after = pids(platform)
-    assert {name for name in before if after.get(name) != before[name]} == set(core)
+    assert {name for name in before if after.get(name, before[name]) != before[name]} == set(core)
 
 
 def test_an_orchestrator_and_a_node_agent_that_freeze_together_are_replaced(platform: Platform) -> None:
@@ -106,3 +123,11 @@ def test_an_orchestrator_and_a_node_agent_that_freeze_together_are_replaced(plat
     with frozen(platform, "orchestrator", "node-0"):
         until(lambda: "orchestrator" in silent_processes(platform.home.platform / "health"), PATIENCE_S)
     until(lambda: is_ready(platform), PATIENCE_S)
+
+
+@pytest.mark.nightly
+def test_processes_start_again_after_the_fork_server_has_frozen(platform: Platform) -> None:
+    registry = until(lambda: pids(platform).get("registry"), PATIENCE_S)
+    with frozen(platform, "fork-server"):
+        kill9(registry)
+    until(lambda: pids(platform).get("registry") not in (None, registry), PATIENCE_S)

@@ -102,6 +102,16 @@ def test_status_tells_of_every_node_and_waits_for_none(cluster: Platform, pair: 
     until(lambda: node(name)["state"] == "answers")
 
 
+@pytest.mark.nightly
+def test_the_frozen_agent_of_another_node_is_replaced(cluster: Platform, pair: tuple[str, str]) -> None:
+    cluster.call(pair[0], "add", {"amount": 0})
+    name = node_of(cluster, pair[0])
+    agent = until(lambda: pids(cluster).get(name))
+    os.kill(agent, signal.SIGSTOP)
+    until(lambda: pids(cluster).get(name) not in (None, agent))
+    until(lambda: cluster.status()["nodes"][name]["state"] == "answers")
+
+
 def test_every_node_witnesses_the_audit_log(cluster: Platform, pair: tuple[str, str]) -> None:
     log = log_path(cluster.home.audit)
     until(lambda: len(witness_verifiers(log)) >= len(cluster.status()["nodes"]) == 3)
