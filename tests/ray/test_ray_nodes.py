@@ -7,6 +7,7 @@ import shutil
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -98,7 +99,8 @@ def test_status_tells_of_every_node_and_waits_for_none(cluster: Platform, pair: 
         assert node(name)["lease"] == "lapsed"
         assert name not in cluster.metrics(), "nobody waits for it"
     finally:
-        os.kill(agent, signal.SIGCONT)
+        with suppress(ProcessLookupError):  # On a slow machine it has been replaced meanwhile.
+            os.kill(agent, signal.SIGCONT)
     until(lambda: node(name)["state"] == "answers")
 
 

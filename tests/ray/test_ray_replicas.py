@@ -34,6 +34,7 @@ SETTINGS = """
 consensus: {replicas: 3, replace_after_s: %d}
 kill: {triggers: {lost_quorum: {after_s: 2}}}
 at_rest: {key: secret:REPLICAS_KEY}
+limits: {frozen_s: 3600}  # A test stops members to keep the majority away.
 """
 PLAN = """
 apiVersion: aip/v1
