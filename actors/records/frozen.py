@@ -179,14 +179,17 @@ async def watched(folder: Path, name: str) -> AsyncIterator[None]:
 
     async def beat() -> None:
         while True:
-            page.write(0, 0, 0, 0, 0)
-            await asyncio.sleep(BEAT_S)
+            # On a full disk the process works unwatched, until there is room for its page.
+            with contextlib.suppress(OSError), contextlib.closing(HealthPage(folder, name)) as page:
+                page.claim()
+                while True:
+                    page.write(0, 0, 0, 0, 0)
+                    await asyncio.sleep(BEAT_S)
+            await asyncio.sleep(LOOK_EVERY_S)
 
-    with contextlib.closing(HealthPage(folder, name)) as page:
-        page.claim()
-        beating = asyncio.ensure_future(beat())
-        try:
-            yield
-        finally:
-            beating.cancel()
-            page.path.unlink(missing_ok=True)
+    beating = asyncio.ensure_future(beat())
+    try:
+        yield
+    finally:
+        beating.cancel()
+        (folder / name).unlink(missing_ok=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import signal
 import subprocess
@@ -184,3 +185,21 @@ async def test_a_program_that_has_got_the_pid_of_a_former_owner_is_left_alone(
 def test_a_starting_process_is_in_no_report_of_silent_ones(tmp_path: Path) -> None:
     HealthPage(tmp_path, "cell-a-0").claim()
     assert (read_all(tmp_path), frozen.silent_processes(tmp_path)) == ([], {})
+
+
+async def test_a_gateway_starts_on_a_full_disk_and_is_watched_once_there_is_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refused = asyncio.Event()
+
+    def no_room(*_: object) -> None:
+        refused.set()
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("aip.actors.records.health.allocate", no_room)
+    async with asyncio.timeout(120), frozen.watched(tmp_path, "gateway-1"):
+        await refused.wait()
+        monkeypatch.undo()
+        while not read_all(tmp_path):
+            await asyncio.sleep(0.01)
+    assert list(tmp_path.iterdir()) == []
