@@ -25,7 +25,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import CellType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 from ..agent import Agent, Context
@@ -35,7 +35,7 @@ from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
 
 CHANGED_MAX = 16_384  # Objects that a process recognises as changed already.
-HELD_MAX = 4_096  # Items of one list or map among which tools are looked for.
+RECORDED = "_aip_recorded"  # Marks a method that AIP has wrapped.
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _ARRAYS = ("numpy", "pandas", "polars", "array", "_io")  # Changed in place, and compared by their pickles.
 _HINT = (
@@ -157,51 +157,6 @@ class ContextChanges:
                 raise _lost(call.name.rpartition("/")[2], _shown(path, key), why)
 
 
-def closure_of(holder: Any) -> list[Any]:
-    """The variables that an author's function shares with the code around it, and the object of a method.
-
-    Those of the functions, tools, agents and graphs that it names count too: a replay skips their calls with its own.
-    """
-    found, seen, waiting = [], {}, deque([holder])
-    while waiting:
-        if id(one := waiting.popleft()) in seen:
-            continue
-        seen[id(one)] = one
-        if isinstance(one, MethodType):
-            found += [one.__self__] if _form(type(one.__self__)) == "object" else []
-            waiting.append(one.__func__)
-        elif isinstance(one, FunctionType):
-            cells = (one.__closure__ or ()) if is_authors(one.__module__) else ()
-            found += cells
-            waiting += (cell.cell_contents for cell in cells if cell != CellType())
-            waiting.append(getattr(one, "__wrapped__", None))
-        elif type(one) in (list, tuple, dict):
-            items = one.values() if isinstance(one, dict) else one
-            waiting += filter(_may_hold_code, itertools.islice(items, HELD_MAX))
-        elif _may_hold_code(one):
-            own = getattr(one, "__dict__", {})  # Properties and `__getattr__` may run code.
-            waiting += (own[name] for name in _HOLDS if name in own)
-            waiting += [getattr(one, "__wrapped__", None)] if type(one).__name__ == "FunctionTool" else []
-    return found
-
-
-def _may_hold_code(value: Any) -> bool:
-    return isinstance(value, FunctionType | MethodType) or _is_of_a_framework(type(value))
-
-
-@by_class
-def _is_of_a_framework(kind: type) -> bool:
-    is_data = kind.__module__.startswith(("langchain_core.messages", "pydantic_ai.messages"))
-    return kind.__module__.partition(".")[0] in _FRAMEWORKS[:4] and not is_data
-
-
-# The attributes by which the objects of frameworks lead to an author's functions.
-_HOLDS = (
-    *("__wrapped__", "func", "afunc", "coroutine", "function"),
-    *("nodes", "bound", "_tools_by_name", "tools", "handoffs", "_agent_instance", "_function_toolset"),
-)
-
-
 def is_plain(kind: type) -> bool:
     """Whether objects of this class are recorded by their attributes."""
     if (kind.__module__, kind.__name__) in _SLOTTED or kind is SimpleNamespace:
@@ -261,6 +216,22 @@ def _attributes(value: Any) -> dict[str, Any]:
     return found
 
 
+@by_class
+def _of_frameworks(kind: type) -> frozenset[str]:
+    """The attributes that a framework's model of pydantic keeps for itself, such as the caches of a tool."""
+    bases = (one for one in kind.__mro__ if one.__module__.partition(".")[0] in _FRAMEWORKS)
+    models = [one for one in bases if hasattr(one, "model_fields")]
+    return frozenset(
+        name
+        for one in models
+        for name in (*vars(one), *one.model_fields, *getattr(one, "__private_attributes__", ()))
+    )
+
+
+def _is_wrapped(value: Any) -> bool:
+    return isinstance(value, FunctionType) and hasattr(value, RECORDED)
+
+
 def _slots(kind: type) -> Sequence[str]:
     names = vars(kind).get("__slots__", ())
     return (names,) if isinstance(names, str) else names
@@ -286,7 +257,9 @@ def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
         case "array":
             node.mark = _mark(value)
         case "object":
-            items = _attributes(value).items()
+            inherited = _of_frameworks(type(value))
+            own = _attributes(value).items()
+            items = [(name, one) for name, one in own if name not in inherited and not _is_wrapped(one)]
         case "data" | "library":
             public = ((name, one) for name, one in _attributes(value).items() if not name.startswith("_"))
             items = [(name, one) for name, one in public if _form(type(one)) not in ("library", "opaque")]

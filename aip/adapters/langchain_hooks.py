@@ -19,9 +19,9 @@ from ..runtime.durable.playback import NotReplayed
 from ..runtime.terms import Function
 from ..runtime.transcripts.transcript import REHEARSAL
 from ..runtime.turns.ungoverned import UNSERVED
-from .context_changes import closure_of
 from .model_choice import gives_way, plan_model_for
 from .recorded_call import AGAIN, TYPED
+from .shared_values import closure_of
 from .turn_limits import NotRun, TurnLimits, governed_turn
 from .ungoverned import ungoverned
 
@@ -210,7 +210,7 @@ class _ToolCall:
                 raise
 
         tool = self._tool
-        shared = closure_of(getattr(tool, "coroutine", None) or getattr(tool, "func", None))
+        shared = closure_of(tool)
         try:
             result = await self._turn.own_tool(
                 tool.name, self._arguments, finished, self._as_read, function=self._function, roots=shared

@@ -32,9 +32,10 @@ from ..llm.model_tools import digest
 from ..runtime.durable.asked import NODE, READ_IN_STEPS
 from ..runtime.durable.recorder import StepsDiverged
 from . import langgraph_by_hand as by_hand
-from .context_changes import closure_of, is_authors
+from .context_changes import is_authors
 from .langgraph_rewind import FRESH, rewound
 from .recorded_call import SEND
+from .shared_values import closure_of
 from .turn_limits import Run, TurnLimits, governed_turn, timeless_digest
 from .turn_loop import CutOff
 
@@ -221,8 +222,7 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
     turn = graph.run.turn
     where = {"step": task.config["metadata"].get("langgraph_step"), "path": repr(task.path)}
     name, scope = (f"{task.name[:60]}.{digest(one, where)[:12]}" for one in (graph.key, graph.place))
-    bound = getattr(task.proc, "steps", [task.proc])[0]
-    shared = closure_of(bound)
+    shared = closure_of(task.proc)
     with graph.run.entered():
         if not graph.is_checked:
             graph.is_checked = True

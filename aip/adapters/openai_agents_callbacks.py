@@ -11,11 +11,11 @@ from types import ModuleType
 from typing import Any
 
 from ..llm.model_tools import digest
-from .context_changes import closure_of, is_recordable
+from .context_changes import RECORDED, is_recordable
 from .recorded_call import AGAIN, TYPED
+from .shared_values import closure_of
 from .turn_limits import TurnLimits, governed_turn, timeless_digest
 
-RECORDED = "_aip_recorded"  # Marks a wrapped method.
 HOOKS = (
     *("on_agent_start", "on_agent_end", "on_start", "on_end", "on_handoff"),
     *("on_tool_start", "on_tool_end", "on_llm_start", "on_llm_end"),

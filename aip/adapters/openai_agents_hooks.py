@@ -29,12 +29,13 @@ from ..llm.model_tools import digest
 from ..runtime.terms import Function
 from . import openai_agents_callbacks as callbacks
 from .chat_completions import openai_client
-from .context_changes import closure_of, is_recordable
+from .context_changes import is_recordable
 from .errors import aip_error_in, not_a_function
 from .hosted_search import CALL, search_call_of, search_options
 from .model_choice import gives_way, plan_model_for
 from .own_client import own_answer, own_stream
 from .recorded_call import AGAIN, TYPED
+from .shared_values import closure_of
 from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn
 from .ungoverned import ungoverned
 
@@ -515,6 +516,7 @@ async def _handed_over(turn: TurnLimits, handoff: Any, call: Any, context: Any) 
         {"arguments": call.arguments} if given is None else given,
         lambda: handoff.on_invoke_handoff(context, call.arguments),
         as_read,
+        roots=closure_of(handoff.on_invoke_handoff),
     )
     return known if isinstance(target, str) else target
 

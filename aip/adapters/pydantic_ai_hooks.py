@@ -19,12 +19,13 @@ from typing import Any
 from ..runtime.guard.question import TEXT_CHARS_MAX
 from ..runtime.terms import Function
 from .chat_completions import BASE_URL, openai_client
-from .context_changes import closure_of, is_recordable
+from .context_changes import is_recordable
 from .errors import aip_error_in
 from .hosted_search import not_given, search_options
 from .model_choice import gives_way, plan_model_for
 from .own_client import own_answer
 from .recorded_call import AGAIN, TYPED
+from .shared_values import closure_of
 from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn, timeless_digest
 from .ungoverned import ungoverned
 
@@ -54,6 +55,7 @@ def install(module: ModuleType) -> None:
             overridden = self._override_deps.get()
             guard = guard_class()(turn.run(overridden.value if overridden else options.get("deps")))
             options["capabilities"] = [guard, *others]
+        guard.output = options.get("output_type") or self.output_type
         if (model := await _chosen(self, guard.run, options)) is not None:
             options["model"], guard.has_plan_model = model, True
         try:
@@ -257,6 +259,7 @@ def guard_class() -> Any:
     class Guard(AbstractCapability[Any]):
         run: Run
         has_plan_model: bool = False
+        output: Any = None  # The `output_type` of the run.
         unapproved: set[str] = field(default_factory=set)  # Ids of calls.
         told: defaultdict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
 
@@ -325,6 +328,7 @@ def guard_class() -> Any:
                     f"the output function {output_context.function_name}",
                     lambda: handler(output),
                     lambda result: TYPED if is_recordable(result) else AGAIN,
+                    closure_of(self.output) + closure_of(ctx.agent._output_validators),
                 )
 
         async def wrap_tool_execute(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import sqlite3
 import threading
 from contextlib import nullcontext
@@ -15,6 +16,10 @@ import pytest
 from adapter_kit import results
 from chat_kit import chat, obedient
 from langchain.agents import create_agent
+from langchain.agents.middleware import AgentMiddleware, wrap_tool_call
+from langchain_core.runnables import RunnableLambda
+from langchain_core.tools import BaseTool, StructuredTool
+from langgraph.graph import MessagesState, StateGraph
 from langgraph.prebuilt import ToolRuntime
 from vendor_kit import running
 
@@ -173,9 +178,124 @@ async def test_an_output_validator_and_a_test_for_approval_run_once() -> None:
     async def program(ctx: aip.Context) -> Any:
         drafts: list[str] = []
         result = await agent.run("Hello", deps=drafts, model="openai:gpt-4o")
-        return [result.output, drafts, await ctx.question("Was that right?", name="right")]
+        await ctx.sleep("1h")
+        return [result.output, drafts]
 
     writer = ScriptedModel("writer", tool_call("refund", order="A1"), "first", "second")
-    async with platform(running(program), writer, answers={"right": "yes"}) as p:
-        assert await p.call("app/a", "durable") == ["SECOND", ["first", "second"], "yes"]
+    async with platform(running(program), writer, skip_time=True) as p:
+        assert await p.call("app/a", "durable") == ["SECOND", ["first", "second"]]
     assert seen == ["tested", "first", "second"]
+
+
+class Watching(AgentMiddleware):
+    """Notes a tool's call or a model's, or brings a tool at run time."""
+
+    def __init__(self, how: str, tool: Any) -> None:
+        self.how, self.tool, self.seen = how, tool, []
+
+    async def awrap_model_call(self, request: Any, handler: Any) -> Any:
+        self.seen += ["A1"] if self.how == "model" and not self.seen else []
+        return await handler(request.override(tools=[self.tool]))
+
+    async def awrap_tool_call(self, request: Any, handler: Any) -> Any:
+        self.seen += ["A1"] if self.how == "tool" else []
+        return await handler(request.override(tool=self.tool))
+
+
+@pytest.mark.parametrize("how", ["model", "tool", "closure of its tool", "decorator"])
+async def test_a_replay_restores_the_state_of_a_middleware(how: str) -> None:
+    async def program(ctx: aip.Context) -> list[str]:
+        paid, wrapped = [], []
+
+        def pay(order: str) -> str:
+            """Pay."""
+            paid.append(order)
+            return "paid"
+
+        @wrap_tool_call
+        async def noting(request: Any, handler: Any) -> Any:
+            wrapped.append("A1")
+            return await handler(request)
+
+        watching = Watching(how, StructuredTool.from_function(pay))
+        graph = create_agent(langgraph.plan_model(), middleware=[noting, watching])
+        await graph.ainvoke({"messages": ["Pay A1"]})
+        await ctx.sleep("1h")
+        return {"closure of its tool": paid, "decorator": wrapped}.get(how, watching.seen)
+
+    writer = ScriptedModel("writer", tool_call("pay", order="A1"), "Done.")
+    async with platform(running(program), writer, skip_time=True) as p:
+        assert await p.call("app/a", "durable") == ["A1"]
+
+
+class Noting:
+    def __init__(self, seen: list[str]) -> None:
+        self.seen = seen
+
+    def __call__(self, state: Any) -> Any:
+        return note(self.seen, state)
+
+
+class NotingTool(BaseTool):
+    name: str = "pay"
+    description: str = "Pay."
+    seen: Any
+
+    def _run(self, order: str) -> str:
+        note(self.seen, None)
+        return "paid"
+
+
+def note(seen: list[str], _: Any) -> Any:
+    seen.append("A1")
+    return {}
+
+
+def graph_with(node: Any, route: Any = lambda _: "__end__") -> Any:
+    graph: Any = StateGraph(MessagesState).add_node("node", node).add_edge("__start__", "node")
+    return graph.add_conditional_edges("node", route).compile().ainvoke({"messages": ["Pay"]})
+
+
+def handing_over(seen: list[str]) -> Any:
+    other = agents.handoff(
+        agents.Agent("other"), tool_name_override="pay", on_handoff=lambda wrapper: note(seen, wrapper)
+    )
+    return agents.Runner.run(agents.Agent("first", handoffs=[other]), "Pay")
+
+
+def with_output_function(seen: list[str]) -> Any:
+    def pay(order: str) -> str:
+        note(seen, None)
+        return "paid"
+
+    return pydantic_ai.Agent("openai:gpt-4o", output_type=pydantic_ai.ToolOutput(pay, name="pay")).run("Pay")
+
+
+def with_tool(tool: Any) -> Any:
+    return create_agent(langgraph.plan_model(), [tool]).ainvoke({"messages": ["Pay"]})
+
+
+HOLDERS: dict[str, Any] = {
+    "a callable object": lambda seen: graph_with(Noting(seen)),
+    "a partial": lambda seen: graph_with(functools.partial(note, seen)),
+    "a chain": lambda seen: graph_with(RunnableLambda(lambda one: one) | (lambda one: note(seen, one))),
+    "a fallback": lambda seen: graph_with(
+        RunnableLambda(lambda _: 1 / 0).with_fallbacks([RunnableLambda(Noting(seen))])
+    ),
+    "a router": lambda seen: graph_with(lambda _: {}, lambda one: note(seen, one) or "__end__"),
+    "a tool's class": lambda seen: with_tool(NotingTool(seen=seen)),
+    "a handoff": handing_over,
+    "an output function": with_output_function,
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+async def test_a_replay_restores_what_other_code_within_a_step_has_changed(holder: str) -> None:
+    async def program(ctx: aip.Context) -> list[str]:
+        await HOLDERS[holder](seen := [])
+        await ctx.sleep("1h")
+        return seen
+
+    writer = ScriptedModel("writer", tool_call("pay", order="A1"), "Done.")
+    async with platform(running(program), writer, skip_time=True) as p:
+        assert await p.call("app/a", "durable") == ["A1"]

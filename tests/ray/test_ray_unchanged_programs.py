@@ -35,6 +35,9 @@ outputs:
 """
 LINES = ["reserve", "pay", "ship"]
 REQUESTS = 9
+needs_sandbox = pytest.mark.skipif(
+    bool(host_features().missing(Demand())), reason="this machine cannot close a sandbox"
+)
 
 
 class Model:
@@ -65,7 +68,7 @@ def no_plans_module_before_the_sdks(monkeypatch):
     monkeypatch.setattr(sys, "path", [one for one in sys.path if not (Path(one) / "agents.py").is_file()])
 
 
-def bought(platform, folder, model, isolation, ledger=""):
+def bought(platform, folder, model, isolation, ledger="", doubts=None):
     """The view of the finished run, its questions to the approver, and the number of the model's requests."""
     shutil.copytree(Path(__file__).parent / "agents_unchanged", folder, dirs_exist_ok=True)
     asked = []
@@ -75,6 +78,10 @@ def bought(platform, folder, model, isolation, ledger=""):
             cell = next(one["cell"] for one in platform.agents(run) if f"{run}.shop" in one["address"])
             kill9(pids(platform)[cell])
             model.held.pop().set()
+        for doubt in [] if doubts is None else platform.effects_in_doubt():
+            if doubt["run"] == run:
+                platform.resolve_effect(doubt["id"], False)
+                doubts.append(doubt["effect"])
         view = platform.run(run)
         for gate in view["gates"]:
             platform.decide(run, gate["task"], True)
@@ -83,7 +90,8 @@ def bought(platform, folder, model, isolation, ledger=""):
 
     with scripted(model) as server:
         server.http.handle_error = lambda *_: None  # A killed client reads no answer.
-        (folder / "plan.yaml").write_text(PLAN.format(url=server.url, isolation=isolation, ledger=ledger))
+        plan = PLAN.format(url=server.url, isolation=isolation, ledger=ledger)
+        (folder / "plan.yaml").write_text(plan if doubts is None else f"{plan}repeat_framework_tools: [task]")
         run = platform.submit(folder / "plan.yaml", {})
         view = until(ended, 500)
     assert view["state"] == "succeeded", view["error"]
@@ -98,7 +106,15 @@ def test_a_deep_agent_repeats_no_tool_of_its_sub_agent_after_kill_9(platform, tm
     assert REQUESTS <= requests <= REQUESTS + 2
 
 
-@pytest.mark.skipif(bool(host_features().missing(Demand())), reason="this machine cannot close a sandbox")
+@needs_sandbox
 def test_in_a_sandbox_each_request_is_paid_and_an_approval_keeps_the_context(platform, tmp_path):
     view, requests = bought(platform, tmp_path, Model(), "container")
     assert (requests, view["spend"]["spent"]["tokens"]) == (REQUESTS, REQUESTS * USAGE["total_tokens"])
+
+
+@pytest.mark.parametrize("isolation", ["process", pytest.param("container", marks=needs_sandbox)])
+def test_a_tool_that_the_plan_does_not_list_waits_after_kill_9_and_after_a_wait(
+    platform, tmp_path, isolation
+):
+    bought(platform, tmp_path, Model(("reserve", 1)), isolation, doubts=(doubts := []))
+    assert doubts == ["order", "order"]

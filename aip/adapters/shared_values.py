@@ -1,0 +1,123 @@
+"""Finds the values that an author's code shares with the code around it, and may change while a replay skips it.
+
+The order of the values is the same in each attempt, since records name them by it. So the search follows only what is fixed when
+a framework's object is built, and none of its caches.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections import deque
+from collections.abc import Iterator
+from types import CellType, FunctionType, MethodType
+from typing import Any
+
+from ..agent import Agent
+from ..runtime.durable.introspection import by_class
+from .context_changes import is_authors
+
+HELD_MAX = 4_096  # Items of one list or map among which tools are looked for.
+FRAMEWORKS = ("agents", "pydantic_ai", "langchain", "langchain_core", "langgraph")
+_CODE = FunctionType | MethodType | functools.partial
+# The attributes by which the objects of frameworks lead to an author's functions.
+_HOLDS = (
+    *("__wrapped__", "func", "afunc", "coroutine", "function"),
+    *("nodes", "bound", "writers", "_tools_by_name", "_wrap_tool_call", "_awrap_tool_call"),
+    *(
+        "steps",
+        "steps__",
+        "first",
+        "middle",
+        "last",
+        "runnable",
+        "fallbacks",
+        "mapper",
+        "branches",
+        "default",
+    ),
+    *("tools", "handoffs", "on_invoke_handoff", "_agent_instance", "hooks"),
+    *("input_guardrails", "output_guardrails", "guardrail_function"),
+    *("_function_toolset", "_output_validators", "_output_type", "output", "outputs", "output_function"),
+)
+
+
+def closure_of(holder: Any) -> list[Any]:
+    """The variables of an author's function, the arguments of its `partial`, and the object of a method or of a call.
+
+    Those of the functions, tools, agents and graphs that it names count too: a replay skips their calls with its own.
+    """
+    found, seen, waiting = [], {}, deque([holder])
+    while waiting:
+        if id(one := waiting.popleft()) not in seen:
+            seen[id(one)] = one
+            found += _shared(one)
+            waiting += _within(one)
+    return found
+
+
+def _shared(value: Any) -> list[Any]:
+    if isinstance(value, FunctionType):
+        return list(value.__closure__ or ()) if is_authors(value.__module__) else []
+    if isinstance(value, functools.partial):
+        is_own = is_authors(getattr(value.func, "__module__", "functools"))
+        return [*value.args, *value.keywords.values()] if is_own else []
+    if isinstance(value, MethodType):
+        owner = value.__self__
+        return [owner] if _role(type(owner)) == "data" and is_authors(type(owner).__module__) else []
+    return [value] if _role(type(value)) == "own" else []
+
+
+def _within(value: Any) -> Iterator[Any]:
+    """What may lead to further code."""
+    if isinstance(value, FunctionType):
+        held = [cell.cell_contents for cell in value.__closure__ or () if cell != CellType()]
+        if is_authors(value.__module__):
+            yield from held
+        elif str(value.__globals__.get("__name__")).partition(".")[0] in FRAMEWORKS:
+            yield from (one for one in held if isinstance(one, _CODE) or _role(type(one)) == "own")
+        yield getattr(value, "__wrapped__", None)
+    elif isinstance(value, functools.partial):
+        yield from filter(_may_hold_code, (value.func, *value.args, *value.keywords.values()))
+    elif isinstance(value, MethodType):
+        owner = value.__self__
+        yield value.__func__
+        if isinstance(owner, Agent):  # Its attributes change with other messages.
+            return
+        if is_authors(type(owner).__module__) and _role(type(owner)) == "data":
+            yield from _own(owner).values()
+        elif isinstance(owner, tuple) or _role(type(owner)) == "own":  # A graph's branch is a named tuple.
+            yield owner
+    elif isinstance(value, list | tuple | dict):
+        items = value.values() if isinstance(value, dict) else value
+        yield from filter(_may_hold_code, itertools.islice(items, HELD_MAX))
+    elif _role(type(value)) == "own":
+        yield from (vars(type(value)).get("__call__"), *_own(value).values())
+    elif _role(type(value)) == "framework":
+        own = _own(value)
+        yield from (own[name] for name in _HOLDS if name in own)
+        if type(value).__name__ == "FunctionTool":
+            yield getattr(value, "__wrapped__", None)
+
+
+def _own(value: Any) -> dict[str, Any]:
+    """Properties and `__getattr__` may run code."""
+    return dict(getattr(value, "__dict__", {}))
+
+
+def _may_hold_code(value: Any) -> bool:
+    return isinstance(value, _CODE) or _role(type(value)) != "data"
+
+
+@by_class
+def _role(kind: type) -> str:
+    """`own` for a class of the author's whose objects a framework calls; else `framework` or `data`."""
+    modules = [one.__module__ for one in kind.__mro__]
+    if issubclass(kind, type) or any(
+        one.startswith(("langchain_core.messages", "pydantic_ai.messages")) for one in modules
+    ):
+        return "data"
+    if not is_authors(modules[0]):
+        return "framework" if modules[0].partition(".")[0] in FRAMEWORKS else "data"
+    is_callable = any("__call__" in vars(one) for one in kind.__mro__)
+    return "own" if is_callable or any(one.partition(".")[0] in FRAMEWORKS for one in modules) else "data"
