@@ -16,6 +16,7 @@ from scripted_server import USAGE, Say, scripted
 
 from aip.actors.sandboxed import host_features
 from aip.compute.sandbox import Demand
+from aip.runtime.waits import DOUBT
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -78,12 +79,12 @@ def bought(platform, folder, model, isolation, ledger="", doubts=None):
             cell = next(one["cell"] for one in platform.agents(run) if f"{run}.shop" in one["address"])
             kill9(pids(platform)[cell])
             model.held.pop().set()
-        for doubt in [] if doubts is None else platform.effects_in_doubt():
-            if doubt["run"] == run:
+        for doubt in [] if doubts is None else platform.approvals(all=True):
+            if (doubt["kind"], doubt["run"]) == ("doubt", run):
                 platform.resolve_effect(doubt["id"], False)
-                doubts.append(doubt["effect"])
+                doubts.append(doubt["capability"])
         view = platform.run(run)
-        for gate in view["gates"]:
+        for gate in (one for one in view["gates"] if doubts is None or not one["task"].startswith(DOUBT)):
             platform.decide(run, gate["task"], True)
             asked.append(gate["question"])
         return view if view["state"] in ("succeeded", "failed") else None

@@ -79,7 +79,7 @@ def _would_repeat(tools: Sequence[str]) -> StepsDiverged:
 
 
 def _doubt(turn: CellTurn, asked: Asked, key: str, name: str) -> Doubt:
-    envelope = turn.envelope
+    envelope, approval = turn.envelope, asked.terms.approval if asked.terms else None
     return Doubt(
         doubt_id(turn.cell.new_id()),
         turn.agent,
@@ -91,4 +91,5 @@ def _doubt(turn: CellTurn, asked: Asked, key: str, name: str) -> Doubt:
         envelope.tenant or project_of(turn.agent),
         person_of(envelope.credential),
         says=_as_text(codec.decode(asked.payload))[:SAYS_CHARS_MAX] if asked.kind == "call" else "",
+        approvers=approval.approvers if approval else (),
     )
