@@ -16,7 +16,6 @@ from scripted_server import USAGE, Say, scripted
 
 from aip.actors.sandboxed import host_features
 from aip.compute.sandbox import Demand
-from aip.runtime.waits import DOUBT
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -84,7 +83,7 @@ def bought(platform, folder, model, isolation, ledger="", doubts=None):
                 platform.resolve_effect(doubt["id"], False)
                 doubts.append(doubt["capability"])
         view = platform.run(run)
-        for gate in (one for one in view["gates"] if doubts is None or not one["task"].startswith(DOUBT)):
+        for gate in (one for one in view["gates"] if doubts is None or "doubt" not in one):
             platform.decide(run, gate["task"], True)
             asked.append(gate["question"])
         return view if view["state"] in ("succeeded", "failed") else None
