@@ -38,6 +38,10 @@ CHANGED_MAX = 16_384  # Objects that a process recognises as changed already.
 RECORDED = "_aip_recorded"  # Marks a method that AIP has wrapped.
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _ARRAYS = ("numpy", "pandas", "polars", "array", "_io")  # Changed in place, and compared by their pickles.
+_CONNECTIONS = (
+    *("asyncio", "_asyncio", "threading", "_thread"),
+    *("aiohttp", "httpx", "httpx2", "requests", "openai", "anthropic"),
+)
 _HINT = (
     "keep data in the context, and make clients and connections where it is built. "
     "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its tools"
@@ -309,6 +313,8 @@ def _differences(call: Call) -> Iterator[tuple[list[Any], Any, Any, Any]]:
         visited.add(id(owner))
         before, now = old.items or {}, new.items or {}
         changed = [key for key in now if key not in before or not _is_same(before[key], now[key])]
+        if _form(type(owner)) == "object":
+            changed = [key for key in changed if not _is_connection(key, now[key])]
         gone = [key for key in before if key not in now]
         is_whole = _form(type(owner)) in ("list", "set", "array")
         if is_whole and (changed or gone or old.mark != new.mark or (id(owner), WHOLE) in call.seen):
@@ -326,8 +332,17 @@ def _differences(call: Call) -> Iterator[tuple[list[Any], Any, Any, Any]]:
         waiting += (
             ([*path, key], before[key], one)
             for key, one in now.items()
-            if key not in replaced and isinstance(one, _Node)
+            if key not in replaced and isinstance(one, _Node) and _is_same(before.get(key), one)
         )
+
+
+def _is_connection(name: str, held: Any) -> bool:
+    """Whether a private attribute has a client or a lock, which its object makes when it needs one."""
+    if not name.startswith("_") or not isinstance(held, _Node):
+        return False
+    kind = type(held.value)
+    is_data = hasattr(kind, "model_fields") or kind.__name__.endswith(("Queue", "Response"))
+    return kind.__module__.partition(".")[0] in _CONNECTIONS and not is_data
 
 
 def _paths(roots: list[Any]) -> dict[int, list[Any]]:

@@ -19,7 +19,7 @@ from .context_changes import is_authors
 
 HELD_MAX = 4_096  # Items of one list or map among which tools are looked for.
 FRAMEWORKS = ("agents", "pydantic_ai", "langchain", "langchain_core", "langgraph")
-_CODE = FunctionType | MethodType | functools.partial
+_CODE = (FunctionType, MethodType, functools.partial)
 # The attributes by which the objects of frameworks lead to an author's functions.
 _HOLDS = (
     *("__wrapped__", "func", "afunc", "coroutine", "function"),

@@ -240,8 +240,10 @@ class NotingTool(BaseTool):
     name: str = "pay"
     description: str = "Pay."
     seen: Any
+    _lock: Any = None
 
     def _run(self, order: str) -> str:
+        self._lock = self._lock or threading.Lock()
         note(self.seen, None)
         return "paid"
 
