@@ -1,16 +1,19 @@
-"""`scripts/soak`: a platform with a gateway and a short retention time, under a steady load and `kill -9`.
+"""`scripts/soak`: a platform with a gateway and a short retention time, under a steady load and faults.
 
-It prints a line a minute, then one for each figure and check. The exit code is 1 if one failed.
+It prints a line a minute and one for each fault, then one for each figure and check. The exit code is 1 if one failed.
 """
 
 from __future__ import annotations
 
 import json
+import random
+import re
 import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -20,11 +23,14 @@ import msgspec
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT), str(ROOT / "scripts")]
 
-from acceptance_checks.user import Failed, User  # noqa: E402
+from acceptance_checks.user import OUTPUT_SHOWN_CHARS, Failed, User  # noqa: E402
 from acceptance_main import fresh_user, run_check  # noqa: E402
-from soak_parts.kills import Kills  # noqa: E402
-from soak_parts.load import DONE_WITHIN_S, Load  # noqa: E402
+from soak_parts.faults import REPLACED_WITHIN_S, Fault, Faults  # noqa: E402
+from soak_parts.load import DONE_WITHIN_S, Load, expect_none  # noqa: E402
+from soak_parts.manager import Manager  # noqa: E402
 from soak_parts.meter import SAMPLE_EVERY_S, Meter  # noqa: E402
+from soak_parts.payables import Payables, lost_work, webhook_secret, wrong_payments  # noqa: E402
+from soak_parts.vendor import serving  # noqa: E402
 from soak_parts.verdict import Figure, Quarters, Sample  # noqa: E402
 
 from aip.actors.launch.ray_head import free_port  # noqa: E402
@@ -34,90 +40,170 @@ from aip.settings import Home  # noqa: E402
 
 RETENTION_DAYS = 300 / 86_400  # Longer than a restart: a client must still find its run.
 RETENTION = ("runs_days", "conversations_days", "code_days", "audit_days")
+SERVICES = {"desk": "service.yaml", "payables": "payables.yaml"}
+
+
+def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[str]) -> list[Fault]:
+    try:
+        return [Fault.parse(one) for one in given]
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 @click.command(
-    help="Check that a platform under a steady load and kill -9 loses no work, repeats none, and stops growing.\n\n"
+    help="Check that a platform under a steady load and faults loses no work, repeats none, heals itself, and stops growing.\n\n"
     "No figure of the last quarter of the time may be over 10 % above that of the second. Logs and journals need a quarter "
-    "of an hour to reach their limits at the rate 1, so a short test fails on them."
+    "of an hour to reach their limits at the rate 1, so a short test fails on them.",
+    epilog="\b\nExamples:\n  scripts/soak --minutes 60 --seed 7\n  scripts/soak --minutes 0\n"
+    "  scripts/soak --fault kill:broker --fault freeze:gateway --fault outage:20",
 )
 @click.option(
     "--minutes",
     default=60.0,
     show_default=True,
-    type=click.FloatRange(2),
-    help="The measured time. The last kills take a few minutes more.",
+    type=click.FloatRange(0),
+    help="The time in which growth is measured; 0 leaves that out. The last faults take a quarter of an hour more.",
 )
 @click.option(
     "--rate",
     default=1.0,
     show_default=True,
-    type=click.FloatRange(0.5, 20),
-    help="1 is 15 runs, 30 messages, 60 calls, 20 chat turns and 10 memories a minute.",
+    type=click.FloatRange(0.25, 20),
+    help="1 is 120 invoices, 15 runs, 30 messages, 60 calls, 20 chat turns and 10 memories a minute.",
 )
-@click.option("--seed", default=0, show_default=True, help="For the order and times of the kills.")
+@click.option("--seed", default=0, show_default=True, help="For the order and times of the faults.")
+@click.option(
+    "--fault",
+    "only",
+    multiple=True,
+    callback=_faults,
+    metavar="KIND:TARGET",
+    help="Only these faults, and no measure of growth: kill:PROCESS, freeze:PROCESS or outage:SECONDS.",
+)
 @click.option("--keep", is_flag=True, help="Leave the folder behind, with all samples in work/samples.jsonl.")
-def main(minutes: float, rate: float, seed: int, keep: bool) -> None:
+def main(minutes: float, rate: float, seed: int, only: list[Fault], keep: bool) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # So that the platform is ended on the way out.
-    with _model() as model_port, fresh_user(here=True, keep=keep) as user:
+    with fresh_user(here=True, keep=keep) as user:
         try:
-            passed = soak(user, model_port, minutes * 60, rate, seed)
+            passed = soak(user, 0.0 if only else minutes * 60, rate, seed, only)
         except (Failed, subprocess.TimeoutExpired) as error:
             raise click.ClickException(str(error)) from None
     click.echo(f"{sum(passed)} of {len(passed)} checks passed")
     sys.exit(not all(passed))
 
 
-def soak(user: User, model_port: int, duration_s: float, rate: float, seed: int) -> list[bool]:
-    home, port = Home(user.home), free_port()
-
-    def start() -> None:
-        user.aip("up", code=0, timeout_s=DONE_WITHIN_S)
-        user.aip("gateway", "up", "--port", port, code=0, timeout_s=DONE_WITHIN_S)
-
-    plans = _prepare(user, model_port)
-    start()
-    service = user.aip("submit", plans / "service.yaml", "--detach", code=0).stdout.strip()
-    key = user.aip("project", "key", "default", "--role", "admin", code=0).stdout.strip()
-    with RemotePlatform(Place(url=f"http://127.0.0.1:{port}", key=key)) as platform:
-        load = Load(home, platform, plans / "run.yaml", user.folder / "ledger", rate)
-        kills = Kills(home, load, f"run-{service}", start, seed)
-        load.start()
-        load.wait_for_each()
-        user.expect(not load.wrong, "; ".join(load.wrong))
-        meter = Meter(home, lambda: sum(load.done.values()), lambda sample: _record(user, sample))
-        meter.start()
-        kills.each(until_s=meter.began_s + duration_s / 8)
-        kills.short_lived(until_s=meter.began_s + duration_s)
-        meter.stop()
-        kills.each()
-        kills.all_of_ray()
-        load.stop()
-    click.echo("killed: " + ", ".join(f"{name} {count}" for name, count in sorted(kills.killed.items())))
-    click.echo(f"repeated requests: {dict(load.repeats)}")
-
-    def work_is_done_once(user: User) -> str:
-        user.expect(not load.wrong, "; ".join(load.wrong))
-        return ", ".join(f"{kind} {count}" for kind, count in load.done.items()) + f"; {load.check_ledger()}"
-
-    def audit_log_verifies(user: User) -> str:
-        user.aip("down", code=0)
-        return user.aip("audit", "verify", code=0).stdout.strip().splitlines()[0]
-
-    passed = list(_judge_growth(meter.samples, duration_s, kills))
-    checks: tuple[Callable[[User], str], ...] = (work_is_done_once, audit_log_verifies)
-    return passed + [run_check(check.__name__, check, user) for check in checks]
+def soak(user: User, duration_s: float, rate: float, seed: int, only: Sequence[Fault]) -> list[bool]:
+    samples: list[Sample] = []
+    with _under_load(user, rate, seed) as faults:
+        if duration_s:
+            meter = Meter(
+                faults.home,
+                lambda: _operations(faults.load, faults.payables),
+                lambda sample: _record(user, sample),
+            )
+            meter.start()
+            faults.before(until_s=meter.began_s + duration_s / 8)
+            faults.short_lived(until_s=meter.began_s + duration_s)
+            meter.stop()
+            samples = meter.samples
+        if only:
+            faults.inject(only)
+        else:
+            faults.afterwards()
+    click.echo(f"faults: {dict(Counter(one.kind for one in faults.done.elements()))}")
+    click.echo(f"repeated requests: {dict(faults.load.repeats + faults.payables.repeats)}")
+    passed = list(_judge_growth(samples, duration_s, faults)) if duration_s else []
+    passed += [run_check(check.__name__, check, faults) for check in CHECKS]
+    return [*passed, run_check(audit_log_verifies.__name__, audit_log_verifies, user)]
 
 
-def _prepare(user: User, model_port: int) -> Path:
+@contextmanager
+def _under_load(user: User, rate: float, seed: int) -> Iterator[Faults]:
+    """Start models, platform, services and clients. At the end the clients finish their work, and the platform stops."""
+    home, payments = Home(user.home), user.folder / "payments"
+    with _model() as model_port, serving(payments) as vendor:
+        plans = _prepare(user, {"MODEL_PORT": model_port, "VENDOR_PORT": vendor.server_port})
+        with Manager(user, free_port()) as manager:
+            user.until(manager.is_ready, "the platform is not ready", DONE_WITHIN_S)
+            services = {
+                name: user.aip(
+                    "submit", plans / file, "--detach", code=0, timeout_s=DONE_WITHIN_S
+                ).stdout.strip()
+                for name, file in SERVICES.items()
+            }
+            key = user.aip("project", "key", "default", "--for", "user:ada", "--role", "admin", code=0)
+            with RemotePlatform(Place(url=manager.url, key=key.stdout.strip())) as platform:
+                load = Load(home, platform, plans / "run.yaml", user.folder / "ledger", rate)
+                payables = Payables(platform, payments, rate)
+                for one in (load, payables):
+                    one.start()
+                    one.wait_for_each()
+                    expect_none(one.wrong)
+                yield Faults(home, manager, vendor, load, payables, services, random.Random(seed), click.echo)
+                payables.stop()
+                load.stop()
+
+
+def work_is_done_once(faults: Faults) -> str:
+    load = faults.load
+    expect_none(load.wrong)
+    return ", ".join(f"{kind} {count}" for kind, count in load.done.items()) + f"; {load.check_ledger()}"
+
+
+def invoices_are_done_or_listed(faults: Faults) -> str:
+    payables = faults.payables
+    expect_none([*payables.wrong, *lost_work(payables.invoices, payables.payments())])
+    ends = Counter(
+        f"{'chats' if one.is_chat else 'webhooks'} {one.state} {one.code}".strip()
+        for one in payables.invoices
+    )
+    return ", ".join(f"{count} {end}" for end, count in sorted(ends.items()))
+
+
+def nothing_is_paid_twice_or_unapproved(faults: Faults) -> str:
+    invoices, payments = faults.payables.invoices, faults.payables.payments()
+    expect_none(wrong_payments(invoices, payments))
+    return f"{len(payments)} payments, {sum(one.was_in_doubt for one in invoices)} in doubt"
+
+
+def no_process_stays_frozen(faults: Faults) -> str:
+    expect_none(f"{name} stayed frozen for {REPLACED_WITHIN_S:.0f} s" for name in faults.stayed_frozen)
+    return ""
+
+
+def the_platform_restarts_only_with_ray(faults: Faults) -> str:
+    """No person starts anything in this test, and the process manager may help only where Ray itself has ended."""
+    if len(codes := faults.manager.restarts) > faults.needed_restarts:
+        said = faults.manager.log.read_text(encoding="utf-8")[-OUTPUT_SHOWN_CHARS:]
+        raise Failed(f"exit codes {codes}, of which {faults.needed_restarts} followed a kill of Ray\n{said}")
+    return f"{len(codes)} times"
+
+
+CHECKS: tuple[Callable[[Faults], str], ...] = (
+    work_is_done_once,
+    invoices_are_done_or_listed,
+    nothing_is_paid_twice_or_unapproved,
+    no_process_stays_frozen,
+    the_platform_restarts_only_with_ray,
+)
+
+
+def audit_log_verifies(user: User) -> str:
+    user.aip("down", code=0)
+    return user.aip("audit", "verify", code=0).stdout.strip().splitlines()[0]
+
+
+def _prepare(user: User, ports: Mapping[str, int]) -> Path:
     """Write the settings, and return the folder of the plans."""
     Home(user.home).make()
     settings = {"retention": dict.fromkeys(RETENTION, RETENTION_DAYS)}
     (user.home / "aip.yaml").write_text(json.dumps(settings), encoding="utf-8")
+    user.environment["INVOICES"] = webhook_secret()
     plans = user.folder / "plans"
     shutil.copytree(ROOT / "scripts/soak_parts/plans", plans, ignore=shutil.ignore_patterns("__*"))
-    service = plans / "service.yaml"
-    service.write_text(service.read_text("utf-8").replace("MODEL_PORT", str(model_port)), encoding="utf-8")
+    for service in (plans / file for file in SERVICES.values()):
+        text = re.sub("|".join(ports), lambda found: str(ports[found[0]]), service.read_text("utf-8"))
+        service.write_text(text, encoding="utf-8")
     return plans
 
 
@@ -127,6 +213,12 @@ def _model() -> Iterator[int]:
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as model:
         assert model.stdout is not None
         yield int(model.stdout.readline())
+
+
+def _operations(load: Load, payables: Payables) -> tuple[int, int]:
+    """All work that has ended, and its messages and webhooks. Conversations expire."""
+    ended = [one for one in payables.invoices if one.ended_s]
+    return sum(load.done.values()) + len(ended), load.done["message"] + sum(not one.is_chat for one in ended)
 
 
 def _record(user: User, sample: Sample) -> None:
@@ -139,7 +231,7 @@ def _record(user: User, sample: Sample) -> None:
         )
 
 
-def _judge_growth(samples: list[Sample], duration_s: float, kills: Kills) -> Iterator[bool]:
+def _judge_growth(samples: list[Sample], duration_s: float, faults: Faults) -> Iterator[bool]:
     try:
         quarters = Quarters(samples, duration_s)
     except ValueError as error:
@@ -149,7 +241,7 @@ def _judge_growth(samples: list[Sample], duration_s: float, kills: Kills) -> Ite
     for figure in (*quarters.folders(), *quarters.processes(), *quarters.totals()):
         click.echo(f"{'ok' if figure.is_level else 'FAILED':8}{_described(figure)}")
         yield figure.is_level
-    ended = quarters.ended(kills.is_run, kills.victims)
+    ended = quarters.ended(faults.is_run, faults.victims)
     click.echo(
         f"FAILED  ended by themselves: {', '.join(ended)}" if ended else "ok      no process ended by itself"
     )
@@ -158,6 +250,7 @@ def _judge_growth(samples: list[Sample], duration_s: float, kills: Kills) -> Ite
 
 def _described(figure: Figure) -> str:
     change = f" ({figure.last / figure.second - 1:+.1%})" if figure.second else ""
+    change += f", up to {figure.kept:.1f} for kept messages" if figure.kept else ""
     digits = 1 if figure.unit else 0
     return (
         f"{figure.name}: {figure.second:.{digits}f}, then {figure.last:.{digits}f} {figure.unit}".rstrip()

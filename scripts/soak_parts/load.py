@@ -87,8 +87,7 @@ class Load:
 
     def check_ledger(self) -> str:
         """Raises `Failed`."""
-        if faults := ledger_faults(self._ledger.read_text(encoding="utf-8").split(), self._effects):
-            raise Failed(f"{len(faults)} faults: {'; '.join(faults[:10])}")
+        expect_none(ledger_faults(self._ledger.read_text(encoding="utf-8").split(), self._effects))
         return f"{len(self._effects)} effects, {Counter(self._effects.values())['in doubt']} in doubt"
 
     def _keep(self, kind: str, work: Callable[[int], None], every_s: float) -> None:
@@ -103,23 +102,7 @@ class Load:
             due_s = max(due_s + every_s, time.monotonic())  # No burst follows an outage.
 
     def _until(self, request: Callable[[], T], is_final: Callable[[T], bool] = lambda _: True) -> T:
-        """Repeat a request until it has a final answer. Raises `Failed`, and errors that no retry can mend."""
-        deadline = time.monotonic() + DONE_WITHIN_S
-        while True:
-            try:
-                answer = request()
-            except AIPError as error:
-                if not error.retryable:
-                    raise
-                self.repeats[error.code] += 1
-                last: object = error
-            else:
-                if is_final(answer):
-                    return answer
-                last = answer
-            if time.monotonic() > deadline:
-                raise Failed(f"no end after {DONE_WITHIN_S:.0f} s: {last}")
-            time.sleep(AGAIN_S)
+        return until(request, self.repeats, is_final)
 
     def _run(self, number: int) -> None:
         key = f"run-{number}"
@@ -170,6 +153,31 @@ class Load:
         return self._until(lambda: self._platform.call(agent, capability, arguments))
 
 
+def until(
+    request: Callable[[], T],
+    repeats: Counter[str],
+    is_final: Callable[[T], bool] = lambda _: True,
+    pause_s: float = AGAIN_S,
+) -> T:
+    """Repeat a request until it has a final answer. Raises `Failed`, and errors that no retry can mend."""
+    deadline = time.monotonic() + DONE_WITHIN_S
+    while True:
+        try:
+            answer = request()
+        except AIPError as error:
+            if not error.retryable:
+                raise
+            repeats[error.code] += 1
+            last: object = error
+        else:
+            if is_final(answer):
+                return answer
+            last = answer
+        if time.monotonic() > deadline:
+            raise Failed(f"no end after {DONE_WITHIN_S:.0f} s: {last}")
+        time.sleep(pause_s)
+
+
 def _prompt(number: int) -> str:
     """Its first three words steer the model (`bench_peers/chat_endpoint.py`)."""
     return f"{WORDS} 0.02 1 {number} {'x' * PROMPT_BYTES}"
@@ -192,3 +200,9 @@ def ledger_faults(lines: Iterable[str], effects: Mapping[str, str]) -> list[str]
         *(f"{key} was done {count} times" for key, count in times.items() if count > 1),
         *(f"{key} was never acknowledged" for key in times if key not in effects),
     ]
+
+
+def expect_none(faults: Iterable[str]) -> None:
+    """Raises `Failed`."""
+    if found := list(faults):
+        raise Failed(f"{len(found)} faults: {'; '.join(found[:10])}")

@@ -31,10 +31,10 @@ def named_processes(home: Home) -> dict[int, str]:
 
 
 class Meter(threading.Thread):
-    """Takes samples until it is stopped. `operations` counts the work that is done."""
+    """Takes samples until it is stopped. `operations` counts the work that is done, and the part of it that is kept."""
 
     def __init__(
-        self, home: Home, operations: Callable[[], int], on_sample: Callable[[Sample], None]
+        self, home: Home, operations: Callable[[], tuple[int, int]], on_sample: Callable[[Sample], None]
     ) -> None:
         super().__init__(daemon=True)
         self._home = home
@@ -93,7 +93,8 @@ class Meter(threading.Thread):
             _add_files(Path(record.temp_dir), "temporary/", sizes, files)
         self._read_cpu()
         cpu_s = self._ended_cpu_s + sum(self._cpu_s.values())
-        return Sample(time.monotonic() - self.began_s, self._operations(), cpu_s, uses, sizes, files)
+        done, kept = self._operations()
+        return Sample(time.monotonic() - self.began_s, done, cpu_s, uses, sizes, files, kept)
 
 
 def _add_files(root: Path, prefix: str, sizes: Counter[str], files: Counter[str]) -> None:

@@ -2,7 +2,8 @@
 
 A total hides a small leak behind a large constant, so each folder and each long-lived process is judged too. A journal grows
 until its next snapshot, so bytes and files on disk count by their peak in a quarter; other levels count by their median. The
-audit log is never deleted, so its figure is the growth for each operation.
+audit log is never deleted, so its figure is the growth for each operation. Messages and the effects of events are kept for longer
+than the test lasts, so the broker and the shard may grow by `KEPT_BYTES` for each.
 """
 
 from __future__ import annotations
@@ -18,6 +19,13 @@ AUDIT = "audit"
 FOLDER_SLACK_MIB = 1.0
 FILES_SLACK = 10
 OPEN_FILES_SLACK = 3
+PEAK_SHARE = 0.9  # Of the samples of a quarter are at or below its peak.
+KEPT_BYTES = {
+    "disk of state/broker": 1_024,
+    "disk of state/checkpoint-0": 1_024,
+    "memory of broker": 3_072,
+    "memory of checkpoint-0": 3_072,
+}
 SAMPLES_MIN = 2  # In a quarter.
 
 
@@ -38,6 +46,7 @@ class Sample:
     processes: Mapping[int, ProcessUse]  # By pid.
     disk_bytes: Mapping[str, int]  # By folder.
     files: Mapping[str, int]
+    kept: int = 0  # Messages and events so far, which no setting of retention removes.
 
     @property
     def disk_mib(self) -> float:
@@ -59,10 +68,16 @@ class Figure:
     second: float
     last: float
     slack: float = 0.0
+    kept: float = 0.0  # The part of the growth that is there by promise.
 
     @property
     def is_level(self) -> bool:
-        return self.last - self.second <= max(GROWTH_MAX * self.second, self.slack)
+        return self.last - self.kept - self.second <= max(GROWTH_MAX * self.second, self.slack)
+
+
+def _peak(values: list[float]) -> float:
+    """The highest value but a few. A compaction has the old files beside the new for a moment, which a sample may hit."""
+    return sorted(values)[int(len(values) * PEAK_SHARE)]
 
 
 class Quarters:
@@ -79,7 +94,7 @@ class Quarters:
 
     def totals(self) -> list[Figure]:
         return [
-            self._level("disk, without the audit log", "MiB", lambda one: one.disk_mib, of=max),
+            self._level("disk, without the audit log", "MiB", lambda one: one.disk_mib, of=_peak),
             self._level("memory", "MiB", lambda one: one.memory_mib),
             self._level("open files", "", lambda one: one.open_files),
             self._rate("processor time for each operation", "ms", lambda one: one.cpu_s * 1_000),
@@ -92,9 +107,9 @@ class Quarters:
 
     def _folder(self, part: str) -> Iterator[Figure]:
         yield self._level(
-            f"disk of {part}", "MiB", lambda one: one.disk_bytes.get(part, 0) / MIB, FOLDER_SLACK_MIB, max
+            f"disk of {part}", "MiB", lambda one: one.disk_bytes.get(part, 0) / MIB, FOLDER_SLACK_MIB, _peak
         )
-        yield self._level(f"files in {part}", "", lambda one: one.files.get(part, 0), FILES_SLACK, max)
+        yield self._level(f"files in {part}", "", lambda one: one.files.get(part, 0), FILES_SLACK, _peak)
 
     def processes(self) -> Iterator[Figure]:
         """The figures of the processes that have lived through both quarters."""
@@ -124,7 +139,8 @@ class Quarters:
         of: Callable[[list[float]], float] = median,
     ) -> Figure:
         second, last = (of([read(one) for one in quarter]) for quarter in (self._second, self._last))
-        return Figure(name, unit, second, last, slack)
+        kept_mib = (self._last[-1].kept - self._second[-1].kept) * KEPT_BYTES.get(name, 0) / MIB
+        return Figure(name, unit, second, last, slack, kept_mib)
 
     def _rate(self, name: str, unit: str, read: Callable[[Sample], float]) -> Figure:
         second, last = (

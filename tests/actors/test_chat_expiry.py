@@ -49,3 +49,22 @@ async def test_idle_conversations_expire_and_those_in_use_stay(
     assert {id for id, agent in spawned.items() if old.has_state(agent)} == kept
     assert (old.declarations.to_forget, old.log.kinds["conversations.expired"]) == (set(), 1)
     old.kill()
+
+
+async def test_the_broker_is_no_larger_after_ten_times_as_many_expired_conversations(scene: Scene) -> None:
+    old, folder = Aging(scene.sender), scene.sender.made.site.home.state / "broker"
+    prompt_bytes, sizes = 40_000, []
+    for age in range(20):
+        before_s = time.time()
+        for number in range(3):
+            await scene.talk(f"{age:02} {number} {'x' * prompt_bytes}", "ok")
+        await old.remover.remove_conversations(before_s, "user:ada")
+        messages = scene.sender.brokers[-1].store.project("").messages
+        files = [path.stat().st_size for path in folder.rglob("*") if path.is_file()]
+        sizes.append((len(messages), len(files), sum(files)))
+    old.kill()
+
+    young, aged = sizes[1], sizes[-1]
+    assert young[0] == aged[0] == 3
+    assert aged[1] <= young[1] + 2  # Random ids decide how the entries share pages.
+    assert aged[2] < young[2] + prompt_bytes / 10

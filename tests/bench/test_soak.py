@@ -1,12 +1,19 @@
-"""`scripts/soak` finds growth, lost work and repeated work. The soak test itself runs each night."""
+"""`scripts/soak` finds growth, lost work and repeated work. It runs each night, and briefly in `test_ray_soak.py`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from typing import Any
 
+import psutil
 import pytest
+from soak_parts.faults import Fault, Outage, freeze
 from soak_parts.load import ledger_faults
+from soak_parts.payables import DENIED_EVERY, LARGE_EVERY, Invoice, lost_work, wrong_payments
 from soak_parts.verdict import MIB, ProcessUse, Quarters, Sample
 
 HOUR_S = 3_600
@@ -48,6 +55,14 @@ def test_growth_in_the_first_quarter_and_a_journal_between_snapshots_are_level()
     assert growing(hour(lambda one: with_disk(one, "state/shard", one.at_s % 700 * MIB))) == set()
 
 
+def test_a_sample_in_the_middle_of_a_compaction_is_no_growth() -> None:
+    """For a moment the folder has the old snapshot and the new one."""
+    assert (
+        growing(hour(lambda one: with_disk(one, "state/shard", (32 if one.at_s == 3_000 else 21) * MIB)))
+        == set()
+    )
+
+
 @pytest.mark.parametrize(
     ("change", "found"),
     [
@@ -66,6 +81,15 @@ def test_growth_in_the_first_quarter_and_a_journal_between_snapshots_are_level()
     ],
 )
 def test_a_leak_is_named_even_if_the_total_hides_it(change: Change, found: set[str]) -> None:
+    assert growing(hour(change)) == found
+
+
+@pytest.mark.parametrize(("each_bytes", "found"), [(1_000, set()), (2_000, {"disk of state/broker"})])
+def test_the_broker_may_grow_by_the_messages_that_it_has_to_keep(each_bytes: int, found: set[str]) -> None:
+    def change(one: Sample) -> Sample:
+        one = replace(one, kept=one.operations, files={"state/broker": 1})
+        return with_disk(one, "state/broker", one.kept * each_bytes)
+
     assert growing(hour(change)) == found
 
 
@@ -89,3 +113,72 @@ def test_the_ledger_shows_lost_and_repeated_effects() -> None:
         "b was done 2 times",
         "d was never acknowledged",
     ]
+
+
+def invoice(number: int, state: str = "done", **more: Any) -> Invoice:
+    return Invoice(number, **{"sent_s": 0.0, "acknowledged_s": 1.0, "ended_s": 2.0, "state": state, **more})
+
+
+@pytest.mark.parametrize(
+    ("one", "is_paid", "found"),
+    [
+        (invoice(2), True, ""),
+        (invoice(DENIED_EVERY), False, ""),
+        (invoice(2, "", acknowledged_s=None), False, ""),
+        (invoice(1, "failed", code="model.unreachable", is_listed=True), False, ""),
+        (invoice(2, ""), True, "has not ended"),
+        (invoice(2), False, "is done, but not paid"),
+        (invoice(1, "failed"), False, "is failed, but not listed"),
+        (invoice(2, "failed", code="model.unreachable", is_listed=True), False, "did not wait for the model"),
+    ],
+)
+def test_an_acknowledged_invoice_is_paid_or_listed(one: Invoice, is_paid: bool, found: str) -> None:
+    lost = list(lost_work([one], {one.name: [1.5]} if is_paid else {}))
+    assert [found in text for text in lost] == [True] * bool(found)
+
+
+def test_the_payments_show_repetitions_and_missing_approvals() -> None:
+    approved, early, unasked = (
+        invoice(LARGE_EVERY * n, approved_s=at) for n, at in ((1, 1), (2, 3), (3, None))
+    )
+    invoices = [invoice(1), invoice(2), approved, early, unasked]
+    payments = {one.name: [2.0] for one in invoices} | {"invoice-2": [2.0, 3.0], "invoice-0": [2.0]}
+    assert list(wrong_payments(invoices, payments)) == [
+        "invoice-2 was paid 2 times",
+        f"{early.name} was paid without an approval",
+        f"{unasked.name} was paid without an approval",
+        "invoice-0 was paid, but never sent",
+    ]
+
+
+def test_an_outage_is_the_longest_gap_after_its_fault() -> None:
+    invoices = [
+        invoice(1, "failed"),
+        invoice(2, sent_s=10.0, acknowledged_s=14.0, ended_s=18.0, was_in_doubt=True),
+        invoice(3, "failed", sent_s=11.0, acknowledged_s=15.0, ended_s=16.0),
+    ]
+    assert Outage.of(invoices, {"invoice-2": [17.0]}, 10.0, 18.0) == Outage(4.0, 7.0, 7.0, 1, 1)
+
+
+@pytest.fixture
+def child() -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen([sys.executable, "-c", "print(input())"], stdin=-1, stdout=-1) as process:
+        yield process
+        process.kill()
+
+
+def test_a_process_that_stays_frozen_is_found_and_let_go(child: subprocess.Popen[bytes]) -> None:
+    assert freeze([psutil.Process(child.pid)], within_s=0.1) is None
+    assert child.communicate(b"thawed\n")[0] == b"thawed\n"
+
+
+def test_a_frozen_process_that_is_ended_passes(child: subprocess.Popen[bytes]) -> None:
+    process = psutil.Process(child.pid)
+    threading.Timer(0.1, process.kill).start()
+    assert freeze([process], within_s=200) is not None
+
+
+@pytest.mark.parametrize("text", ["kill", "outage:long", "burn:broker", "freeze:"])
+def test_a_misspelled_fault_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="is no fault"):
+        Fault.parse(text)
