@@ -19,6 +19,7 @@
 #  idle_passivate_s: 300                  # An agent without messages this long leaves memory. [1 to 31622400]
 #  idle_pool_s: 120                       # Processes that have no agents this long end. [1 to 31622400]
 #  idle_run_s: 15                         # A run that only waits for a person or a call this long has no process. [1 to 86400]
+#  update_watch_s: 3600                   # An update whose work fails within this time is rolled back; 0: never. [0 to 86400]
 #  run_hosts: 2                           # Processes that runs share, up to 4,000 runs each. [1 to 64]
 #  idle_stop_s: 1800                      # A platform without work this long ends; 0: never. `aip up --idle-stop` overrides it. [0 to 31622400]
 #  ended_processes_max: 10000             # The orchestrator restarts after so many, to free Ray's records. [1 to 1000000000]
@@ -56,7 +57,7 @@
 #    finance:                             # Exactly one of `webhook`, `slack` and `smtp`.
 #      slack:                             # An incoming webhook of Slack.
 #        url: "secret:SLACK_URL"          # The secret with its URL.
-#      events: ["approval", "doubt", "budget"]  # Any of kill, approval, doubt, budget.
+#      events: ["approval", "doubt", "budget", "failed"]  # Any of kill, approval, doubt, budget, failed, stalled, rollback.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
@@ -71,7 +72,7 @@
 #        sender: "aip@example.com"        # The sender's address.
 #        to: ["night@example.com"]        # The recipients' addresses.
 #        timeout_s: 20                    # The time limit of one attempt. [more than 0, at most 60]
-#      events: ["kill"]                   # Any of kill, approval, doubt, budget.
+#      events: ["kill"]                   # Any of kill, approval, doubt, budget, failed, stalled, rollback.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
@@ -81,7 +82,7 @@
 #        url: "https://pager.example/hooks/aip"  # The webhook's URL.
 #        secret: "secret:PAGER_HOOK"      # What it is signed with: whsec_… in base64, or any text of 24 bytes and more.
 #        timeout_s: 10                    # The time limit of one attempt. [more than 0, at most 60]
-#      events: ["kill"]                   # Any of kill, approval, doubt, budget.
+#      events: ["kill"]                   # Any of kill, approval, doubt, budget, failed, stalled, rollback.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]

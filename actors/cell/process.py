@@ -54,9 +54,10 @@ from ..clients.steps import ShardSteps
 from ..clients.worker import WorkerClient
 from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
-from ..ipc.request import handles
+from ..ipc.request import handlers_of, handles
 from ..records.membership import adopt
 from ..records.pool import PoolSpec, is_sandboxed, node_of_cell
+from .outcomes import CellOutcomes
 from .watchdog import Watchdog
 
 REPORT_EVERY_S = 1.0
@@ -180,6 +181,8 @@ class CellProcess(Process):
         # Of `asyncio.to_thread`, whose calls may be given up as well.
         loop.set_default_executor(executor_of(limits))
         contain(loop)
+        self._outcomes = CellOutcomes(self.cell)
+        self.methods |= handlers_of(self._outcomes)
         self.cell.start()
         self._cell_drain = CellDrain(self.cell)
         capture(self.site.home.runs, self.clock)
@@ -359,6 +362,7 @@ class CellProcess(Process):
     async def closing(self) -> None:
         self.cell.router.frames.flush_s = FLUSH_S
         await self.cell.stop()
+        self._outcomes.close()
         await self.ledger.flush(FLUSH_S)
         await self._report_trials()
         self.watchdog.leave()

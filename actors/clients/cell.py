@@ -14,12 +14,13 @@ from ..ipc.request import Client, Encoded, at_most_once, idempotent
 if TYPE_CHECKING:
     from aip.results.agents import AgentView, BreakerView
     from aip.runtime.state.trial import Tally
+    from aip.runtime.state.update_trial import Outcomes
 
     from ..ipc.peers import Peers
 
 
 class CellClient(Client):
-    late_types = {"Tally": "aip.runtime.state.trial"}
+    late_types = {"Tally": "aip.runtime.state.trial", "Outcomes": "aip.runtime.state.update_trial"}
 
     @at_most_once
     async def deliver(self, frame: Encoded, /) -> Encoded:
@@ -50,6 +51,10 @@ class CellClient(Client):
     @idempotent
     async def count(self, kind: str, since_s: float) -> Tally | None:
         """Count the turns of a type, for the trial that began then. None if the type is not here."""
+
+    @idempotent
+    async def outcomes(self, kinds: list[str], restart: bool = ...) -> dict[str, Outcomes]:
+        """How the work of these types has ended since the cell's start, or since the last `restart`."""
 
     @idempotent
     async def retire(self, agents: list[str]) -> list[str]:

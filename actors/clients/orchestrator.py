@@ -213,12 +213,22 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def update(
-        self, spec: RunSpec, is_bound: bool = ..., of_others: bool = ..., preflight: bool = ...
+        self,
+        spec: RunSpec,
+        is_bound: bool = ...,
+        of_others: bool = ...,
+        preflight: bool = ...,
+        is_watched: bool = ...,
     ) -> str:
         """Let the service of this plan go on as the submission says, or start it if it does not run. Returns its run.
 
-        Without `of_others` it must be of the same person. `preflight` tries its agents first. Raises `UsageError` and `Denied`.
+        Without `of_others` it must be of the same person. `preflight` tries its agents first. One that `is_watched` is refused
+        for typos, and rolled back if its work fails. Raises `UsageError` and `Denied`.
         """
+
+    @idempotent
+    async def rollbacks(self) -> list[dict[str, Any]]:
+        """The rollbacks of the last day, one for a service: `run`, `plan`, `project` and the fields of `Rollback`."""
 
     @idempotent
     async def revive(

@@ -38,7 +38,7 @@ class WaitingWork:
     async def read(self) -> tuple[list[Waiting], str]:
         """All that waits, and the error of a source that could not be read."""
         found, problem = list[Waiting](), ""
-        for source in (self._of_runs, self._of_messages, self._failures, self._doubts):
+        for source in (self._of_runs, self._of_messages, self._failures, self._rollbacks, self._doubts):
             try:
                 found += [one async for one in source()]
             except Exception as error:  # noqa: BLE001 - it is audited, and must not end the kill switch's process
@@ -92,6 +92,13 @@ class WaitingWork:
             period = one["last_at"] // FAILED_AGAIN_S if one["kind"] == "failed" else None
             project = one["project"] or DEFAULT
             yield Waiting(one["kind"], failure_id(one), project, one["agent"], facts, None, (project, period))
+
+    async def _rollbacks(self) -> AsyncIterator[Waiting]:
+        for one in await self._orchestrator.rollbacks():
+            facts = {name: one[name] for name in ("agent", "turns", "failures", "cause")}
+            yield Waiting(
+                "rollback", one["run"], one["project"] or DEFAULT, one["plan"], facts, None, one["at_s"]
+            )
 
     async def _doubts(self) -> AsyncIterator[Waiting]:
         for one in await ShardClient(self._peers, timeout_s=ASK_S).doubts():

@@ -52,6 +52,29 @@ class Rehearsal(msgspec.Struct, frozen=True):
     view: dict[str, Any]  # `rehearsal` in the view of its run.
 
 
+class OnTrial(msgspec.Struct, frozen=True):
+    """An update of a service that may be rolled back (`root/update_watch.py`)."""
+
+    before: RunSpec
+    since_s: float
+    # By agent: the turns, failures and rejected requests of the version before.
+    baseline: dict[str, tuple[int, int, int]]
+
+
+class Rollback(msgspec.Struct, frozen=True):
+    """The reason why an update was rolled back: so much of an agent's work has failed."""
+
+    since_s: float  # Of the update.
+    at_s: float
+    agent: str
+    turns: int
+    failures: int
+    cause: str
+
+    def __str__(self) -> str:
+        return f"the update was rolled back: {self.failures} of {self.turns} turns of {self.agent} failed ({self.cause})"
+
+
 class RunSpec(msgspec.Struct, frozen=True):
     run: str
     plan_source: bytes
@@ -82,6 +105,8 @@ class RunSpec(msgspec.Struct, frozen=True):
     triggers: tuple[dict[str, Any], ...] = ()
     bundle: str = ""  # The digest of its folder.
     rehearsal: Rehearsal | None = None
+    on_trial: OnTrial | None = None
+    rollback: Rollback | None = None  # The last one.
 
     def manifests(self) -> dict[str, dict[str, Any]]:
         """The manifest of each agent, by its name in the plan."""

@@ -229,6 +229,8 @@ def code_of(spec: RunSpec) -> Iterator[str]:
         yield from bundles_of(use.spec)
     for inner in spec.plans.values():
         yield from code_of(inner)
+    if spec.on_trial is not None:
+        yield from code_of(spec.on_trial.before)
 
 
 def code_of_run(home: Home, run: str) -> Iterator[str]:

@@ -238,7 +238,7 @@ class Orchestrator(Process):
         self.methods |= {
             **handlers_of(self.pools, self.runs, self.updates, self.schedules, self.vendors),
             **handlers_of(self.readiness, self.membership, self.quotas, self.retention),
-            **handlers_of(self.quotas.ledger),
+            **handlers_of(self.quotas.ledger, self.updates.watch),
             **OrchestratorClient.want_effects.by(partial(self._on_demand, EFFECTS)),
             **OrchestratorClient.want_broker.by(partial(self._on_demand, BROKER)),
             **OrchestratorClient.want_bank.by(partial(self._on_demand, BANK)),
@@ -257,6 +257,7 @@ class Orchestrator(Process):
         self.task(self._watch_over())
         self.task(self.readiness.keep())
         self.task(self.schedules.keep())
+        self.task(self.updates.watch.keep())
         self.task(self.quotas.ledger.keep())
         self.task(self.retention.keep())
         self.task(keep_removing(self.site.health, self.peers.socket, self._supervisors))

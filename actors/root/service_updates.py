@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from aip.compute.inspection import inspect_code
 from aip.errors import AIPError, Denied, PlatformUnavailable, UsageError
 from aip.governance.kill.orders import PLAN
@@ -17,19 +19,22 @@ from aip.projects import DEFAULT
 from aip.runtime.ports import CellLost, NotSent
 
 from ..base.process import Process
+from ..base.run_log import RunLogs
 from ..clients.cell import CellClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import RunClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from ..records.pool import INSTALL_S
-from ..records.run_spec import RunSpec, read_spec
+from ..records.run_spec import PoolUse, Rollback, RunSpec, read_spec
 from ..runs.service import service_pool
 from ..runs.service_update import edited_tool_servers, keyed_successions, updated
 from .admission import Runs
 from .pools import Pools, refuse_in_lockdown
 from .preflight import in_environment, try_agents
 from .project_quotas import ProjectQuotas
+from .undefined_names import refuse_new_typos
+from .update_watch import ROLLED_BACK_BY, UpdateWatch
 
 CELLS_S = 80.0  # For the cells of an update to start. Its client waits two minutes in all.
 RUN_S = 10.0  # For a process of the run that is being restarted.
@@ -44,6 +49,10 @@ class ServiceUpdates:
     quotas: ProjectQuotas
     admit: Callable[[], Awaitable[None]]  # Returns if new work may begin.
 
+    def __post_init__(self) -> None:
+        self.watch = UpdateWatch(self.process, self.pools, self._roll_back)
+        self._logs = RunLogs(self.process.site.home.runs, self.process.clock)
+
     @handles(OrchestratorClient.inspect)
     async def _inspect(self, digest: str, entries: list[str], runtime_env: dict[str, Any]) -> dict[str, Any]:
         refuse_in_lockdown(self.process.kill_check)
@@ -52,7 +61,12 @@ class ServiceUpdates:
 
     @handles(OrchestratorClient.update)
     async def _update(
-        self, spec: RunSpec, is_bound: bool = False, of_others: bool = True, preflight: bool = False
+        self,
+        spec: RunSpec,
+        is_bound: bool = False,
+        of_others: bool = True,
+        preflight: bool = False,
+        is_watched: bool = True,
     ) -> str:
         if (service := service_pool(spec)) is None:
             raise UsageError(
@@ -63,7 +77,7 @@ class ServiceUpdates:
             raise UsageError(
                 "an update takes no idempotency key", hint="leave it out: an update is safe to repeat"
             )
-        async with self.runs.accepting.setdefault(f"update {service.spec.pool}", asyncio.Lock()):
+        async with self._one_at_a_time(service):
             run = self.pools.run_of(service.spec)
             if not run:
                 if preflight:
@@ -75,24 +89,54 @@ class ServiceUpdates:
                     f"the service {spec.plan} belongs to {known.submitted_by}",
                     hint="ask that person or an admin of the project to update it",
                 )
+            if is_watched:
+                await asyncio.to_thread(refuse_new_typos, self.process.site.home, known, spec)
             if preflight:  # Not for an update that is denied: `on_start` may change the service's data.
                 await self._try_agents(spec, run)
-            await self.admit()
-            fresh, current = updated(known, spec), known
-            refuse_in_lockdown(self.process.kill_check, f"run/{run}", f"{PLAN}{fresh.plan}")
-            await self.pools.refuse_taken_names(service.spec, run)
-            await self.runs.refuse_unplaceable(fresh)
-            await self.runs.schedules.check(fresh)
-            try:
-                await self._start_version(fresh, INSTALL_S if preflight else CELLS_S)
-                await self._switch(known, fresh, is_bound)
-                current = fresh
-            finally:
-                self._release_version(current, known if current is fresh else fresh)
-            await self._refresh_cells(known, fresh)
-            if self.pools.served_by(run):
-                await self.runs.schedules.follow(run)
+            fresh = updated(known, spec)
+            await self._replace(known, fresh, is_bound, INSTALL_S if preflight else CELLS_S, is_watched)
             return run
+
+    def _one_at_a_time(self, service: PoolUse) -> asyncio.Lock:
+        return self.runs.accepting.setdefault(f"update {service.spec.pool}", asyncio.Lock())
+
+    async def _replace(
+        self, known: RunSpec, fresh: RunSpec, is_bound: bool, within_s: float, is_watched: bool
+    ) -> None:
+        run, service, current = fresh.run, service_pool(fresh), known
+        assert service is not None
+        await self.admit()
+        refuse_in_lockdown(self.process.kill_check, f"run/{run}", f"{PLAN}{fresh.plan}")
+        await self.pools.refuse_taken_names(service.spec, run)
+        await self.runs.refuse_unplaceable(fresh)
+        await self.runs.schedules.check(fresh)
+        try:
+            await self._start_version(fresh, within_s)
+            if is_watched:
+                fresh = msgspec.structs.replace(fresh, on_trial=await self.watch.trial_of(known, fresh))
+            elif fresh.rollback and fresh.rollback != known.rollback:
+                rollback = msgspec.structs.replace(fresh.rollback, at_s=self.process.clock())
+                fresh = msgspec.structs.replace(fresh, rollback=rollback)
+            await self._switch(known, fresh, is_bound)
+            current = fresh
+        finally:
+            self._release_version(current, known if current is fresh else fresh)
+        self.watch.follow(fresh)
+        await self._refresh_cells(known, fresh)
+        if self.pools.served_by(run):
+            await self.runs.schedules.follow(run)
+
+    async def _roll_back(self, bad: RunSpec, rollback: Rollback) -> None:
+        service = service_pool(bad)
+        assert service is not None
+        async with self._one_at_a_time(service):
+            known = await asyncio.to_thread(read_spec, self.process.site.home, bad.run)
+            if known.on_trial is None or known.on_trial != bad.on_trial:  # A person was faster.
+                self.watch.follow(known)
+                return
+            fresh = updated(known, known.on_trial.before)
+            fresh = msgspec.structs.replace(fresh, updated_by=ROLLED_BACK_BY, rollback=rollback)
+            await self._replace(known, fresh, is_bound=False, within_s=INSTALL_S, is_watched=False)
 
     async def _try_agents(self, spec: RunSpec, run: str) -> None:
         names = f"run/{run}", f"{PLAN}{spec.plan}", f"tenant:{spec.project or DEFAULT}"
@@ -157,6 +201,10 @@ class ServiceUpdates:
             await self.pools.declare_service(service)
         detail = {"by": fresh.updated_by, "from": known.types, "to": fresh.types}
         self.process.feed.note("run.updated", run, detail)
+        if fresh.rollback and fresh.rollback != known.rollback:
+            self.process.feed.note("run.rolled_back", run, msgspec.structs.asdict(fresh.rollback))
+            with contextlib.suppress(OSError):
+                self._logs.append(run, ROLLED_BACK_BY, fresh.rollback.agent, "ERROR", str(fresh.rollback), ())
         with contextlib.suppress(AIPError):  # Then the next call does.
             await self.runs.bring_back(run)
 

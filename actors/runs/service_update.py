@@ -55,6 +55,7 @@ def updated(known: RunSpec, new: RunSpec) -> RunSpec:
         predecessors=predecessors,
         earlier={name: older for name, older in earlier.items() if older},
         updated_by=new.submitted_by,
+        rollback=known.rollback,  # Its retries and its notification may be due.
     )
 
 

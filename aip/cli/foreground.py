@@ -59,7 +59,7 @@ VITAL = {"gcs_server": "Ray's control store", "raylet": "Ray's raylet"}
 # Audit entries about the platform's own health. They hold no messages and no users' data.
 _LOGGED = re.compile(
     rb'"kind": ?"(kill(\.lifted)?"|(process|supervisor|disk|node|platform|consensus|retention)\.'
-    rb"|policy\.(activated|rolled_back|rejected|not_taken)|audit\.(gap|not_signed|unwritable))"
+    rb"|policy\.(activated|rolled_back|rejected|not_taken)|run\.rolled_back|audit\.(gap|not_signed|unwritable))"
 )
 
 

@@ -186,6 +186,7 @@ class Platform(PlatformAPI):
         self.home = home
         self.record = record
         self.is_bound = False  # Whether quotas of projects apply: to a gateway, which acts for others.
+        self.watches_updates = True  # Not under `aip dev`, where the code in the editor is the one to run.
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="aip-client", daemon=True)
         self._thread.start()
@@ -410,7 +411,9 @@ class Platform(PlatformAPI):
 
             continue_own_agents(self, spec)
         if update:
-            return self.get(self.orchestrator.update(spec, self.is_bound, of_others))
+            return self.get(
+                self.orchestrator.update(spec, self.is_bound, of_others, is_watched=self.watches_updates)
+            )
         return self.get(self.orchestrator.submit(spec, self.is_bound))
 
     @cached_property

@@ -375,6 +375,7 @@ def with_current_code(
         demand=new.demand,
         predecessors=history.predecessors if history else _older_types(spec, new),
         earlier=history.earlier if history else {},
+        on_trial=None,
     )
 
 

@@ -76,7 +76,9 @@ def log_exception(capability: str, raised: BaseException, error: AIPError) -> No
         return
     vars(raised)["__aip_logged__"] = True
     first = f"{capability} raised at {error.details.get('location')}"
-    for line in (first, *error.details["traceback"].splitlines()[-LOGGED_LINES_MAX:]):
+    # With the error itself, which a cell counts against an update.
+    logging.getLogger(FAILURES).error("%s", first, extra={"error": error})
+    for line in error.details["traceback"].splitlines()[-LOGGED_LINES_MAX:]:
         logging.getLogger(FAILURES).error("%s", line)
 
 

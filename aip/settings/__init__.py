@@ -55,6 +55,9 @@ class Limits:
     ended_processes_max: int = 10_000
     # Plans
     idle_run_s: float = 15.0  # A run that only waits for a person this long gives up its processes.
+    update_watch_s: float = (
+        3_600.0  # An update of a service whose work fails within this time is rolled back.
+    )
     plan_bytes_max: int = 8 * 2**20
     plan_depth_max: int = 50
     plan_tasks_max: int = 20_000

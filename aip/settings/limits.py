@@ -92,6 +92,14 @@ class LimitSettings(Section):
             description="A run that only waits for a person or a call this long has no process.",
         ),
     ] = BY_DEFAULT.idle_run_s
+    update_watch_s: Annotated[
+        float,
+        Field(
+            ge=0,
+            le=DAY_S,
+            description="An update whose work fails within this time is rolled back; 0: never.",
+        ),
+    ] = BY_DEFAULT.update_watch_s
     run_hosts: Annotated[
         int, Field(ge=1, le=64, description="Processes that runs share, up to 4,000 runs each.")
     ] = BY_DEFAULT.run_hosts

@@ -161,6 +161,7 @@ class Loop:
                     hint=f"give this plan another name: metadata.name; or end that service: aip cancel {running}",
                 )
         place = self._end_of_log(running) if running and running != self.run_id else None
+        self._platform.watches_updates = False
         run = self._platform.submit(self._file, dict(self._inputs()), by=person(), update=True)
         if run != self.run_id:
             is_paused = run == running and self._platform.run(run)["state"] == "paused"

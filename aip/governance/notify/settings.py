@@ -117,8 +117,10 @@ class Receiver(Section):
     webhook: Webhook | None = None
     slack: Slack | None = None
     smtp: Smtp | None = None
-    events: list[Literal["kill", "approval", "doubt", "budget", "failed", "stalled"]] = Field(
-        default=["kill"], min_length=1, description="Any of kill, approval, doubt, budget, failed, stalled."
+    events: list[Literal["kill", "approval", "doubt", "budget", "failed", "stalled", "rollback"]] = Field(
+        default=["kill"],
+        min_length=1,
+        description="Any of kill, approval, doubt, budget, failed, stalled, rollback.",
     )
     project: Annotated[str, Field(description="The project whose work it hears of.")] = "default"
     arguments: Annotated[bool, Field(description="Whether it gets unlabelled arguments.")] = True

@@ -29,6 +29,7 @@ TITLES = {
     "budget": "Budget spent",
     "failed": "Messages failed",
     "stalled": "Messages stalled",
+    "rollback": "Update rolled back",
 }
 
 Change = tuple[

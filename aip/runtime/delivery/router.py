@@ -193,6 +193,7 @@ class Router:
         # Of tells, by the receiver without room.
         self.waiting_senders: dict[str, list[asyncio.Future[None]]] = {}
         self.deliver: Callable[[Envelope], bool]  # `Host.deliver`: False where the mailbox has no room.
+        self.on_answer: Callable[[Envelope, AIPError | None], None] | None = None
 
     def route(self, envelope: Envelope, later: bool = False) -> AIPError | None:
         """Move a message towards its receiver's mailbox. `later`: after a pause, where its owner is about to change.
@@ -246,6 +247,8 @@ class Router:
 
     def answer(self, envelope: Envelope, payload: bytes | None = None, error: AIPError | None = None) -> None:
         """Send the outcome of a message to its caller. Errors of a tell, which has no caller, go to the audit log."""
+        if self.on_answer is not None:
+            self.on_answer(envelope, error)
         if envelope.kind == Kind.TELL:
             if error is not None:
                 detail = {"id": envelope.id, "sender": envelope.sender, "capability": envelope.capability}

@@ -1,0 +1,177 @@
+"""Watches each update of a service for `limits.update_watch_s`, and rolls back one whose work fails (semantics R14).
+
+    1  the update's one write also stores the version before it, and how that one's work has ended
+    2  the cells of the new version are asked once a second; `aip/runtime/state/update_trial.py` has the rule
+    3  the rollback is an update to the stored version, whose one write also stores the reason
+    4  the broker retries the service's messages that have failed since the update: at once, and when its last turns have ended
+
+Both steps that last are in the run's specification, so a new orchestrator goes on with them. It lacks only the counts of cells
+that have ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any
+
+import msgspec
+
+from aip.errors import AIPError
+from aip.runtime.failure_selection import Selection
+from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.state.update_trial import Outcomes, fails, summed
+
+from ..base.process import Process
+from ..clients.broker import BrokerClient
+from ..clients.cell import CellClient
+from ..clients.orchestrator import OrchestratorClient
+from ..ipc.request import handles
+from ..records.run_spec import OnTrial, Rollback, RunSpec, read_spec
+from .pools import Pools
+
+LOOK_EVERY_S = 1.0
+COUNT_S = 5.0  # A cell that takes longer is asked again at the next look.
+RETRY_AFTER_S = (2.0, 120.0)  # The rollback. Turns of the bad version may be at work for so long.
+# The beginnings of error codes. A refusal stays final.
+RETRIED = ("agent", "user", "payload", "capability", "steps", "model.rejected")
+NEWS_S = 86_400.0  # Of a rollback, for receivers of notifications that were out of reach.
+ROLLED_BACK_BY = "aip:rollback"
+_AWAY = (AIPError, NotSent, CellLost, TimeoutError, OSError)
+
+
+class UpdateWatch:
+    """`roll_back` puts the version before this one in force, unless the service has changed since."""
+
+    def __init__(
+        self, process: Process, pools: Pools, roll_back: Callable[[RunSpec, Rollback], Awaitable[None]]
+    ) -> None:
+        self._process = process
+        self._pools = pools
+        self._roll_back = roll_back
+        self._specs: dict[
+            str, RunSpec
+        ] = {}  # By run: those on trial, and those that a rollback has restored.
+        self._counts: dict[str, dict[str, dict[str, Outcomes]]] = {}  # By run, process of a cell, and type.
+        self._has_read = asyncio.Event()
+        self._retried_until_s: dict[str, float] = {}
+        self._problems: dict[str, str] = {}  # The last one of each run, which the audit log has.
+
+    async def trial_of(self, known: RunSpec, fresh: RunSpec) -> OnTrial | None:
+        """Begin to count for an update. One that changes no agent leaves the trial as it is."""
+        if fresh.types == known.types:
+            return known.on_trial
+        if not self._process.site.limits.update_watch_s:
+            return None
+        counts = (await self._count(known, _judged(known).values(), restart=True)).values()
+        await self._count(fresh, _judged(fresh).values(), restart=True)  # It may have been in force before.
+        before = msgspec.structs.replace(known, on_trial=None, rollback=None)
+        old = {name: _of(kind, counts) for name, kind in _judged(known).items()}
+        baseline = {name: (one.turns, one.failures, one.rejected) for name, one in old.items()}
+        return OnTrial(before, self._process.clock(), baseline)
+
+    def follow(self, spec: RunSpec) -> None:
+        """Go on with the specification that is in force now."""
+        known = self._specs.get(spec.run)
+        if known is None or known.on_trial != spec.on_trial:
+            self._counts.pop(spec.run, None)
+        self._specs[spec.run] = spec
+
+    async def keep(self) -> None:
+        for run in {pool.spec.run for pool in self._pools.by_name.values()} - {""}:
+            with contextlib.suppress(AIPError):  # The start of the run reports it.
+                spec = await asyncio.to_thread(read_spec, self._process.site.home, run)
+                self._specs.setdefault(run, spec)
+        self._has_read.set()
+        looks: dict[str, asyncio.Task[None]] = {}  # A rollback may take minutes, and must delay no other.
+        while True:
+            looks = {run: look for run, look in looks.items() if not look.done()}
+            looks |= {run: self._process.task(self._look(run)) for run in self._specs.keys() - looks.keys()}
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    async def _look(self, run: str) -> None:
+        spec, now = self._specs[run], self._process.clock()
+        trial = spec.on_trial
+        is_watched = trial is not None and now < trial.since_s + self._process.site.limits.update_watch_s
+        is_news = spec.rollback is not None and now < spec.rollback.at_s + NEWS_S
+        if not (is_watched or is_news) or not self._pools.served_by(run):
+            for known in (self._specs, self._counts, self._retried_until_s, self._problems):
+                known.pop(run, None)
+            return
+        try:
+            if is_watched and (rollback := await self._verdict(spec)) is not None:
+                await self._roll_back(spec, rollback)
+            elif is_news:
+                await self._retry(spec)
+        except _AWAY as error:  # A kill order, for example. The next look tries again.
+            if self._problems.get(run) != (problem := str(error)[:500]):
+                self._problems[run] = problem
+                self._process.feed.note("run.rollback_waits", run, {"error": problem})
+
+    async def _retry(self, spec: RunSpec) -> None:
+        """Each period has a fixed end, so a message that fails in the old version too is not retried for ever."""
+        rollback, process = spec.rollback, self._process
+        assert rollback is not None
+        ends_s = (rollback.at_s + after_s for after_s in RETRY_AFTER_S)
+        until_s = max((one for one in ends_s if one <= process.clock()), default=0.0)
+        if until_s <= self._retried_until_s.get(spec.run, 0.0):
+            return
+        for cause in RETRIED if (process.site.home.state / BrokerClient.process).exists() else ():
+            chosen = Selection(cause, spec.plan, rollback.since_s, until_s)
+            await BrokerClient(process.peers).retry_failed(chosen, ROLLED_BACK_BY, spec.project)
+        self._retried_until_s[spec.run] = until_s
+
+    @handles(OrchestratorClient.rollbacks)
+    async def _rollbacks(self) -> list[dict[str, Any]]:
+        await self._has_read.wait()  # One that is missing would be told again.
+        return [
+            {"run": one.run, "plan": one.plan, "project": one.project, **msgspec.structs.asdict(one.rollback)}
+            for one in self._specs.values()
+            if one.rollback is not None
+        ]
+
+    async def _verdict(self, spec: RunSpec) -> Rollback | None:
+        trial, counts = spec.on_trial, self._counts.setdefault(spec.run, {})
+        assert trial is not None
+        counts |= await self._count(spec, _judged(spec).values())
+        has_new_models = any(
+            name.startswith("models.") and trial.before.types.get(name) != kind
+            for name, kind in spec.types.items()
+        )
+        for name, kind in _judged(spec).items():
+            new, old = _of(kind, counts.values()), Outcomes(*trial.baseline.get(name, (0, 0, 0)))
+            if has_new_models:
+                new, old = new.with_rejected(), old.with_rejected()
+            if fails(new, old):
+                return Rollback(
+                    trial.since_s, self._process.clock(), name, new.turns, new.failures, new.cause
+                )
+        return None
+
+    async def _count(
+        self, spec: RunSpec, kinds: Collection[str], *, restart: bool = False
+    ) -> dict[str, dict[str, Outcomes]]:
+        """The counts of each process of a cell that answers."""
+        found = {}
+
+        async def ask(name: str, generation: int) -> None:
+            with contextlib.suppress(*_AWAY):
+                asked = CellClient(self._process.peers, name).outcomes.once(list(kinds), restart)
+                found[f"{name}#{generation}"] = await asyncio.wait_for(asked, COUNT_S)
+
+        uses = (use for use in spec.pools if not use.spec.types.keys().isdisjoint(kinds))
+        pools = filter(None, (self._pools.by_name.get(use.spec.pool) for use in uses))
+        await asyncio.gather(
+            *(ask(name, cell.generation) for one in pools for name, cell in one.members.items())
+        )
+        return found
+
+
+def _judged(spec: RunSpec) -> dict[str, str]:
+    """The types of a service's own agents, by name. Errors of models and tool servers count where they end a turn."""
+    return {name: kind for name, kind in spec.types.items() if not name.startswith(("models.", "tools."))}
+
+
+def _of(kind: str, counts: Collection[dict[str, Outcomes]]) -> Outcomes:
+    return summed(one[kind] for one in counts if kind in one)

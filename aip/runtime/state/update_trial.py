@@ -1,0 +1,134 @@
+"""The verdict on an update of a service (semantics R14). Pure.
+
+A canary has two versions at work side by side (`trial.py`). An update replaces all agents at once, so its turns are compared
+with those before it, and the world may have changed meanwhile. Only errors that point at the code count against it:
+
+    counts                                                      does not count
+    one of Python's own exceptions that ends a turn             a lost connection, a time-out, any `OSError` but a missing file
+    a programming error in a tool, even if its model goes on    exceptions of libraries and of the author's own classes
+    a misuse of AIP, or an answer of the wrong type             a denial, a budget, a wait, a model's outage, a lost process
+    a request that a model rejects, if the models were changed  a key that a model rejects
+
+All attempts of one piece of work count once, so one bad input cannot decide.
+"""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Iterable
+
+import msgspec
+
+from ...errors import AgentFailed, AIPError, UsageError
+from ...ids import type_of
+from ..envelope import Envelope
+from ..unknown_outcome import UNKNOWN
+from .trial import FALSE_ALARM, LOOKS, MEASURES, TURNS_MIN, chance
+
+FAILURES_MIN = 3
+# A rarer failure may be a new check of bad input. An hour of looks would also find a small difference by chance.
+FAILED_SHARE_MIN = 0.25
+WORSE_FACTOR_MIN = 2
+TYPES_MAX = 1_000  # Of one cell. The oldest is forgotten.
+FAILED_WORK_MAX = 100  # Of one type, whose further attempts are known.
+
+_OF_THE_WORLD = (OSError, EOFError, MemoryError)
+_PROGRAMMING = (NameError, AttributeError, TypeError, LookupError, ImportError, ZeroDivisionError)
+_REJECTED, _BAD_REQUESTS = "model.rejected", (400, 404, 422)
+
+
+class Outcomes(msgspec.Struct, array_like=True):
+    """The work of one version. `turns` has the `failures`; `rejected` is apart from both."""
+
+    turns: int = 0
+    failures: int = 0
+    rejected: int = 0
+    cause: str = ""  # The kind and place of the last failure. It has no data of the work.
+
+    def with_rejected(self) -> Outcomes:
+        """The same where the update has changed a model."""
+        cause = self.cause or _REJECTED * bool(self.rejected)
+        return Outcomes(self.turns + self.rejected, self.failures + self.rejected, 0, cause)
+
+
+def summed(counts: Iterable[Outcomes]) -> Outcomes:
+    found = Outcomes()
+    for one in counts:
+        found.turns += one.turns
+        found.failures += one.failures
+        found.rejected += one.rejected
+        found.cause = one.cause or found.cause
+    return found
+
+
+def fails(new: Outcomes, old: Outcomes) -> bool:
+    """Whether the new version clearly fails more often. An old one without a known failure stands for `TURNS_MIN` good turns."""
+    old_turns = old.turns if old.failures else max(old.turns, TURNS_MIN)
+    share_min = max(FAILED_SHARE_MIN, WORSE_FACTOR_MIN * old.failures / old_turns)
+    return new.failures >= max(FAILURES_MIN, share_min * new.turns) and chance(
+        new.failures, new.turns, old.failures, old_turns
+    ) < FALSE_ALARM / (LOOKS * MEASURES)
+
+
+def blame(error: AIPError, *, is_of_tool: bool = False) -> str:
+    """The kind and place of an error that points at the code; "" for any other. Tools raise `ValueError` to correct a model."""
+    if error.code == UsageError.code and not is_of_tool:
+        return error.code
+    if error.code != AgentFailed.code or error.details.get(UNKNOWN):
+        return ""
+    module, _, name = str(error.details.get("type")).rpartition(".")
+    kind = getattr(builtins, name, None) if module == "builtins" else None
+    if not isinstance(kind, type):
+        is_blamed = (module, name) == ("", "return")
+    elif is_of_tool:
+        is_blamed = issubclass(kind, _PROGRAMMING)
+    else:
+        is_blamed = kind is FileNotFoundError or not issubclass(kind, _OF_THE_WORLD)
+    return f"{name} at {str(error.details.get('location', '?'))[-200:]}" if is_blamed else ""
+
+
+class OutcomeCounter:
+    """Counts the work of runs in one cell, by type."""
+
+    def __init__(self) -> None:
+        self._by_type: dict[str, tuple[Outcomes, dict[str, None]]] = {}
+
+    def read(self, kinds: Iterable[str], *, restart: bool = False) -> dict[str, Outcomes]:
+        found = {kind: self._by_type[kind][0] for kind in kinds if kind in self._by_type}
+        for kind in found if restart else ():
+            del self._by_type[kind]
+        return found
+
+    def answered(self, envelope: Envelope, error: AIPError | None) -> None:
+        if not envelope.run:
+            return
+        if error is None:
+            counts, failed = self._of(envelope)
+            counts.turns += (envelope.idempotency_key or envelope.id) not in failed
+        elif error.code == _REJECTED:
+            if error.details.get("status") in _BAD_REQUESTS and not error.details.get("is_of_key"):
+                self._of(envelope)[0].rejected += self._is_first_failure(envelope)
+        else:
+            self.failed(envelope, blame(error))
+
+    def failed(self, envelope: Envelope, cause: str) -> None:
+        if cause and envelope.run and self._is_first_failure(envelope):
+            counts = self._of(envelope)[0]
+            counts.turns, counts.failures, counts.cause = counts.turns + 1, counts.failures + 1, cause
+
+    def _is_first_failure(self, envelope: Envelope) -> bool:
+        failed, work = self._of(envelope)[1], envelope.idempotency_key or envelope.id
+        if work in failed:
+            return False
+        failed[work] = None
+        if len(failed) > FAILED_WORK_MAX:
+            del failed[next(iter(failed))]
+        return True
+
+    def _of(self, envelope: Envelope) -> tuple[Outcomes, dict[str, None]]:
+        kind = type_of(envelope.recipient)
+        if (found := self._by_type.get(kind)) is None:
+            found = self._by_type[kind] = Outcomes(), {}
+            if len(self._by_type) > TYPES_MAX:
+                del self._by_type[next(iter(self._by_type))]
+        return found

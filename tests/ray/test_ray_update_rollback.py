@@ -1,0 +1,186 @@
+"""An update of a service whose work fails is refused or rolled back, on the real platform (semantics R14)."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from ray_kit import kill9, pids, until
+from test_ray_notifications import receiver  # noqa: F401
+
+from aip.actors.records.run_spec import Rollback, read_spec
+from aip.client import Platform
+from aip.errors import AgentFailed, AIPError, PlanInvalid
+from aip.runtime.state.update_trial import FAILURES_MIN
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
+from scripted_server import Entry, Say, Status, scripted
+
+pytestmark = pytest.mark.ray
+
+AGENTS = """
+import aip
+
+NAME = "VERSION"
+
+
+def price(item: str) -> str:
+    '''The price of an item.'''
+    return item.upper()
+
+
+class Seller(aip.LLMAgent):
+    model = "writer"
+    tools = (price,)
+
+    def instructions(self) -> str:
+        return NAME.lower()
+
+
+class Till(aip.Agent):
+    async def on_start(self, ctx: aip.Context) -> None:
+        self.sold = ctx.restored or 0
+
+    @aip.capability
+    async def sell(self, ledger: str, ctx: aip.Context) -> str:
+        await ctx.effect("book", lambda: print(ctx.agent, file=open(ledger, "a"), flush=True))
+        version = NAME.strip()
+        self.sold += 1
+        await ctx.checkpoint(self.sold)
+        return f"{version} {self.sold}"
+
+    @aip.capability
+    async def connect(self) -> None:
+        raise ConnectionRefusedError("the database is down")
+
+    @aip.capability(cost={"tokens": 2_000_000})
+    async def squander(self) -> None: ...
+"""
+PLAN = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: %s}
+limits: {budget: {tokens: 1000000}}
+models:
+  writer: {base_url: "%s", model: %s}
+agents:
+  seller: {use: "agents:Seller"}
+  till: {use: "agents:Till"}
+"""
+
+
+def model(request: dict[str, Any]) -> Entry:
+    last = request["messages"][-1]
+    if request["model"] != "right":
+        return Status(404, message="no such model")
+    if last["content"] == "over quota":
+        return Status(402)
+    return Say(calls=(("price", {"item": "a"}),)) if last["role"] == "user" else Say(last["content"])
+
+
+class Shop:
+    def __init__(self, platform: Platform, folder: Path, url: str) -> None:
+        self.platform, self._folder, self._url = platform, folder / "shop", url
+        self.name, self.ledger = f"bursar-shop-{folder.name[-1]}", folder / "ledger"
+        self._folder.mkdir()
+        self.run = self.submit("one")
+
+    def submit(self, version: str, old: str = "", new: str = "", model: str = "right") -> str:
+        (self._folder / "agents.py").write_text(AGENTS.replace("VERSION", version).replace(old, new))
+        (self._folder / "plan.yaml").write_text(PLAN % (self.name, self._url, model))
+        return self.platform.submit(self._folder / "plan.yaml", {}, update=True)
+
+    def sell(self) -> str:
+        return self.platform.call(f"{self.name}.till/ada", "sell", {"ledger": str(self.ledger)})
+
+    def ask(self, prompt: str = "How much?") -> str:
+        return self.platform.call(f"{self.name}.seller/ada", "ask", {"prompt": prompt})
+
+    def rollback(self) -> Rollback | None:
+        return read_spec(self.platform.home, self.run).rollback
+
+
+@pytest.fixture
+def shop(platform: Platform, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    with scripted(model) as server:
+        made = Shop(platform, tmp_path_factory.mktemp("rollback"), server.url)
+        yield made
+        platform.cancel(made.run)
+
+
+def test_a_typo_is_refused_and_an_update_whose_turns_fail_is_rolled_back_and_its_work_retried(
+    shop: Shop,
+) -> None:
+    platform = shop.platform
+    assert shop.sell() == "one 1"
+    with pytest.raises(PlanInvalid, match=r"agents\.py:17: 'NMAE'"):
+        shop.submit("two", "NAME.lower", "NMAE.lower")
+    assert shop.sell() == "one 2"
+
+    shop.submit("three", "NAME.strip", "NAME.stirp")
+    content = {"ledger": str(shop.ledger)}
+    first = platform.send(f"{shop.name}.till/first", content, "sell")
+    until(lambda: platform.message(first)["state"] == "failed")
+    assert shop.rollback() is None
+    for _ in range(FAILURES_MIN - 1):
+        with pytest.raises(AgentFailed):
+            shop.sell()
+    rollback = until(shop.rollback)
+    assert (rollback.agent, rollback.cause) == ("till", "AttributeError at agents.py:27")
+
+    def answers() -> list[str]:
+        done = (one for one in platform.messages("done") if f"{shop.name}.till" in one["recipient"])
+        return [platform.message(one["message"])["answer"] for one in done]
+
+    assert until(answers) == ["one 1"]
+    assert shop.ledger.read_text().count("first") == 1  # The bad version had booked it.
+    assert shop.sell() == "one 3"
+    until(lambda: any("rolled back" in one["text"] for one in platform.logs(shop.run)))
+    until(lambda: any(b"run.rolled_back" in one.read_bytes() for one in platform.home.audit.rglob("*.jsonl")))
+
+
+def test_failures_from_outside_do_not_count_against_an_update_and_a_bug_in_a_tool_does(shop: Shop) -> None:
+    shop.submit("two", "item.upper", "item.uper")
+    for _ in range(FAILURES_MIN + 1):
+        for capability in ("connect", "squander"):
+            with pytest.raises(AIPError):
+                shop.platform.call(f"{shop.name}.till/ada", capability)
+        with pytest.raises(AIPError):
+            shop.ask("over quota")
+    assert shop.sell() == "two 1"
+
+    for _ in range(FAILURES_MIN):
+        assert "AttributeError" in shop.ask()
+    rollback = until(shop.rollback)
+    assert (rollback.agent, rollback.turns, rollback.failures) == ("seller", FAILURES_MIN, FAILURES_MIN)
+    until(lambda: "AttributeError" not in shop.ask())
+
+
+def test_a_new_orchestrator_rolls_back_an_update_to_an_unknown_model_and_people_hear_of_it(
+    shop: Shop,
+    receiver: Any,  # noqa: F811
+) -> None:
+    settings = shop.platform.home.root / "aip.yaml"
+    settings.write_text(settings.read_text().replace('"doubt", "budget"', '"rollback"'))
+    receiver.status = 204
+    shop.submit("one", model="rihgt")
+    kill9(pids(shop.platform)["orchestrator"])
+    until(shop.platform.answers)
+
+    def is_rolled_back() -> bool:
+        with contextlib.suppress(AIPError):
+            shop.ask()
+        return shop.rollback() is not None
+
+    until(is_rolled_back)
+    heard = until(
+        lambda: [
+            one for one in receiver.heard.get(("/default", 204), ()) if one["data"].get("id") == shop.run
+        ]
+    )
+    assert (heard[0]["type"], heard[0]["data"]["cause"]) == ("dev.aip.waiting.rollback", "model.rejected")
+    assert shop.ask() == "A"
