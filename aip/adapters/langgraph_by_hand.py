@@ -97,15 +97,26 @@ def _calls_in(value: Any) -> list[Any]:
 
 def _may_pass_on(graph: GraphRun, name: str) -> bool:
     """Whether a node may lead to a `ToolNode` otherwise than through one that leads to it, as its model's does."""
-    following = _following(graph.nodes[name])
-    return not following or any(
+    following = _following(node := graph.nodes[name])
+    return _chooses_freely(node, bool(following)) or any(
         _has_tools(graph.nodes[one]) or name not in _following(graph.nodes[one])
         for one in following & graph.nodes.keys()
     )
 
 
+def _chooses_freely(node: Any, has_edges: bool) -> bool:
+    """Whether a router without declared ends, or a `Command`, may take it to any node."""
+    declared = node.writers[0].get_static_writes
+    if any(not hasattr(one, "writes") and not declared(one) for one in node.writers):
+        return True
+    function = getattr(node.bound, "func", None) or getattr(node.bound, "afunc", None)
+    return not has_edges and "Command" in getattr(
+        getattr(function, "__code__", None), "co_names", ("Command",)
+    )
+
+
 def _following(node: Any) -> set[str]:
-    """The nodes that its edges and declared commands lead to. Without any, it ends the graph or chooses at run time."""
+    """The nodes that its edges and declared commands lead to."""
     found = set()
     for writer in node.writers:
         declared = [one[0] for one in node.writers[0].get_static_writes(writer) or ()]

@@ -17,6 +17,7 @@ from langchain_core.messages import ToolMessage
 from langchain_openai import ChatOpenAI
 from langgraph.graph import MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
+from langgraph.types import Command
 from nesting_kit import KINDS, Basket, expected, graph_input, ledger, obedient
 from vendor_kit import reported, running, vendors
 
@@ -203,15 +204,26 @@ def beside(how: str) -> Any:
         return {"messages": [answer, *(carried_out(answer) if how == "same node" else [])]}
 
     def own(state: MessagesState) -> Any:
-        return {"messages": carried_out(state["messages"][-1]) if how == "own node" else []}
+        return {"messages": carried_out(state["messages"][-1]) if how.endswith("node") else []}
+
+    def command(_: MessagesState) -> Any:
+        return Command(goto="tools")
 
     def route(state: MessagesState) -> str:
         return "own" if getattr(state["messages"][-1], "tool_calls", None) else "__end__"
 
-    graph: Any = StateGraph(MessagesState).add_node(think).add_node(own).add_node("tools", ToolNode([pay]))
+    graph: Any = (
+        StateGraph(MessagesState)
+        .add_node(think)
+        .add_node("own", command if how == "command" else own)
+        .add_node("tools", ToolNode([pay]))
+    )
     graph.add_edge("__start__", "think").add_edge("tools", "think")
     graph.add_conditional_edges("think", route, ["own", "tools", "__end__"])
-    graph.add_edge("own", "tools" if how == "review" else "think")
+    if how == "router":
+        graph.add_conditional_edges("own", lambda _: "tools")
+    elif how != "command":
+        graph.add_edge("own", {"review": "tools", "last node": "__end__"}.get(how, "think"))
 
     async def program(_: aip.Context) -> list[str]:
         return [one.text for one in (await graph.compile().ainvoke(graph_input(ONE)))["messages"]]
@@ -219,12 +231,19 @@ def beside(how: str) -> Any:
     return program
 
 
-async def test_a_rule_holds_for_a_node_that_goes_back_to_the_model(tmp_path: Path) -> None:
+@pytest.mark.parametrize("how", ["own node", "last node"])
+async def test_a_rule_holds_for_a_node_that_cannot_pass_a_call_on(how: str, tmp_path: Path) -> None:
     (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
-    async with shop(beside("own node"), policy=tmp_path) as p:
+    async with shop(beside(how), policy=tmp_path) as p:
         with pytest.raises(Denied):
             await p.call("app/a", "durable")
-    async with shop(beside("review"), policy=tmp_path, ungoverned="refuse") as p:
+    assert ledger == []
+
+
+@pytest.mark.parametrize("how", ["review", "command", "router"])
+async def test_the_model_reads_the_denial_of_a_call_that_a_node_passes_on(how: str, tmp_path: Path) -> None:
+    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
+    async with shop(beside(how), policy=tmp_path, ungoverned="refuse") as p:
         assert (await p.call("app/a", "durable"))[2].startswith("refused: ")
     assert ledger == []
 
