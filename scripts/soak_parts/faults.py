@@ -233,10 +233,10 @@ class Faults:
         """The platform's processes by pid, under names that are the same in each test."""
         actors, readable, found = named_processes(self.home), self._readable_names(), {}
         for one in process_costs(self.home):
-            if name := actors.get(one.pid):
-                found[one.pid] = readable.get(name) or readable.get(name.rpartition("-")[0], name)
-            elif one.role in OF_RAY or one.role in OF_SERVE:
+            if one.role in OF_RAY or one.role in OF_SERVE:  # The gateway's own name has its pid.
                 found[one.pid] = OF_SERVE.get(one.role, one.role)
+            elif name := actors.get(one.pid):
+                found[one.pid] = readable.get(name) or readable.get(name.rpartition("-")[0], name)
         return found
 
     def _readable_names(self) -> dict[str, str]:
