@@ -159,6 +159,19 @@ def test_events_wait_for_a_key_in_their_order_and_across_a_crash(office):
     assert sum(count for _, count in office.failed()) == 2
 
 
+def test_an_answer_before_an_outage_is_paid_for_once(office):
+    def prompts():
+        return [one["messages"][-1]["content"] for one in office.model.requests]
+
+    ask = '        await ctx.call("models.writer"'
+    first = ask + ', "chat", {"messages": [{"role": "user", "content": "draft"}]})\n'
+    office.edit("clerks.py", ask, first + ask)
+    office.mend()
+    office.model.script = [Say("A draft"), Status(503), Status(401), Say("Yes")]
+    office.reaches(office.send("a"), "done")
+    assert prompts() == ["draft", "a", "a", "a"]
+
+
 def test_a_message_waits_for_a_raise_and_for_the_end_of_a_pause(office):
     platform = office.platform
     office.mend()

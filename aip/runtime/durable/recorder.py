@@ -44,6 +44,7 @@ from ...errors import (
 from ...ids import plain_type
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims
+from ..outages import outside_cause
 from ..ports import Clock
 from ..transcripts import typed_values
 from ..transcripts.transcript import (
@@ -206,8 +207,10 @@ class Recorder:
         arguments = refs.arguments if refs else envelope.payload
         if not before.attempts or before.attempts[0].arguments == arguments:
             recorder._refs = refs
+        # An outage says nothing against the answers before it, which are paid for.
+        drops = is_retry and not (last and last.error and outside_cause(last.error))
         begun = Attempt(
-            clock(), turn.agent, envelope.id, name, None if entries else arguments, is_retry, True, True, True
+            clock(), turn.agent, envelope.id, name, None if entries else arguments, drops, True, True, True
         )
         before.apply(begun)
         recorder._number, recorder._timers = max(before.steps, default=0), len(before.timers)

@@ -198,7 +198,7 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     message: str  # The id of its message, as in the trace.
     name: str = ""  # The run's name for it.
     arguments: bytes | None = None  # In the first one.
-    is_retry: bool = False  # The attempt before it failed, or its answer was rejected.
+    is_retry: bool = False  # The attempt before it failed, of no outside cause, or its answer was rejected.
     is_ordered: bool = False  # False in attempts from before lanes and `Outcome.again`.
     has_notes: bool = False  # False in attempts from before `StateNoted`.
     has_frameworks: bool = (
