@@ -17,20 +17,23 @@ state of a client or a connection is not the application's.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import os
 import pickle
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
+from pathlib import Path
 from types import CellType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 from ..agent import Agent, Context
 from ..errors import InvalidPayload
-from ..runtime.durable.introspection import TEXT_MODULES, by_class
+from ..runtime.durable.introspection import CODES_MAX, TEXT_MODULES, by_class
 from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
 
@@ -178,7 +181,16 @@ def is_authors(module: str) -> bool:
     """Whether a module is neither of AIP, nor of Python, nor of an installed package."""
     top = (module or "").partition(".")[0]
     file = getattr(sys.modules.get(module), "__file__", None) or ""
-    return top != "aip" and top not in sys.stdlib_module_names and "-packages/" not in file
+    if top == "aip" or top in sys.stdlib_module_names or "-packages/" in file:
+        return False
+    return not _is_installed(top, next(iter(getattr(sys.modules.get(top), "__path__", ())), ""))
+
+
+@functools.lru_cache(CODES_MAX)
+def _is_installed(package: str, folder: str) -> bool:
+    """Whether pip has put a package there, as with `--target`."""
+    records = Path(folder).parent.glob("*.dist-info/RECORD") if folder else ()
+    return any(f"\n{package}/" in f"\n{one.read_text(errors='replace')}" for one in records)
 
 
 # Snapshots --------------------------------------------------------------------------------------------------------------
@@ -213,7 +225,10 @@ _FRAMEWORKS = ("agents", "pydantic_ai", "langchain_core", "langgraph", "openai",
 
 def _attributes(value: Any) -> dict[str, Any]:
     slots = (name for one in type(value).__mro__ for name in _slots(one) if not name.startswith("__"))
-    found = {name: getattr(value, name) for name in slots if hasattr(value, name)}
+    found = {}
+    for name in slots:
+        with suppress(AttributeError):  # Not `getattr`, which runs `__getattr__` for an empty one.
+            found[name] = object.__getattribute__(value, name)
     found |= getattr(value, "__dict__", {})
     for more in ("__pydantic_extra__", "__pydantic_private__"):
         found |= getattr(value, more, None) or {}

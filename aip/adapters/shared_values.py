@@ -117,7 +117,7 @@ def _role(kind: type) -> str:
         one.startswith(("langchain_core.messages", "pydantic_ai.messages")) for one in modules
     ):
         return "data"
+    is_derived = any(one.partition(".")[0] in FRAMEWORKS for one in modules)
     if not is_authors(modules[0]):
-        return "framework" if modules[0].partition(".")[0] in FRAMEWORKS else "data"
-    is_callable = any("__call__" in vars(one) for one in kind.__mro__)
-    return "own" if is_callable or any(one.partition(".")[0] in FRAMEWORKS for one in modules) else "data"
+        return "framework" if is_derived else "data"
+    return "own" if is_derived or any("__call__" in vars(one) for one in kind.__mro__) else "data"

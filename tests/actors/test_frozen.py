@@ -1,4 +1,4 @@
-"""Frozen processes are told from busy, starting and paused ones, and are ended before their successors open."""
+"""F6: frozen processes are told from busy, starting and paused ones, and are ended before their successors open."""
 
 from __future__ import annotations
 

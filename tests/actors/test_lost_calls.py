@@ -1,4 +1,4 @@
-"""No request outlives the process that it waits for, and the wait for a frozen one leaves time for its successor."""
+"""F7: no request outlives the process that it waits for, and the wait for a frozen one leaves time for its successor."""
 
 from __future__ import annotations
 

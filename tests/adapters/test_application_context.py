@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import functools
 import sqlite3
+import sys
 import threading
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import agents
@@ -25,6 +27,7 @@ from vendor_kit import running
 
 import aip
 from aip.adapters import langgraph, openai_agents
+from aip.adapters.context_changes import is_authors
 from aip.adapters.pydantic_ai import agent_of
 from aip.errors import UsageError
 from aip.runtime.durable.recorder import StepsDiverged
@@ -301,3 +304,14 @@ async def test_a_replay_restores_what_other_code_within_a_step_has_changed(holde
     writer = ScriptedModel("writer", tool_call("pay", order="A1"), "Done.")
     async with platform(running(program), writer, skip_time=True) as p:
         assert await p.call("app/a", "durable") == ["A1"]
+
+
+def test_a_package_that_pip_has_put_into_any_folder_is_not_the_authors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("vendored_db", "own_shop", "vendored_db-1.0.dist-info"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "vendored_db-1.0.dist-info/RECORD").write_text("vendored_db/__init__.py,,\n")
+    for name in ("vendored_db", "own_shop"):
+        monkeypatch.setitem(sys.modules, name, SimpleNamespace(__path__=[str(tmp_path / name)]))
+    assert [is_authors("vendored_db.engine"), is_authors("own_shop")] == [False, True]

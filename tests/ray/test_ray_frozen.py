@@ -1,4 +1,4 @@
-"""Frozen processes of a real platform are replaced, and it says meanwhile that it is not ready."""
+"""F6: frozen processes of a real platform are replaced, and it says meanwhile that it is not ready."""
 
 from __future__ import annotations
 
