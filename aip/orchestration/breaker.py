@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING
 from ..errors import AgentLost, AIPError, CircuitOpen, UsageError
 from ..ids import type_of
 from ..runtime.backoff import Backoff
+from ..runtime.outages import outside_cause
 
 if TYPE_CHECKING:
     from ..runtime.envelope import Envelope
@@ -41,6 +42,8 @@ if TYPE_CHECKING:
 WINDOW_CALLS_MAX = 10_000  # One byte for each call; a larger window would react too late.
 
 GROWTH_MAX = 10.0
+# Where the recipient is well and its model is down, probes cost little, and stalled messages wait for them.
+OUTAGE_OPEN_S_MAX = 20.0
 STRAGGLER_SLACK_S = 0.001  # `now - duration_s` is the start of a call up to rounding errors.
 
 
@@ -234,6 +237,8 @@ class CircuitBreaker:
             self.ignore(now, duration_s)
         else:
             self.record(now, duration_s, judgement is Judgement.SUCCESS)
+            if self.state is _S.OPEN and self.due_at and error is not None and outside_cause(error):
+                self.due_at = min(self.due_at, now + OUTAGE_OPEN_S_MAX)
 
     # For people
 

@@ -137,8 +137,9 @@ class LifecycleWorld(World):
             lambda: [message.id for message, progress in messages.listed() if progress.state not in ENDED],
         )
         for message, progress in messages.listed():
-            is_done = progress.state is State.DONE and not progress.failures
-            check("Q2", is_done, f"{message.id} is {progress.state} after {progress.failures} failures")
+            failures = progress.failures + progress.stalls
+            is_done = progress.state is State.DONE and not failures
+            check("Q2", is_done, f"{message.id} is {progress.state} after {failures} failures")
         client = self.clients[0]
         for key in KEYS:
             asked = client.cell.request(

@@ -12,8 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.errors import UsageError
+from aip.errors import AgentFailed, AIPError, UsageError
+from aip.models.errors import Unreachable
 from aip.orchestration.breaker import (
+    OUTAGE_OPEN_S_MAX,
     BreakerConfig,
     BreakerState,
     CircuitBreaker,
@@ -427,3 +429,15 @@ def test_no_history_hands_out_too_many_probes(steps: list[tuple[str, object]], g
         window = circuit.breaker.window
         assert 0 <= min(window.failures, window.slow) <= max(window.failures, window.slow) <= window.calls
         assert (circuit.state is CLOSED) is (circuit.breaker.due_at is None)
+
+
+@pytest.mark.parametrize(("error", "is_probed"), [(Unreachable("503"), True), (AgentFailed("a bug"), False)])
+def test_a_circuit_stays_open_only_briefly_however_long_an_outage_lasts(
+    error: AIPError, is_probed: bool
+) -> None:
+    breaker, now = CircuitBreaker("model/chat", BreakerConfig(), random.Random(0)), 0.0
+    while breaker.attempts < 6:
+        now += 1.0
+        if breaker.try_acquire(now):
+            breaker.settle(now, 0.0, error)
+    assert breaker.would_permit(now + OUTAGE_OPEN_S_MAX) is is_probed
