@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import random
 from collections import Counter
@@ -16,7 +17,7 @@ from nesting_kit import KINDS, Basket, expected, generated, ledger, obedient
 from scripted_server import scripted
 
 import aip
-from aip.errors import Denied
+from aip.errors import Denied, EffectInDoubt
 from aip.runtime.durable import sequencer
 from aip.runtime.durable.recorder import StepsDiverged
 from aip.testing import ScriptedModel, platform
@@ -107,3 +108,18 @@ async def test_a_crash_repeats_only_the_calls_that_it_has_cut_off(
         assert max(repeated.values(), default=0) <= 1, writes
         assert width > 1 or repeated.total() <= 1, writes
         check_basket(answer, prompt)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_a_crash_repeats_no_call_that_the_plan_does_not_list(seed: int, tmp_path: Path) -> None:
+    kind, prompt = generated(seed)
+    async with shop(tmp_path) as p:
+        counted = Crash(p.cells[CELL], 10**6)
+        await across(p, counted, lambda: p.call("shop/a", "run", kind=kind, prompt=prompt))
+    for writes in random.Random(seed).sample(range(counted.writes), 2):
+        ledger.clear()
+        async with shop(tmp_path, repeat_framework_tools=["ask"]) as p:
+            call = functools.partial(p.call, "shop/a", "run", kind=kind, prompt=prompt, fields=KEY)
+            with contextlib.suppress(EffectInDoubt, StepsDiverged):
+                check_basket(await across(p, Crash(p.cells[CELL], writes), call), prompt)
+        assert Counter(ledger) <= expected(prompt), writes
