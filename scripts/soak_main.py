@@ -62,7 +62,7 @@ def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[s
     default=60.0,
     show_default=True,
     type=click.FloatRange(0),
-    help="The time in which growth is measured; 0 leaves that out. The last faults take a quarter of an hour more.",
+    help="The time in which growth is measured; 0 leaves that out. The last faults take half an hour more.",
 )
 @click.option(
     "--rate",
