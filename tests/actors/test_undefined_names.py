@@ -6,7 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.root.undefined_names import undefined_names
+from aip.actors.records.pool import SANDBOXED, PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec
+from aip.actors.root.undefined_names import refuse_new_typos, undefined_names
+from aip.errors import PlanInvalid
+from aip.settings import Home
 
 
 def found(folder: Path, files: dict[str, str]) -> list[tuple[str, str, int]]:
@@ -67,3 +71,21 @@ def test_only_modules_that_the_agents_import_are_read(tmp_path: Path) -> None:
         "scratch.py": typo,
     }
     assert [one[0] for one in found(tmp_path, files)] == ["bank/__init__.py", "bank/fees.py", "bank/rates.py"]
+
+
+@pytest.mark.parametrize("is_sandboxed", [False, True])
+def test_an_update_is_refused_only_for_the_names_that_it_adds(tmp_path: Path, is_sandboxed: bool) -> None:
+    home = Home(tmp_path)
+
+    def version(bundle: str, names: str) -> RunSpec:
+        (folder := home.code / bundle).mkdir(parents=True)
+        (folder / "agents.py").write_text(f"def a():\n return {names}")
+        inner = {"a@1": {"entry": "agents:A", "code_root": str(folder)}}
+        pool = PoolSpec("1", {"a@1": "agents:A"}, str(folder))
+        pool = PoolSpec("1", {"a@1": SANDBOXED}, "", configs=inner) if is_sandboxed else pool
+        return RunSpec("r-1", b"", "plan.yaml", b"", {}, [PoolUse(pool, {})], "user:ada", 0.0)
+
+    running = version("one", "old")
+    refuse_new_typos(home, running, version("two", "old + 1"))
+    with pytest.raises(PlanInvalid, match=r"changed: agents\.py:2: 'new'$"):
+        refuse_new_typos(home, running, version("three", "old + new"))
