@@ -12,6 +12,7 @@ which answers 180 requests a second, and HAProxy, which binds to all interfaces 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import gc
 import importlib
 import json
@@ -29,10 +30,12 @@ from aip.system import require_linux
 from ..launch import launcher
 from ..launch.ray_head import import_path
 from ..records import platform as record
+from ..records.frozen import watched
 from . import shared_port
 
 APPLICATION = "aip-gateway"
 NAMESPACE = "serve"
+CONTROLLER = "serve-controller"  # The name of its health page.
 HEAD = "node:__internal_head__"
 DEPLOY_S = 240.0  # Two replicas take 100 s on a machine that is overloaded.
 PROXY_READY_S = 60.0  # With its own 5 s, Serve kills a proxy that is still starting on a busy machine.
@@ -177,8 +180,24 @@ def build() -> Any:
     return getattr(importlib.import_module(module), name)(Home.find(), data["places"], data["public"])
 
 
+_watching: list[asyncio.Task[None]] = []
+
+
+def watch_controller() -> None:
+    """Give Serve's controller a health page: if it freezes, no replica gets a successor. Serve calls this there."""
+
+    async def beat() -> None:
+        async with watched(Home.find().platform / "health", CONTROLLER):
+            await asyncio.Event().wait()
+
+    _watching.append(asyncio.get_running_loop().create_task(beat()))
+
+
 def _deploy(address: str, wanted: Deployment) -> None:
     environment = {DEPLOYMENT: json.dumps(asdict(wanted)), **SERVE_PERIODS}
+    environment["RAY_SERVE_CONTROLLER_CALLBACK_IMPORT_PATH"] = (
+        "aip.actors.serving.deployment:watch_controller"
+    )
     if wanted.serve_port:
         environment |= {"RAY_SERVE_ENABLE_HA_PROXY": "1", "RAY_SERVE_THROUGHPUT_OPTIMIZED": "1"}
         environment["RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S"] = str(PROXY_READY_S)

@@ -46,8 +46,6 @@ RAYS_SERVERS = ("control store", "raylet")
 VITAL = (*RAYS_SERVERS, "head", ALL)
 OF_RAY = ("fork server", *VITAL)
 OF_SERVE = {"serve replica": "gateway", "serve controller": "serve controller"}
-# The platform does not notice it (docs/operate/incidents.md), so this fault fails the test. It comes only if it is asked for.
-UNNOTICED = "freeze:serve controller"
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +144,7 @@ class Faults:
 
     def before(self, until_s: float) -> None:
         faults = [Fault(kind, name) for name in self._of_aip() for kind in ("kill", "freeze")]
-        self.inject([Fault("outage", str(OUTAGE_S)), *self._shuffled(faults)], until_s)
+        self.inject([Fault("outage", str(OUTAGE_S)), *self.rng.sample(faults, len(faults))], until_s)
 
     def afterwards(self) -> None:
         names = self._of_aip()
@@ -157,10 +155,7 @@ class Faults:
             *(Fault("kill", name) for name in OF_RAY),
             *(Fault("freeze", name) for name in RAYS_SERVERS),
         ]
-        self.inject([*self._shuffled(faults), *of_ray])
-
-    def _shuffled(self, faults: Sequence[Fault]) -> list[Fault]:
-        return [one for one in self.rng.sample(faults, len(faults)) if str(one) != UNNOTICED]
+        self.inject([*self.rng.sample(faults, len(faults)), *of_ray])
 
     def inject(self, faults: Iterable[Fault], until_s: float = math.inf) -> None:
         """Inject one fault after the other, each when both loads have recovered from the last. Raises `Failed`."""

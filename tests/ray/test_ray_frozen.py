@@ -103,7 +103,7 @@ def test_the_frozen_core_and_gateway_are_replaced_and_a_waiting_request_is_answe
         lambda: [name for name in beating(platform) if name.startswith("gateway-")], PATIENCE_S
     )
     core, before = ("broker", "checkpoint-0", "audit", "kill", "registry", "effects", "bank"), pids(platform)
-    with frozen(platform, *core, gateway):
+    with frozen(platform, *core, gateway, serving.CONTROLLER):
         until(lambda: not is_ready(platform), PATIENCE_S)
         until(lambda: platform.status()["not_ready"], PATIENCE_S)
         assert platform.get(platform.broker.ping.within(PATIENCE_S)(b"there")) == b"there"
