@@ -46,7 +46,7 @@ async def approvals(request: Request) -> Response:
     if request.state.caller.role is Role.USER:
         found = await _of_end_user(request)
     else:
-        failed = "failed" not in request.query_params or bool_parameter(request, "failed")
+        failed = bool_parameter(request, "failed")
         found = await service_of(request).approvals(caller_of(request, scope, Role.VIEWER), failed)
     if not bool_parameter(request, "all"):
         found = [row for row in found if row["mine"]]
@@ -94,7 +94,7 @@ APPROVAL_ROUTES = [
         parameters=[
             Parameter(
                 "failed",
-                "`false`: without the rows of failed and stalled messages, which come last",
+                "`true`: at the end, a row for each cause of failed and stalled messages",
                 "boolean",
             ),
             Parameter("all", "`true`: after them those of others that you may read", "boolean"),

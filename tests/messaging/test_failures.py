@@ -1,4 +1,4 @@
-"""Dead letters stay listed until a person acts, and lack of room forgets neither them nor the ids of events."""
+"""Dead letters stay listed until a person acts, and lack of room forgets neither them nor the ids of events (Q19, Q20)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages wait out what is not their fault, on a virtual clock (Q2, Q3)."""
+"""Messages wait out what is not their fault, on a virtual clock (Q2, Q3, Q17, Q18)."""
 
 from __future__ import annotations
 

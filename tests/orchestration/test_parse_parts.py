@@ -201,3 +201,11 @@ def test_what_is_no_money_is_not_guessed_at(text: str) -> None:
 def test_the_schema_takes_them_too() -> None:
     document = yaml.safe_load(HEAD + AGENTS + WRITER + GIT + TASK + "limits: {budget: {usd: 1.5}}\n")
     assert [one.message for one in jsonschema.Draft202012Validator(plan_schema()).iter_errors(document)] == []
+
+
+def test_an_amount_that_python_writes_with_an_exponent_is_read() -> None:
+    plan = parse(
+        "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\nlimits: {budget: {usd: 0.00001}}\nagents: {a: {use: 'm:A'}}",
+        "plan.yaml",
+    )
+    assert plan.limits.budget == {"usd_micro": 10}

@@ -1,4 +1,4 @@
-"""Acknowledged work is done, waits, or is before a person, on the real platform (Q2, Q4, K12, K14)."""
+"""Acknowledged work is done, waits, or is before a person, on the real platform (Q2, Q4, Q17, Q19, Q20, K12, K14)."""
 
 # ruff: noqa: F811
 
@@ -232,7 +232,7 @@ def test_a_member_lists_and_retries_only_their_own_messages(office, people):
         sum(count for _, count in office.failed(one.sdk)) for one in (ada, bob, viewer, admin, stranger)
     ]
     assert counts == [1, 1, 0, 2, 0]
-    seen = bob.http.get("/v1/approvals?all=true").text
+    seen = bob.http.get("/v1/approvals?all=true&failed=true").text
     assert (of_bob in seen, of_ada in seen) == (True, False)
     assert office.name not in str(bob.sdk.approvals(all=True))
     office.mend()

@@ -77,7 +77,8 @@ def approve(
         raise UsageError("--all only applies to the list", hint="decide each approval by its ID")
     with session.platform() as platform:
         if address is None:
-            _list(session, platform.approvals(all=of_all, failed=True))
+            # A script may decide each row that it gets.
+            _list(session, platform.approvals(all=of_all, failed=session.format is Format.TABLE))
         else:
             _decide(session, platform, address, deny, answer, comment, changes)
 

@@ -32,7 +32,7 @@ export function runsPage(app) {
       wanted.set('until_s', day + 86_400)
     }
     const [answer, waiting] = await Promise.all([
-      request(`/runs?${wanted}`, {signal}), request(`/approvals?all=true&limit=${state.shown}&id=${encodeURIComponent(asked.get('approval') ?? '')}`, {signal}),
+      request(`/runs?${wanted}`, {signal}), request(`/approvals?all=true&failed=true&limit=${state.shown}&id=${encodeURIComponent(asked.get('approval') ?? '')}`, {signal}),
     ])
     const total = ({headers}) => Number(headers.get('AIP-Total'))
     Object.assign(state, {runs: await answer.json(), total: total(answer), waiting: exactly(await waiting.text()), allWaiting: total(waiting)})

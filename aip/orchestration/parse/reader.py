@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any
 
 from ...formats.amounts import DURATION_MAX_S, SIZE_BYTES_MAX, duration_s, size_bytes, usd_micro
@@ -195,7 +196,9 @@ class Reader:
             message = f"{what} is {node.kind}, not an amount of USD"
             self.problem("plan.type", node, message, "write it as 2, 1.50 or '0.15'")
             return None
-        amount = usd_micro(str(node.value))
+        amount = usd_micro(
+            f"{Decimal(str(node.value)):f}" if isinstance(node.value, float) else str(node.value)
+        )
         if amount is None or amount > high_usd * 1_000_000:
             hint = f"write USD from 0 to {high_usd}, with at most six digits after the point"
             self.problem("plan.value", node, f"{what} cannot be {quoted(node.value)}", hint)
