@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from urllib.error import URLError
 
+import pydantic
 import pytest
 
 from aip.errors import (
@@ -55,6 +57,8 @@ def counted(*errors: AIPError | None) -> Outcomes:
         (TimeoutError(), False, False),
         (URLError("no route"), False, False),
         (OutOfStock(), False, False),
+        (re.error("unbalanced parenthesis"), True, False),
+        (pydantic.ValidationError.from_exception_data("Order", []), True, False),
         *(
             (kind("no"), False, False)
             for kind in (Denied, ApprovalDenied, BudgetExceeded, AgentLost, DeadlineExceeded, InvalidPayload)

@@ -5,7 +5,8 @@ with those before it, and the world may have changed meanwhile. Only errors that
 
     counts                                                      does not count
     one of Python's own exceptions that ends a turn             a lost connection, a time-out, any `OSError` but a missing file
-    a programming error in a tool, even if its model goes on    exceptions of libraries and of the author's own classes
+    a programming error in a tool, even if its model goes on    exceptions of other libraries and of the author's own classes
+    an error of a template, a pattern or a validation
     a misuse of AIP, or an answer of the wrong type             a denial, a budget, a wait, a model's outage, a lost process
     a request that a model rejects, if the models were changed  a key that a model rejects
 
@@ -34,6 +35,7 @@ FAILED_WORK_MAX = 100  # Of one type, whose further attempts are known.
 
 _OF_THE_WORLD = (OSError, EOFError, MemoryError)
 _PROGRAMMING = (NameError, AttributeError, TypeError, LookupError, ImportError, ZeroDivisionError)
+_OF_TEMPLATES = ("jinja2", "re", "pydantic", "pydantic_core")  # Typos in prompts, patterns and fields.
 _REJECTED, _BAD_REQUESTS = "model.rejected", (400, 404, 422)
 
 
@@ -79,7 +81,8 @@ def blame(error: AIPError, *, is_of_tool: bool = False) -> str:
     module, _, name = str(error.details.get("type")).rpartition(".")
     kind = getattr(builtins, name, None) if module == "builtins" else None
     if not isinstance(kind, type):
-        is_blamed = (module, name) == ("", "return")
+        is_of_template = module.partition(".")[0] in _OF_TEMPLATES
+        is_blamed = (module, name) == ("", "return") or (is_of_template and not is_of_tool)
     elif is_of_tool:
         is_blamed = issubclass(kind, _PROGRAMMING)
     else:
