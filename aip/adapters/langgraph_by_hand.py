@@ -25,10 +25,12 @@ def open_calls(graph: GraphRun, task: Any) -> list[dict[str, Any]]:
     """The unanswered calls in the input of an author's node, in the form of a model's answer."""
     if graph.run.turn.is_older or not _is_authors(graph, task):
         return []
+    calls = [one for value in _values(task.input) for one in _calls_in(value)]
+    answered = _answered(_values(task.input)) if calls else set()
     return [
         {"id": one["id"], "name": one["name"], "arguments": json.dumps(one["args"], default=str)}
-        for value in _values(task.input)
-        for one in _calls_in(value)
+        for one in calls
+        if one["id"] not in answered
     ]
 
 
@@ -44,23 +46,29 @@ async def before(graph: GraphRun, task: Any, calls: list[dict[str, Any]], execut
 def watched(graph: GraphRun, task: Any, calls: list[dict[str, Any]]) -> Iterator[None]:
     """Report the results that a node writes for the tools of a `ToolNode`, if no such call has passed the guard meanwhile."""
     turn, scratchpad = graph.run.turn, task.config["configurable"]["__pregel_scratchpad"]
-    guarded = turn.guarded.copy()
+    guarded, runs = turn.guarded.copy(), turn.runs
+    known = _answered(_values(task.input)) if graph.tools else set()  # A node may change its input in place.
     yield
-    # After an interrupt, such a result is a person's answer in the place of the tool's.
-    if turn.is_older or scratchpad.resume or not _is_authors(graph, task):
+    # After an interrupt, such a result is a person's answer in the place of the tool's. An inner agent has its own tools.
+    if turn.is_older or scratchpad.resume or turn.runs != runs or not _is_authors(graph, task):
         return
-    written = [one for _, value in task.writes for one in (value if isinstance(value, list) else [value])]
-    names = {
-        one["id"]: one["name"] for one in (*calls, *(call for one in written for call in _calls_in(one)))
-    }
-    answered = {
-        names.get(_field(one, "tool_call_id"), "") for one in written if _field(one, "status") != "error"
-    }
-    for name in sorted(answered.intersection(graph.tools) if answered - {""} else ()):
+    written = [one for _, value in task.writes for one in _listed(value)]
+    asked = (*calls, *(call for one in written for call in _calls_in(one)))
+    answered = _answered([one for one in written if _field(one, "status") != "error"]) - known
+    for name in sorted({one["name"] for one in asked if one["id"] in answered}.intersection(graph.tools)):
         if turn.guarded[name] == guarded[name] and name not in turn.tools:
-            ungoverned(
-                turn, f"tool {name}", f"node {task.name} has answered its call, and not the `ToolNode`"
-            )
+            why = f"node {task.name} has answered its call, and not the `ToolNode`"
+            ungoverned(turn, f"tool {name}", why)
+
+
+def _answered(values: list[Any]) -> set[str]:
+    """The ids of the calls that have their results among these messages and lists."""
+    ids = (_field(one, "tool_call_id") for value in values for one in _listed(value))
+    return {one for one in ids if one and isinstance(one, str)}
+
+
+def _listed(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
 
 
 def _is_authors(graph: GraphRun, task: Any) -> bool:
@@ -90,9 +98,9 @@ def _calls_in(value: Any) -> list[Any]:
     """Those of a message, of the last one of a list, or the call that a `Send` has brought."""
     last = value[-1] if isinstance(value, list) and value else value
     if isinstance(last, dict):
-        listed = value if isinstance(value, list) else [value]
-        return [one for one in listed if _field(one, "type") == "tool_call" and "args" in one]
-    return list(_field(last, "tool_calls")) if _field(last, "type") == "ai" else []
+        calls = (one for one in _listed(value) if _field(one, "type") == "tool_call")
+        return [one for one in calls if isinstance(one, dict) and one.keys() >= {"id", "name", "args"}]
+    return list(_field(last, "tool_calls")) if _field(last, "type") in ("ai", "AIMessageChunk") else []
 
 
 def _may_pass_on(graph: GraphRun, name: str) -> bool:

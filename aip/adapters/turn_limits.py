@@ -212,6 +212,7 @@ class TurnLimits:
         self.asks_caller = False  # The interrupts of a graph are questions to the caller.
         self.threads: set[tuple[Any, ...]] = set()  # Of checkpointers, to which this attempt has written.
         self.guarded: Counter[str] = Counter()  # The calls of the author's tools, by name.
+        self.runs = 0  # Of frameworks, that have begun.
         self.keys = turn.keys
         assert self.keys.task is not None
         self.loop = TurnLoop(self.keys.task.get_loop())
@@ -232,7 +233,7 @@ class TurnLimits:
 
     def run(self, *contexts: Any) -> Run:
         """Begin a run of a framework with these objects of the application."""
-        outer = self._run()
+        outer, self.runs = self._run(), self.runs + 1
         is_first, self._is_first_due = self._is_first_due, False
         return Run(self, outer, [*(outer.roots if outer else ()), *contexts], is_first)
 

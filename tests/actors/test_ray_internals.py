@@ -103,6 +103,7 @@ VARIABLES = {
     "RAY_REDIS_ADDRESS": "scripts/scripts.py",
     "RAY_ROTATION_BACKUP_COUNT": "_private/node.py",
     "RAY_ROTATION_MAX_BYTES": "_private/node.py",
+    "RAY_SERVE_CONTROLLER_CALLBACK_IMPORT_PATH": "serve/_private/constants.py",
     "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "serve/_private/constants.py",
     "RAY_SERVE_ENABLE_HA_PROXY": "serve/_private/constants.py",
     "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "serve/_private/constants.py",

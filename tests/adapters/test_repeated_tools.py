@@ -16,7 +16,7 @@ from crash_kit import CELL, Crash, across
 from langchain_core.messages import ToolMessage
 from langchain_openai import ChatOpenAI
 from langgraph.graph import MessagesState, StateGraph
-from langgraph.prebuilt import ToolNode
+from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command
 from nesting_kit import KINDS, Basket, expected, graph_input, ledger, obedient
 from vendor_kit import reported, running, vendors
@@ -263,3 +263,29 @@ async def test_a_call_that_its_models_node_answers_is_ungoverned() -> None:
     async with shop(beside("same node"), ungoverned="refuse") as p:
         with pytest.raises(UngovernedRefused):
             await p.call("app/a", "durable")
+
+
+async def test_a_node_that_returns_all_messages_answers_no_call_anew(tmp_path: Path) -> None:
+    class State(MessagesState):
+        last_call: Any
+
+    async def think(state: State) -> Any:
+        answer = await ChatOpenAI(model="gpt-4o").bind_tools([pay]).ainvoke(state["messages"])
+        return {
+            "messages": [*state["messages"], answer],
+            **({"last_call": answer} if answer.tool_calls else {}),
+        }
+
+    graph: Any = StateGraph(State).add_node(think).add_node("tools", ToolNode([pay]))
+    graph.add_node("report", lambda state: state).add_edge("__start__", "think").add_edge("tools", "think")
+    graph.add_conditional_edges("think", tools_condition, {"tools": "tools", "__end__": "report"})
+
+    async def program(_: aip.Context) -> str:
+        return (await graph.compile().ainvoke(graph_input(TWO)))["messages"][-1].text
+
+    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: approval}]")
+    options: Any = {"policy": tmp_path, "approver": lambda _: True, "repeat_framework_tools": []}
+    async with shop(program, ungoverned="refuse", **options) as p:
+        assert (await p.call("app/a", "durable")).startswith("Done")
+        assert len(p.approvals) == 2
+    assert Counter(ledger) == expected(TWO)
