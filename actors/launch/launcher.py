@@ -124,6 +124,7 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
             return running
         except BaseException:  # After Ctrl-C too: an interrupted start leaves nothing.
             end(home, read_record(home) or starting, grace_s=1.0)
+            _forget_processes(home)
             _forget_key(home)
             raise
 
