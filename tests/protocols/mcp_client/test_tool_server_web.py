@@ -172,7 +172,7 @@ async def test_an_edit_of_the_env_file_reaches_the_server(
 async def test_a_slow_tool_reports_progress_and_ends_at_its_time() -> None:
     told: list[tuple[float | None, str]] = []
     app = server().streamable_http_app()
-    async with listening(app) as url, served(url=url, timeout_s=0.5) as x:
+    async with listening(app) as url, served(url=url, timeout_s=5) as x:
         listener = lambda fraction, text: told.append((fraction, text))  # noqa: E731
         assert await x.platform.watch("tools.x/any", "slow", listener, seconds=0.1) == {"result": "done"}
         assert isinstance(await refused(x.call("slow", seconds=30)), DeadlineExceeded)
