@@ -69,7 +69,7 @@ def _shared(value: Any) -> list[Any]:
 
 
 def _within(value: Any) -> Iterator[Any]:
-    """What may lead to further code."""
+    """The parts of a value that may lead to further code."""
     if isinstance(value, FunctionType):
         held = [cell.cell_contents for cell in value.__closure__ or () if cell != CellType()]
         if is_authors(value.__module__):

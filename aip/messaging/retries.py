@@ -1,4 +1,4 @@
-"""What follows an attempt that has ended in an error: another one, a stall, or the end (semantics Q17, Q18). Pure.
+"""An attempt that has ended in an error is followed by a retry, a stall, or the end (semantics Q17, Q18). Pure.
 
     the error                                            the message
     has an outside cause (`runtime/outages.py`)          *stalls*: it is tried until it expires, and no failure is counted

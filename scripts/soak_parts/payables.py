@@ -197,7 +197,7 @@ class Payables:
         while not self._stopped.wait(LOOK_EVERY_S):
             rows = until(self._platform.approvals, self.repeats)
             for row in rows:
-                with contextlib.suppress(AIPError):  # What stays open is in the next list.
+                with contextlib.suppress(AIPError):  # An open row is in the next list again.
                     self._decide(row, is_known=row["id"] in seen)
             seen = {row["id"] for row in rows}
 

@@ -4,7 +4,7 @@
     of a framework's tool, cut off                  its step, which has begun and not ended
     that the author's code carries out by itself    the step `HANDED` before it, which no step of the author's follows
 
-What becomes of them is decided in `turns/repeated_tools.py`.
+`turns/repeated_tools.py` decides whether they run again.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class UnrecordedCalls:
         self._by_hand: dict[Lane, str] = {}  # A tool that the code of a lane has carried out in no step.
 
     def repeat(self, asked: Asked, record: Step | None) -> Repeat | None:
-        """What the code is about to do again, if it gets past this step."""
+        """The calls that the code is about to make again, if it gets past this step."""
         if record is None:
             return None
         if (outcome := self._handed.get(record.begun.number)) is not None:
@@ -70,7 +70,7 @@ def _is_tool(asked: Asked) -> bool:
 
 
 def _marked(name: str, mark: str) -> str:
-    """What the name of a step has between this mark and its number; "" if it has another."""
+    """The part of a step's name between this mark and its number; "" if it has another."""
     last = name.rpartition("/")[2]
     return last[len(CALLBACK + mark) :].rpartition("-")[0] if last.startswith(CALLBACK + mark) else ""
 

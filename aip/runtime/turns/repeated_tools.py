@@ -26,7 +26,7 @@ from .turn import CellTurn, person_detail
 
 KEY = "repeat_framework_tools"
 REPEATED = "tool.repeated"
-HAPPENED = "done"  # What the model reads, if the person gives no result.
+HAPPENED = "done"  # The model reads this if the person gives no result.
 
 
 async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str | None:
@@ -53,9 +53,8 @@ async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str 
         return _as_text(codec.decode(grant.result or b"\xc0"))
     if grant.status == "doubt" or not repeat.was_asked_about:
         raise await report(ledger, _doubt(turn, asked, repeat.key, name))
-    await ledger.end_effect(
-        turn.agent, incarnation, repeat.key, None
-    )  # The person has said: it did not happen.
+    # The person has said that it did not happen.
+    await ledger.end_effect(turn.agent, incarnation, repeat.key, None)
     return None
 
 
