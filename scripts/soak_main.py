@@ -250,7 +250,7 @@ def _judge_growth(samples: list[Sample], duration_s: float, faults: Faults) -> I
 
 def _described(figure: Figure) -> str:
     change = f" ({figure.last / figure.second - 1:+.1%})" if figure.second else ""
-    change += f", up to {figure.kept:.1f} for kept messages" if figure.kept else ""
+    change += f", up to {figure.kept:.1f} are kept by promise" if figure.kept else ""
     digits = 1 if figure.unit else 0
     return (
         f"{figure.name}: {figure.second:.{digits}f}, then {figure.last:.{digits}f} {figure.unit}".rstrip()

@@ -3,7 +3,8 @@
 A total hides a small leak behind a large constant, so each folder and each long-lived process is judged too. A journal grows
 until its next snapshot, so bytes and files on disk count by their peak in a quarter; other levels count by their median. The
 audit log is never deleted, so its figure is the growth for each operation. Messages and the effects of events are kept for longer
-than the test lasts, so the broker and the shard may grow by `KEPT_BYTES` for each.
+than the test lasts, so the broker and the shard may grow by `KEPT_BYTES` for each. So are Ray's logs of the latest
+`ENDED_KEPT_MAX` processes that have ended.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
+
+from aip.actors.nodes.ray_logs import ENDED_KEPT_MAX
 
 GROWTH_MAX = 0.10
 MIB = 2**20
@@ -26,6 +29,7 @@ KEPT_BYTES = {
     "memory of broker": 3_072,
     "memory of checkpoint-0": 3_072,
 }
+RAY_LOGS, LOGS_OF_A_PROCESS = "files in temporary/r", 5
 SAMPLES_MIN = 2  # In a quarter.
 
 
@@ -80,6 +84,12 @@ def _peak(values: list[float]) -> float:
     return sorted(values)[int(len(values) * PEAK_SHARE)]
 
 
+def _ended(samples: Sequence[Sample], until: Sample) -> int:
+    """The number of processes that have ended by then."""
+    seen = {pid for one in samples if one.at_s <= until.at_s for pid in one.processes}
+    return len(seen - until.processes.keys())
+
+
 class Quarters:
     """The samples of the second and the last quarter. Raises `ValueError` if there are too few."""
 
@@ -91,6 +101,8 @@ class Quarters:
         for quarter in (self._second, self._last):
             if len(quarter) < SAMPLES_MIN or quarter[-1].operations == quarter[0].operations:
                 raise ValueError("a quarter has too few samples, or no operations")
+        then, now = (min(_ended(samples, one[-1]), ENDED_KEPT_MAX) for one in (self._second, self._last))
+        self._kept_logs = (now - then) * LOGS_OF_A_PROCESS
 
     def totals(self) -> list[Figure]:
         return [
@@ -140,7 +152,7 @@ class Quarters:
     ) -> Figure:
         second, last = (of([read(one) for one in quarter]) for quarter in (self._second, self._last))
         kept_mib = (self._last[-1].kept - self._second[-1].kept) * KEPT_BYTES.get(name, 0) / MIB
-        return Figure(name, unit, second, last, slack, kept_mib)
+        return Figure(name, unit, second, last, slack, self._kept_logs if name == RAY_LOGS else kept_mib)
 
     def _rate(self, name: str, unit: str, read: Callable[[Sample], float]) -> Figure:
         second, last = (
