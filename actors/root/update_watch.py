@@ -1,7 +1,7 @@
 """Watches each update of a service for `limits.update_watch_s`, and rolls back one whose work fails (semantics R14).
 
     1  the update's one write also stores the version before it, and how that one's work has ended
-    2  the cells of the new version are asked once a second; `aip/runtime/state/update_trial.py` has the rule
+    2  the cells of the new version and the broker are asked once a second; `aip/runtime/state/update_trial.py` has the rule
     3  the rollback is an update to the stored version, whose one write also stores the reason
     4  the broker retries the service's messages that have failed since the update: at once, and when its last turns have ended
 
@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 import msgspec
 
-from aip.errors import AIPError
+from aip.errors import AgentLost, AIPError
 from aip.runtime.failure_selection import Selection
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.update_trial import Outcomes, fails, summed
@@ -35,7 +36,7 @@ LOOK_EVERY_S = 1.0
 COUNT_S = 5.0  # A cell that takes longer is asked again at the next look.
 RETRY_AFTER_S = (2.0, 120.0)  # The rollback. Turns of the bad version may be at work for so long.
 # The beginnings of error codes. A refusal stays final.
-RETRIED = ("agent", "user", "payload", "capability", "steps", "model.rejected")
+RETRIED = ("agent", "user", "payload", "capability", "steps", "model.rejected", AgentLost.code)
 NEWS_S = 86_400.0  # Of a rollback, for receivers of notifications that were out of reach.
 ROLLED_BACK_BY = "aip:rollback"
 _AWAY = (AIPError, NotSent, CellLost, TimeoutError, OSError)
@@ -67,7 +68,8 @@ class UpdateWatch:
         counts = (await self._count(known, _judged(known).values(), restart=True)).values()
         await self._count(fresh, _judged(fresh).values(), restart=True)  # It may have been in force before.
         before = msgspec.structs.replace(known, on_trial=None, rollback=None)
-        old = {name: _of(kind, counts) for name, kind in _judged(known).items()}
+        lost = await self._lost(known, self._process.clock() - self._process.site.limits.update_watch_s)
+        old = {name: _of(kind, counts).with_lost(lost[name]) for name, kind in _judged(known).items()}
         baseline = {name: (one.turns, one.failures, one.rejected) for name, one in old.items()}
         return OnTrial(before, self._process.clock(), baseline)
 
@@ -135,12 +137,14 @@ class UpdateWatch:
         trial, counts = spec.on_trial, self._counts.setdefault(spec.run, {})
         assert trial is not None
         counts |= await self._count(spec, _judged(spec).values())
+        lost = await self._lost(spec, trial.since_s)
         has_new_models = any(
             name.startswith("models.") and trial.before.types.get(name) != kind
             for name, kind in spec.types.items()
         )
         for name, kind in _judged(spec).items():
-            new, old = _of(kind, counts.values()), Outcomes(*trial.baseline.get(name, (0, 0, 0)))
+            new = _of(kind, counts.values()).with_lost(lost[name])
+            old = Outcomes(*trial.baseline.get(name, (0, 0, 0)))
             if has_new_models:
                 new, old = new.with_rejected(), old.with_rejected()
             if fails(new, old):
@@ -148,6 +152,19 @@ class UpdateWatch:
                     trial.since_s, self._process.clock(), name, new.turns, new.failures, new.cause
                 )
         return None
+
+    async def _lost(self, spec: RunSpec, since_s: float) -> Counter[str]:
+        """The dead letters of each agent whose last attempt has lost its process."""
+        found = Counter[str]()
+        if (self._process.site.home.state / BrokerClient.process).exists():
+            with contextlib.suppress(*_AWAY):
+                chosen = Selection(AgentLost.code, spec.plan, since_s)
+                asked = BrokerClient(self._process.peers).failures.once(chosen, spec.project)
+                for row in await asyncio.wait_for(asked, COUNT_S):
+                    found[row["agent"].removeprefix(f"{spec.plan}.")] += row["count"] * (
+                        row["kind"] == "failed"
+                    )
+        return found
 
     async def _count(
         self, spec: RunSpec, kinds: Collection[str], *, restart: bool = False

@@ -84,6 +84,22 @@ def test_a_leak_is_named_even_if_the_total_hides_it(change: Change, found: set[s
     assert growing(hour(change)) == found
 
 
+@pytest.mark.parametrize(
+    ("every_s", "each", "found"),
+    [(60, 5, set()), (60, 7, {"files in temporary/r"}), (10, 5, {"files in temporary/r"})],
+)
+def test_ray_may_keep_the_logs_of_the_latest_ended_processes(
+    every_s: int, each: int, found: set[str]
+) -> None:
+    def change(one: Sample) -> Sample:
+        ended = int(one.at_s // every_s)
+        return replace(
+            one, processes={**one.processes, 3 + ended: ROOT}, files={"temporary/r": 140 + each * ended}
+        )
+
+    assert growing(hour(change)) == found
+
+
 @pytest.mark.parametrize(("each_bytes", "found"), [(1_000, set()), (2_000, {"disk of state/broker"})])
 def test_the_broker_may_grow_by_the_messages_that_it_has_to_keep(each_bytes: int, found: set[str]) -> None:
     def change(one: Sample) -> Sample:

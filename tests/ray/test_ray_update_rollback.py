@@ -143,6 +143,22 @@ def test_a_typo_is_refused_and_an_update_whose_turns_fail_is_rolled_back_and_its
     until(lambda: any(b"run.rolled_back" in one.read_bytes() for one in platform.home.audit.rglob("*.jsonl")))
 
 
+def test_an_update_that_ends_its_process_is_rolled_back_and_its_work_retried(shop: Shop) -> None:
+    platform = shop.platform
+    shop.submit("two", "await ctx.effect", "__import__('os')._exit(1); await ctx.effect")
+    for number in range(FAILURES_MIN):
+        platform.send(f"{shop.name}.till/{number}", {"ledger": str(shop.ledger)}, "sell")
+    rollback = until(shop.rollback, 280)
+    assert (rollback.agent, rollback.cause) == ("till", "undelivered.agent_lost")
+    until(
+        lambda: (
+            sum(f"{shop.name}.till" in one["recipient"] for one in platform.messages("done")) == FAILURES_MIN
+        )
+    )
+    assert len(set(booked := shop.ledger.read_text().split())) == len(booked) == FAILURES_MIN
+    assert shop.sell() == "one 1"
+
+
 def test_failures_from_outside_do_not_count_against_an_update_and_a_bug_in_a_tool_does(shop: Shop) -> None:
     shop.submit("two", "item.upper", "item.uper")
     for _ in range(FAILURES_MIN + 1):

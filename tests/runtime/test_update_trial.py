@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+import sqlite3
 from urllib.error import URLError
 
+import httpx
 import pydantic
 import pytest
 
@@ -32,6 +34,11 @@ class OutOfStock(Exception):
     pass
 
 
+def caused(error: Exception, cause: Exception) -> Exception:
+    error.__cause__ = cause
+    return error
+
+
 def work(key: str, kind: str = KIND, run: str = "r-1") -> Envelope:
     return Envelope("1", Kind.CALL, "client/ada", f"{kind}/a", "ask", b"", run=run, idempotency_key=key)
 
@@ -56,7 +63,12 @@ def counted(*errors: AIPError | None) -> Outcomes:
         (ConnectionRefusedError(), False, False),
         (TimeoutError(), False, False),
         (URLError("no route"), False, False),
-        (OutOfStock(), False, False),
+        (OutOfStock(), True, False),
+        (sqlite3.ProgrammingError("no such column"), True, False),
+        (sqlite3.OperationalError("database is locked"), False, False),
+        (httpx.ConnectError("refused"), False, False),
+        (caused(RuntimeError("the shop is down"), ConnectionRefusedError()), False, False),
+        (caused(OutOfStock(), KeyError("A17")), True, False),
         (re.error("unbalanced parenthesis"), True, False),
         (pydantic.ValidationError.from_exception_data("Order", []), True, False),
         *(

@@ -4,11 +4,11 @@ A canary has two versions at work side by side (`trial.py`). An update replaces 
 with those before it, and the world may have changed meanwhile. Only errors that point at the code count against it:
 
     counts                                                      does not count
-    one of Python's own exceptions that ends a turn             a lost connection, a time-out, any `OSError` but a missing file
-    a programming error in a tool, even if its model goes on    exceptions of other libraries and of the author's own classes
-    an error of a template, a pattern or a validation
-    a misuse of AIP, or an answer of the wrong type             a denial, a budget, a wait, a model's outage, a lost process
+    an exception that ends a turn                               one that tells of a connection, a time-out or a server's status,
+    a programming error in a tool, even if its model goes on    also by its cause; any `OSError` but a missing file
+    a misuse of AIP, or an answer of the wrong type             a denial, a budget, a wait, a model's outage
     a request that a model rejects, if the models were changed  a key that a model rejects
+    a message that has lost its process in each attempt         a single lost process
 
 All attempts of one piece of work count once, so one bad input cannot decide.
 """
@@ -16,11 +16,12 @@ All attempts of one piece of work count once, so one bad input cannot decide.
 from __future__ import annotations
 
 import builtins
+import re
 from collections.abc import Iterable
 
 import msgspec
 
-from ...errors import AgentFailed, AIPError, UsageError
+from ...errors import AgentFailed, AgentLost, AIPError, UsageError
 from ...ids import type_of
 from ..envelope import Envelope
 from ..unknown_outcome import UNKNOWN
@@ -35,7 +36,9 @@ FAILED_WORK_MAX = 100  # Of one type, whose further attempts are known.
 
 _OF_THE_WORLD = (OSError, EOFError, MemoryError)
 _PROGRAMMING = (NameError, AttributeError, TypeError, LookupError, ImportError, ZeroDivisionError)
-_OF_TEMPLATES = ("jinja2", "re", "pydantic", "pydantic_core")  # Typos in prompts, patterns and fields.
+# In the name of an exception, or of the cause that its message names (`agent_error.py`).
+_WORLD_WORDS = "Connect|Time[dD]?[oO]ut|Unavailable|RateLimit|Throttl|HTTP|URL|Status|Server|Operational|Network|Rpc|gaierror"
+_NAMES_THE_WORLD = re.compile(rf"(^|, caused by )\w*({_WORLD_WORDS})")
 _REJECTED, _BAD_REQUESTS = "model.rejected", (400, 404, 422)
 
 
@@ -51,6 +54,11 @@ class Outcomes(msgspec.Struct, array_like=True):
         """The same where the update has changed a model."""
         cause = self.cause or _REJECTED * bool(self.rejected)
         return Outcomes(self.turns + self.rejected, self.failures + self.rejected, 0, cause)
+
+    def with_lost(self, count: int) -> Outcomes:
+        """The same with the messages that have failed for lost processes, which no cell can count."""
+        cause = self.cause or AgentLost.code * bool(count)
+        return Outcomes(self.turns + count, self.failures + count, self.rejected, cause)
 
 
 def summed(counts: Iterable[Outcomes]) -> Outcomes:
@@ -80,13 +88,14 @@ def blame(error: AIPError, *, is_of_tool: bool = False) -> str:
         return ""
     module, _, name = str(error.details.get("type")).rpartition(".")
     kind = getattr(builtins, name, None) if module == "builtins" else None
-    if not isinstance(kind, type):
-        is_of_template = module.partition(".")[0] in _OF_TEMPLATES
-        is_blamed = (module, name) == ("", "return") or (is_of_template and not is_of_tool)
+    if (module, name) == ("", "return"):
+        is_blamed = True
     elif is_of_tool:
-        is_blamed = issubclass(kind, _PROGRAMMING)
+        is_blamed = isinstance(kind, type) and issubclass(kind, _PROGRAMMING)
+    elif isinstance(kind, type) and issubclass(kind, _OF_THE_WORLD):
+        is_blamed = kind is FileNotFoundError
     else:
-        is_blamed = kind is FileNotFoundError or not issubclass(kind, _OF_THE_WORLD)
+        is_blamed = bool(module) and not _NAMES_THE_WORLD.search(error.message)
     return f"{name} at {str(error.details.get('location', '?'))[-200:]}" if is_blamed else ""
 
 
