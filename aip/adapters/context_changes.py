@@ -75,6 +75,10 @@ class Call:
     restored: set[Place] = field(default_factory=set)
     has_calls: bool = False
 
+    def watched_ids(self) -> set[int]:
+        """The ids of the objects whose changes its record has."""
+        return set(_paths(self.before))
+
     def lineage(self) -> Iterator[Call]:
         call: Call | None = self
         while call is not None:
@@ -197,7 +201,7 @@ def _is_installed(package: str, folder: str) -> bool:
 
 
 @by_class
-def _form(kind: type) -> str:
+def form_of(kind: type) -> str:
     top = kind.__module__.partition(".")[0]
     if kind in _SCALARS or issubclass(kind, Enum | str | int | frozenset) or top in TEXT_MODULES:
         return "scalar"
@@ -223,7 +227,7 @@ def _form(kind: type) -> str:
 _FRAMEWORKS = ("agents", "pydantic_ai", "langchain_core", "langgraph", "openai", "anthropic")
 
 
-def _attributes(value: Any) -> dict[str, Any]:
+def attributes_of(value: Any) -> dict[str, Any]:
     slots = (name for one in type(value).__mro__ for name in _slots(one) if not name.startswith("__"))
     found = {}
     for name in slots:
@@ -257,7 +261,7 @@ def _slots(kind: type) -> Sequence[str]:
 
 
 def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
-    form = _form(type(value))
+    form = form_of(type(value))
     if form == "scalar":
         return value
     if id(value) in memo:
@@ -274,20 +278,20 @@ def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
         case "set":
             node.mark = value.copy()
         case "array":
-            node.mark = _mark(value)
+            node.mark = mark_of(value)
         case "object":
             inherited = _of_frameworks(type(value))
-            own = _attributes(value).items()
+            own = attributes_of(value).items()
             items = [(name, one) for name, one in own if name not in inherited and not _is_wrapped(one)]
         case "data" | "library":
-            public = ((name, one) for name, one in _attributes(value).items() if not name.startswith("_"))
-            items = [(name, one) for name, one in public if _form(type(one)) not in ("library", "opaque")]
+            public = ((name, one) for name, one in attributes_of(value).items() if not name.startswith("_"))
+            items = [(name, one) for name, one in public if form_of(type(one)) not in ("library", "opaque")]
     if items is not None:
         node.items = {key: _snapshot(one, memo) for key, one in items}
     return node
 
 
-def _mark(value: Any) -> Any:
+def mark_of(value: Any) -> Any:
     """A value that changes with the content of an array, a counter, or a database that is only in memory."""
     if type(value) is itertools.count:
         return repr(value)
@@ -328,10 +332,10 @@ def _differences(call: Call) -> Iterator[tuple[list[Any], Any, Any, Any]]:
         visited.add(id(owner))
         before, now = old.items or {}, new.items or {}
         changed = [key for key in now if key not in before or not _is_same(before[key], now[key])]
-        if _form(type(owner)) == "object":
+        if form_of(type(owner)) == "object":
             changed = [key for key in changed if not _is_connection(key, now[key])]
         gone = [key for key in before if key not in now]
-        is_whole = _form(type(owner)) in ("list", "set", "array")
+        is_whole = form_of(type(owner)) in ("list", "set", "array")
         if is_whole and (changed or gone or old.mark != new.mark or (id(owner), WHOLE) in call.seen):
             yield path, owner, WHOLE, owner
             continue
@@ -430,7 +434,7 @@ def _planned(change: dict[str, Any], roots: Sequence[Any], what: str) -> tuple[A
 
 def _at(value: Any, path: list[Any]) -> Any:
     for key in path:
-        value = value[key] if _form(type(value)) in ("map", "list") else getattr(value, key)
+        value = value[key] if form_of(type(value)) in ("map", "list") else getattr(value, key)
     return value
 
 

@@ -1,7 +1,8 @@
 """Governs the nodes of an author that get a model's tool calls in their input, and may carry them out by themselves.
 
-The rules apply to such a call when its model answers (`TurnLimits.admit`), unless a `ToolNode` of the graph has that tool. Then
-they apply before a node that cannot pass the call on to it. A call that another node answers without the guard is ungoverned.
+The rules apply to such a call when its model answers (`TurnLimits.admit`), unless a `ToolNode` of the graph has that tool, whose
+model could read a denial. Then they apply before a node that cannot pass the call on to it, and in or before a node that reads
+calls and can reach the tool's bare function. A call that another node answers without the guard is ungoverned.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from .reach import reach_of
 from .ungoverned import ungoverned
 
 if TYPE_CHECKING:
@@ -19,6 +21,10 @@ if TYPE_CHECKING:
 
 EDGE = "branch:to:"  # Begins the channel that starts a node.
 _OF_MIDDLEWARE = re.compile(r".+\.(before|after)_(model|agent)")
+_OF_A_CALL = frozenset(
+    {"args", "arguments", "tool_call_id"}
+)  # Code that carries out a call has one of these.
+_BARE = frozenset({"func", "coroutine", "_run", "_arun"})  # The ways into a tool that pass no hook.
 
 
 def open_calls(graph: GraphRun, task: Any) -> list[dict[str, Any]]:
@@ -37,9 +43,26 @@ def open_calls(graph: GraphRun, task: Any) -> list[dict[str, Any]]:
 async def before(graph: GraphRun, task: Any, calls: list[dict[str, Any]], execution: int = 1) -> None:
     """Apply the rules to those that no `ToolNode` will get, and record that the node has them."""
     turn = graph.run.turn
-    if not _may_pass_on(graph, task.name):
-        await turn.apply_rules([one for one in calls if one["name"] in graph.tools])
+    own = bare_tools(graph, task.name) if _may_pass_on(graph, task.name) else graph.tools
+    await turn.apply_rules([one for one in calls if one["name"] in own])
     await turn.note_handed(calls, execution)
+
+
+def bare_tools(graph: GraphRun, node: str) -> list[str]:
+    """The tools of `ToolNode`s whose calls the code of this node could carry out past the guard."""
+    if node not in graph.nodes or not graph.tools or graph.run.turn.is_older:
+        return []
+    reach = reach_of(graph.nodes[node])
+    if reach.words.isdisjoint(_OF_A_CALL):
+        return []
+
+    def ways_in(tool: Any) -> list[Any]:
+        functions = [vars(tool).get(name) for name in ("func", "coroutine")]
+        return [*filter(None, functions), *(() if reach.words.isdisjoint(_BARE) else (tool,))]
+
+    return [
+        name for name, tool in graph.tools.items() if any(id(one) in reach.objects for one in ways_in(tool))
+    ]
 
 
 @contextmanager

@@ -58,10 +58,10 @@ class GraphRun:
     bubbling: set[str] = field(default_factory=set)  # The ids of interrupts that have left their nodes.
 
     @property
-    def tools(self) -> list[str]:
-        """The names of the tools of its `ToolNode`s, which pass the guard when they run."""
+    def tools(self) -> dict[str, Any]:
+        """The tools of its `ToolNode`s by name, which pass the guard when they run."""
         bound = (getattr(one.bound, "runnable", one.bound) for one in self.nodes.values())
-        return [name for one in bound for name in getattr(one, "tools_by_name", ())]
+        return {name: tool for one in bound for name, tool in getattr(one, "tools_by_name", {}).items()}
 
 
 def graph_run(config: Any) -> GraphRun | None:

@@ -31,6 +31,7 @@ from .chat_completions import arguments_of
 from .errors import Interrupted
 from .hosted_search import CALL, annotations_of, search_call_of
 from .langchain_hooks import OF_AN_AGENT
+from .langgraph_by_hand import bare_tools
 from .langgraph_hooks import graph_run
 from .turn_limits import current_turn_limits
 
@@ -128,10 +129,13 @@ class PlanModel(BaseChatModel):
                 yield chunk
 
     async def _admit(self, answer: Mapping[str, Any]) -> None:
-        """A node may carry out a call by itself, unless a `ToolNode` of its graph has that tool."""
+        """A node may carry out a call by itself, unless only a `ToolNode` of its graph can run that tool."""
         if answer["tool_calls"] and not self.gives_output:
-            graph = graph_run(var_child_runnable_config.get())
-            await current_turn_limits().admit(answer, graph.tools if graph else ())
+            left = set[str]()
+            if graph := graph_run(config := var_child_runnable_config.get() or {}):
+                node = config.get("metadata", {}).get("langgraph_node", "")
+                left = graph.tools.keys() - bare_tools(graph, node)
+            await current_turn_limits().admit(answer, list(left))
 
     def _content(self, text: str, part: Mapping[str, Any], arguments: Mapping[str, Any]) -> Any:
         """The `content` for an answer, or for a part of a streamed one."""

@@ -3,7 +3,7 @@
     [READ]                a result in the form that its model reads
     [READ, MORE]          the same with any of: `value` (the result with its types), `raised` (an exception), `lost` (why the
                           result has no record), `context` (`context_changes.py`), `used` (tokens and money), `sent` (what
-                          a tool has written to the state of its graph, beside its result)
+                          a tool has written to the state of its graph, beside its result), `globals` (`global_variables.py`)
     None                  the call runs again in a replay, and the calls within it are replayed
 
 An exception is the error of the step, and has MORE as an attribute.
@@ -17,6 +17,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
+from ..agent import Context
 from ..errors import AIPError, InvalidPayload
 from ..runtime import codec
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT
@@ -24,6 +25,8 @@ from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
 from ..runtime.turns.turn import CURRENT
 from .context_changes import Call, ContextChanges, tree_of, value_of
+from .global_variables import WatchedVariables, check_replayed, record_of
+from .shared_values import GlobalsOf
 
 ATTRIBUTE = "aip_record"
 SHOWN_CHARS_MAX = 500  # Of a result that is recorded with its types, for people.
@@ -45,6 +48,7 @@ class RecordedCall:
 
     def __init__(
         self,
+        ctx: Context,
         name: str,
         what: str,
         changes: ContextChanges,
@@ -60,7 +64,11 @@ class RecordedCall:
         self.results: list[Any] = []  # Its result, if it has run in this attempt.
         self.failure: Exception | None = None
         self.is_tool = is_tool
-        self._name, self._what, self._roots = name, what, roots
+        self._ctx, self._name, self._what = ctx, name, what
+        self._roots = [one for one in roots if type(one) is not GlobalsOf]
+        self._code = [one.code for one in roots if type(one) is GlobalsOf]
+        self._variables: WatchedVariables | None = None
+        self._globals: dict[str, str] = {}  # The variables that it has changed, each with the innermost call.
         self._run, self._as_read, self._is_recorded = run, as_read, is_recorded
         self._watched: Call | None = None
 
@@ -75,6 +83,7 @@ class RecordedCall:
         if self._is_recorded:
             outer = self.parent._watched if self.parent else None
             self._watched = self.changes.begin(self._name, self._roots, outer)
+            self._variables = WatchedVariables(self._code, self._watched) if self._code else None
         token = _RUNNING.set(self)
         try:
             self.results.append(await self._run())
@@ -86,7 +95,7 @@ class RecordedCall:
                 raise
             if self._can_carry(error, more):
                 vars(error)[ATTRIBUTE] = more
-            elif "context" in more or "sent" in more:
+            elif more.keys() - {"used"}:
                 return _fitted([None, {**more, "raised": typed_values.pack_error(error)}])
             raise
         finally:
@@ -127,12 +136,25 @@ class RecordedCall:
                     hint=_RECORDABLE,
                 )
             SEND.get()(value_of(more["sent"]["value"]))
+        if "globals" in more:
+            check_replayed(self._ctx, more["globals"])
+            self._note_globals(more["globals"]["changed"])
         if "used" in more:
             count(more["used"])
 
+    def _note_globals(self, changed: dict[str, str]) -> None:
+        for call in self.lineage():  # A replay of the calls around it skips this one.
+            call._globals = changed | call._globals
+
     def _more(self) -> dict[str, Any]:
         changed = self._watched and self.changes.end(self._watched)
-        more: dict[str, Any] = {"context": changed, "used": dict(self.used)}
+        if self._variables is not None:
+            self._note_globals(dict.fromkeys(self._variables.changed(), self._what.rpartition(" ")[2]))
+        more: dict[str, Any] = {
+            "context": changed,
+            "used": dict(self.used),
+            "globals": record_of(self._globals),
+        }
         try:
             more["sent"] = self.sent and {"value": tree_of(self.sent)}
         except InvalidPayload as error:

@@ -11,7 +11,7 @@ import itertools
 from collections import deque
 from collections.abc import Iterator
 from types import CellType, FunctionType, MethodType
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..agent import Agent
 from ..runtime.durable.introspection import by_class
@@ -42,6 +42,12 @@ _HOLDS = (
 )
 
 
+class GlobalsOf(NamedTuple):
+    """Stands for the global variables of some code, which are watched and not restored (`global_variables.py`)."""
+
+    code: Any
+
+
 def closure_of(holder: Any) -> list[Any]:
     """The variables of an author's function, the arguments of its `partial`, and the object of a method or of a call.
 
@@ -52,8 +58,8 @@ def closure_of(holder: Any) -> list[Any]:
         if id(one := waiting.popleft()) not in seen:
             seen[id(one)] = one
             found += _shared(one)
-            waiting += _within(one)
-    return found
+            waiting += parts_with_code(one)
+    return [*found, GlobalsOf(holder)]
 
 
 def _shared(value: Any) -> list[Any]:
@@ -68,7 +74,7 @@ def _shared(value: Any) -> list[Any]:
     return [value] if _role(type(value)) == "own" else []
 
 
-def _within(value: Any) -> Iterator[Any]:
+def parts_with_code(value: Any) -> Iterator[Any]:
     """The parts of a value that may lead to further code."""
     if isinstance(value, FunctionType):
         held = [cell.cell_contents for cell in value.__closure__ or () if cell != CellType()]

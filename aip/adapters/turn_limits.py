@@ -41,9 +41,10 @@ from ..ids import capability_name
 from ..llm.chat_history import Exchange, History, model_messages
 from ..llm.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
 from ..llm.tool_list import ends_the_ask
-from ..runtime.durable.asked import BY_HAND, CALLBACK, HANDED, LIKE
+from ..runtime.durable.asked import BY_HAND, CALLBACK, LIKE
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, StepsDiverged
 from ..runtime.durable.turn_keys import Scope
+from ..runtime.durable.unrecorded_calls import handed_name
 from ..runtime.guard.correction import Correction, in_force, note_for_model
 from ..runtime.terms import Approval, Function
 from ..runtime.turns.frameworks import current_turn
@@ -448,6 +449,8 @@ class TurnLimits:
             except AIPError as error:
                 if call.failure is not None:
                     raise call.failure from call.failure.__cause__
+                if isinstance(error, StepsDiverged):
+                    raise
                 if not call.results and error.__cause__ is not None:  # Its exception in an earlier attempt.
                     call.replayed(error.__cause__, self._count)
                     raise error.__cause__ from None
@@ -497,10 +500,8 @@ class TurnLimits:
 
     async def note_handed(self, calls: Sequence[Mapping[str, Any]], number: int = 0) -> None:
         """Record that the author's code gets these calls, so that a replay knows that they may have been made."""
-        if names := sorted(
-            {re.sub(r"\W", "_", one["name"]) or "_" for one in calls if one["name"] not in self.tools}
-        ):
-            await self.once(HANDED + ".".join((str(number), *names)), "the calls of a model", _admitted, str)
+        if names := [one["name"] for one in calls if one["name"] not in self.tools]:
+            await self.once(handed_name(number, names), "the calls of a model", _admitted, str)
 
     async def _note_by_hand(self, messages: History) -> None:
         """Tell the recorder of a call that the asking code has carried out itself. A replay of that code repeats it."""
@@ -557,7 +558,9 @@ class TurnLimits:
 
         watched = [*(around.roots if around else ()), *roots]
         is_recorded = turn_of(self.ctx).is_durable
-        return RecordedCall(scope.name, what, self._changes, watched, scoped, as_read, is_recorded, is_tool)
+        return RecordedCall(
+            self.ctx, scope.name, what, self._changes, watched, scoped, as_read, is_recorded, is_tool
+        )
 
     @contextmanager
     def _stopping(self) -> Iterator[None]:

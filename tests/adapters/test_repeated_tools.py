@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,7 +25,7 @@ from vendor_kit import reported, running, vendors
 
 import aip
 from aip.adapters import current_context
-from aip.errors import Denied, EffectInDoubt
+from aip.errors import AgentFailed, Denied, EffectInDoubt
 from aip.runtime.durable.recorder import StepsDiverged
 from aip.runtime.turns.ungoverned import UngovernedRefused
 from aip.runtime.waits import each
@@ -55,7 +57,7 @@ def pay(order: str, why: str = "") -> str:
     return "paid"
 
 
-async def own_loop(prompt: str, in_steps: bool = False) -> str:
+async def own_loop(prompt: str, in_steps: bool = False, carry_out: Any = None) -> str:
     messages: Any = [{"role": "user", "content": prompt}]
     tools: Any = [{"type": "function", "function": {"name": "pay", "parameters": SCHEMA}}]
     while True:
@@ -65,7 +67,10 @@ async def own_loop(prompt: str, in_steps: bool = False) -> str:
             return str(message.content)
         for call in message.tool_calls:
             order = json.loads(call.function.arguments)["order"]
-            result = await current_context().step("pay", pay, order) if in_steps else pay(order)
+            if carry_out is not None:
+                result = await carry_out(current_context(), order)
+            else:
+                result = await current_context().step("pay", pay, order) if in_steps else pay(order)
             messages.append({"role": "tool", "tool_call_id": call.id, "content": result})
 
 
@@ -133,6 +138,79 @@ async def test_an_own_loop_with_steps_goes_on_past_its_finished_calls() -> None:
     assert Counter(ledger) == expected(TWO)
 
 
+TOGETHER = json.dumps([[["pay", {"order": "A"}], ["pay", {"order": "B"}]]])
+
+
+async def only_the_second_in_a_step(ctx: aip.Context, order: str) -> str:
+    return pay(order) if order == "A" else await ctx.effect("pay", pay, order)
+
+
+async def before_another_step(ctx: aip.Context, order: str) -> str:
+    result = pay(order)
+    await ctx.step("payment_log", str, order)
+    return result
+
+
+async def beside_a_task(ctx: aip.Context, order: str) -> str:
+    task = asyncio.ensure_future(ctx.step("ping", str, order))
+    result = pay(order)
+    await task
+    return result
+
+
+@pytest.mark.parametrize("carry_out", [only_the_second_in_a_step, before_another_step, beside_a_task])
+async def test_other_steps_do_not_hide_a_call_that_has_none(carry_out: Any) -> None:
+    stopped = 0
+    for writes in range(1_000):
+        ledger.clear()
+        async with shop(lambda _: own_loop(TOGETHER, carry_out=carry_out), repeat_framework_tools=[]) as p:
+            crash, outcome = await crashed(p, writes)
+        stopped += isinstance(outcome, StepsDiverged)
+        assert Counter(ledger) <= expected(TOGETHER), writes
+        if not crash.before:
+            break
+    assert stopped
+
+
+def run_tool(name: str, order: str) -> str:
+    return pay(order)
+
+
+@pytest.mark.parametrize(
+    "carry_out",
+    [
+        lambda ctx, order: ctx.effect("pay", pay, order),
+        lambda ctx, order: ctx.effect("tool_pay", pay, order),
+        lambda ctx, order: ctx.effect("tool", run_tool, "pay", order),
+    ],
+)
+async def test_a_loop_with_a_step_for_each_call_waits_for_approvals(carry_out: Any, tmp_path: Path) -> None:
+    (tmp_path / "rules.yaml").write_text("rules: [{capability: [pay, tool, tool_pay], then: approval}]")
+    options: Any = {"policy": tmp_path, "approver": lambda _: True, "repeat_framework_tools": []}
+    async with shop(lambda _: own_loop(TOGETHER, carry_out=carry_out), **options) as p:
+        assert (await p.call("app/a", "durable")).startswith("Done")
+        assert len(p.approvals) >= 2
+    assert Counter(ledger) == expected(TOGETHER)
+
+
+@pytest.mark.parametrize("kind", [*FRAMEWORKS, "by-hand"])
+async def test_work_that_is_not_durable_runs_no_unlisted_tool_in_a_second_attempt(kind: str) -> None:
+    async def failing(_: aip.Context) -> None:
+        await KINDS[kind](TOGETHER, Basket())
+        raise ConnectionRefusedError
+
+    for listed, error, times in (([], StepsDiverged, 1), (["pay"], AgentFailed, 2)):
+        ledger.clear()
+        async with shop(failing, repeat_framework_tools=listed) as p:
+            with pytest.raises(AgentFailed):
+                await p.call("app/a", "plain", fields=KEY)
+            with pytest.raises(error):
+                await p.call("app/a", "plain", fields=KEY)
+            assert Counter(ledger) == {("pay", "A"): times, ("pay", "B"): times}
+            with pytest.raises(AgentFailed):
+                await p.call("app/a", "plain", fields={"idempotency_key": "other work"})
+
+
 async def test_each_crash_asks_anew_and_a_call_that_did_not_happen_runs() -> None:
     started = asyncio.Queue[None]()
 
@@ -193,18 +271,39 @@ async def test_an_approval_leaves_nothing_in_doubt(kind: str, tmp_path: Path) ->
 # A node beside a `ToolNode` that has the same tool ------------------------------------------------------------------------
 
 
-def beside(how: str) -> Any:
-    """The call of `pay` goes to a node of its own, stays in the model's node, or passes a review."""
+def carried_out(message: Any) -> list[ToolMessage]:
+    return [ToolMessage(pay(**one["args"]), tool_call_id=one["id"]) for one in message.tool_calls]
 
-    def carried_out(message: Any) -> list[ToolMessage]:
-        return [ToolMessage(pay(**one["args"]), tool_call_id=one["id"]) for one in message.tool_calls]
+
+BY_NAME = {"tools": {"pay": pay}}
+
+
+class Desk:
+    def carry_out(self, message: Any) -> list[ToolMessage]:
+        found = ((one, BY_NAME["tools"][one["name"]]) for one in message.tool_calls)
+        return [ToolMessage(tool(**one["args"]), tool_call_id=one["id"]) for one, tool in found]
+
+
+def logged(message: Any) -> list[ToolMessage]:
+    assert all(one["args"] for one in message.tool_calls)
+    return []
+
+
+def imported(message: Any) -> list[ToolMessage]:
+    return sys.modules[__name__].carried_out(message)  # type: ignore[no-any-return]
+
+
+def beside(how: str, carry_out: Any = carried_out) -> Any:
+    """The call of `pay` goes to a node of its own, stays in the model's node, or passes a review."""
+    in_think = carry_out if how == "same node" else logged
+    in_own = carry_out if how in ("own node", "last node", "may pass on") else logged
 
     async def think(state: MessagesState) -> Any:
         answer = await ChatOpenAI(model="gpt-4o").bind_tools([pay]).ainvoke(state["messages"])
-        return {"messages": [answer, *(carried_out(answer) if how == "same node" else [])]}
+        return {"messages": [answer, *in_think(answer)]}
 
     def own(state: MessagesState) -> Any:
-        return {"messages": carried_out(state["messages"][-1]) if how.endswith("node") else []}
+        return {"messages": in_own(state["messages"][-1])}
 
     def command(_: MessagesState) -> Any:
         return Command(goto="tools")
@@ -222,6 +321,8 @@ def beside(how: str) -> Any:
     graph.add_conditional_edges("think", route, ["own", "tools", "__end__"])
     if how == "router":
         graph.add_conditional_edges("own", lambda _: "tools")
+    elif how == "may pass on":
+        graph.add_conditional_edges("own", lambda _: "think")
     elif how != "command":
         graph.add_edge("own", {"review": "tools", "last node": "__end__"}.get(how, "think"))
 
@@ -240,6 +341,24 @@ async def test_a_rule_holds_for_a_node_that_cannot_pass_a_call_on(how: str, tmp_
     assert ledger == []
 
 
+@pytest.mark.parametrize("carry_out", [carried_out, Desk().carry_out, functools.partial(carried_out)])
+@pytest.mark.parametrize("how", ["same node", "may pass on"])
+async def test_a_rule_holds_for_a_node_that_can_reach_the_bare_function(
+    how: str, carry_out: Any, tmp_path: Path
+) -> None:
+    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
+    async with shop(beside(how, carry_out), policy=tmp_path) as p:
+        with pytest.raises(Denied):
+            await p.call("app/a", "durable")
+    assert ledger == []
+    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: approval}]")
+    options: Any = {"policy": tmp_path, "approver": lambda _: True, "repeat_framework_tools": []}
+    async with shop(beside(how, carry_out), ungoverned="refuse", **options) as p:
+        assert (await p.call("app/a", "durable"))[2] == "paid"
+        assert len(p.approvals) == 1
+    assert ledger == [("pay", "A")]
+
+
 @pytest.mark.parametrize("how", ["review", "command", "router"])
 async def test_the_model_reads_the_denial_of_a_call_that_a_node_passes_on(how: str, tmp_path: Path) -> None:
     (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
@@ -256,11 +375,11 @@ async def test_an_allowed_call_passes_such_a_node(how: str, capability: str) -> 
     assert ledger == [("pay", "A")]
 
 
-async def test_a_call_that_its_models_node_answers_is_ungoverned() -> None:
-    async with shop(beside("same node")) as p:
+async def test_a_call_by_a_way_that_the_code_does_not_show_is_ungoverned() -> None:
+    async with shop(beside("same node", imported)) as p:
         await p.call("app/a", "durable")
         assert reported(p) == [("tool pay", "node think has answered its call, and not the `ToolNode`")]
-    async with shop(beside("same node"), ungoverned="refuse") as p:
+    async with shop(beside("same node", imported), ungoverned="refuse") as p:
         with pytest.raises(UngovernedRefused):
             await p.call("app/a", "durable")
 

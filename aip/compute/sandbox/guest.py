@@ -451,7 +451,7 @@ class GuestTurn:
         self.idempotency_key = about.idempotency_key
         self.keys = keys or TurnKeys(about.idempotency_key)
         self.is_durable, self.is_older = about.is_durable, about.is_older
-        self.refuses_ungoverned = about.refuses_ungoverned
+        self.refuses_ungoverned, self.repeated_tools = about.refuses_ungoverned, about.repeated_tools
         self.labels: Mapping[str, str] = about.labels
         self.restored = codec.decode(about.restored) if about.restored is not None else None
         self.context = Context(self)

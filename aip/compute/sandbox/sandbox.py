@@ -361,6 +361,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         turn_of(ctx).now_s(),
         getattr(turn_of(ctx), "is_older", False),
         getattr(turn_of(ctx), "refuses_ungoverned", False),
+        getattr(turn_of(ctx), "repeated_tools", None),
     )
 
 

@@ -70,6 +70,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     now_s: float = 0.0  # The platform's time.
     is_older: bool = False  # As `Recorder.is_older`.
     refuses_ungoverned: bool = False
+    repeated_tools: tuple[str, ...] | None = None
 
 
 class Begin(Frame, frozen=True):

@@ -16,7 +16,7 @@ DIGEST_BYTES = 16
 NODE, CALLBACK = "aip.node.", "aip.callback."
 # Ends with the name of a tool that a model has asked for, and whose result the code now has without a governed call.
 BY_HAND = "by_hand."
-# Goes on with a number and the names of the tools whose calls the author's code gets next, all joined by dots.
+# Goes on with the tools whose calls the author's code gets next (`unrecorded_calls.py`).
 HANDED = "handed."
 # Begins the name of a single scope whose request is matched by rule 3 of `replay.py`: its instructions may have changed.
 LIKE = "like."

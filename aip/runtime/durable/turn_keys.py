@@ -152,6 +152,7 @@ class TurnKeys:
         "code",
         "failures",
         "functions",
+        "has_begun_tools",
         "made",
         "refusal",
         "task",
@@ -166,6 +167,7 @@ class TurnKeys:
         self._effects: dict[tuple[str, str], _Effects] = {}  # By scope and name.
         self._counts: Counter[str] = Counter()
         self.functions: list[str] = []  # Tools of another framework that run now, in this turn's context.
+        self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None  # In an earlier attempt.
         self._lent: Counter[tuple[str, bytes]] = Counter()  # Effects whose results others have got.
         self.made: set[str | None] = set()  # The keys that were numbered here.
         self.code: Code | None = None  # Of durable work.

@@ -20,6 +20,7 @@ from ..agent_error import agent_error, log_exception
 from ..envelope import Envelope
 from ..terms import Approval, Function, Terms
 from ..turns.handling import perform
+from ..turns.repeated_tools import check_first_attempt
 from ..turns.review import Review
 from ..turns.turn import CURRENT, CellTurn
 from .host import Host
@@ -107,6 +108,7 @@ class OwnTurn(CellTurn):
 
     async def _act(self) -> bytes:
         assert self._action is not None
+        await check_first_attempt(self._caller, self.envelope.capability)
         functions = self._caller.keys.functions
         functions.append(self.envelope.capability)
         try:

@@ -4,18 +4,20 @@
     is left out, or matches it             runs again, with the audit entry `tool.repeated`
     does not match it                      is an effect in doubt, until a person says whether it has happened
 
-A call that the author's code carries out by itself cannot be skipped, so its work stops if it has happened.
+A call that the author's code carries out by itself cannot be skipped, so its work stops if it has happened. Work that is not
+durable has no records: it stops before such a tool if an earlier attempt has begun one.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
-from ...errors import Fenced
+from ...errors import AIPError, Fenced
 from ...ids import project_of
 from .. import codec
 from ..durable.asked import Asked, Repeat
@@ -26,13 +28,13 @@ from .turn import CellTurn, person_detail
 
 KEY = "repeat_framework_tools"
 REPEATED = "tool.repeated"
+BEGUN = "aip.tools"  # The effect that marks work without records.
 HAPPENED = "done"  # The model reads this if the person gives no result.
 
 
 async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str | None:
     """The result that a person has given for the call; None if it is to be made. Raises `EffectInDoubt` until then."""
-    cell, patterns = turn.cell, turn.activation.kind.repeated_tools
-    held = [] if patterns is None else [one for one in repeat.tools if not _matches(one, patterns)]
+    cell, held = turn.cell, unlisted(repeat.tools, turn.repeated_tools)
     if not held:
         if not repeat.has_steps:  # Else it is a replay, as that of a sub-agent is.
             detail = {"tools": list(repeat.tools), "id": turn.envelope.id, "run": turn.run}
@@ -58,9 +60,53 @@ async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str 
     return None
 
 
+async def check_first_attempt(turn: CellTurn, tool: str) -> None:
+    """Raise `StepsDiverged` before a tool of work that is not durable, if an earlier attempt has begun an unlisted one."""
+    if (
+        turn.recording is not None
+        or not turn.envelope.idempotency_key
+        or not unlisted([tool], turn.repeated_tools)
+    ):
+        return
+    if turn.keys.has_begun_tools is None:  # Tools may run side by side.
+        turn.keys.has_begun_tools = turn.cell.tasks.start(_note_tools(turn))
+    if isinstance(had_begun := await asyncio.shield(turn.keys.has_begun_tools), AIPError):
+        raise had_begun
+    if had_begun:
+        raise StepsDiverged(
+            f"an earlier attempt has run tools, and {turn.envelope.capability} is not durable, so {tool} might act twice",
+            hint=f"give the capability `durable=True`, or add the tools that may be repeated to `{KEY}` in the plan; "
+            "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew",
+        )
+
+
+async def _note_tools(turn: CellTurn) -> bool | AIPError:
+    """Record in the ledger of effects that this work begins its tools. Returns whether it has done so before."""
+    ledger, where = turn.cell.checkpoints, (turn.agent, turn.activation.incarnation)
+    key = f"{BEGUN}:{turn.idempotency_key}"
+    try:
+        if (await ledger.begin_effect(*where, key, BEGUN, True)).status == "done":
+            return True
+        await ledger.end_effect(*where, key, codec.encode(None))
+    except AIPError as error:
+        if isinstance(error, Fenced):
+            turn.cell.fence_out(turn.activation, error)
+        return error
+    return False
+
+
+def unlisted(tools: Sequence[str], patterns: Sequence[str] | None) -> list[str]:
+    """The tools that a plan with these patterns does not let run twice."""
+    return [] if patterns is None else [one for one in tools if not _matches(one, patterns)]
+
+
 def _matches(tool: str, patterns: Sequence[str]) -> bool:
-    """The names of steps have `_` for all other signs."""
-    return any(fnmatchcase(re.sub(r"\W", "_", tool), re.sub(r"[^\w*]", "_", one)) for one in patterns)
+    """A tool may come by its own name, by that of its capability, or with `_` for all other signs."""
+    return any(fnmatchcase(_plain(tool), _plain(one)) for one in patterns)
+
+
+def _plain(name: str) -> str:
+    return re.sub(r"[^\w*]|_", "", name).lower()
 
 
 def _as_text(result: Any) -> str:
@@ -72,8 +118,8 @@ def _as_text(result: Any) -> str:
 def _would_repeat(tools: Sequence[str]) -> StepsDiverged:
     return StepsDiverged(
         f"the code has carried out {', '.join(tools)} by itself in an earlier attempt, and would do that again",
-        hint=f"carry out the model's calls in `ctx.effect` or `ctx.step`; if a repeat is harmless, add the tool to `{KEY}` "
-        "in the plan, and retry the work",
+        hint="carry out each call in a `ctx.effect` or `ctx.step` with the tool's name; if a repeat is harmless, "
+        f"add the tool to `{KEY}` in the plan, and retry the work",
     )
 
 

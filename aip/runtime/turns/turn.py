@@ -200,6 +200,10 @@ class CellTurn:
         return self.activation.kind.refuses_ungoverned
 
     @property
+    def repeated_tools(self) -> tuple[str, ...] | None:
+        return self.activation.kind.repeated_tools
+
+    @property
     def recording(self) -> Recorder | Player | None:
         """The recorder of this turn, or of the one that it is a part of."""
         return self.recorder

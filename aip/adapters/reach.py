@@ -1,0 +1,114 @@
+"""Finds what an author's code can reach by its names: closures, global variables, and the functions and containers in those.
+
+`shared_values.py` finds the values that records name by their order, and so follows only what is fixed. This search also follows
+what may differ between attempts. It ends at a tool, whose call passes the guard by itself, and leaves out the arguments of
+`bind_tools`, which only describes them to a model.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from types import CellType, CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+from ..agent import Agent
+from ..runtime.durable.introspection import CODES_MAX
+from .context_changes import attributes_of, form_of, is_authors
+from .shared_values import parts_with_code
+
+REACHED_MAX = 2_048  # Objects of one search, the nearest first.
+_LOADS = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_DEREF")
+_BY_NAME = frozenset({"getattr", "globals", "vars"})
+
+
+@dataclass(slots=True)
+class Reach:
+    objects: dict[int, Any] = field(default_factory=dict)  # By id.
+    words: set[str] = field(default_factory=set)  # The names and texts in the author's code.
+    # The global variables that this code names, each with the namespace of its module.
+    variables: dict[tuple[int, str], dict[str, Any]] = field(default_factory=dict)
+
+
+class _Names(NamedTuple):
+    variables: frozenset[str]
+    words: frozenset[str]
+
+
+def reach_of(holder: Any) -> Reach:
+    found, waiting = Reach({id(holder): holder}), deque([holder])
+    while waiting and len(found.objects) < REACHED_MAX:
+        if (one := waiting.popleft()) is holder or not is_tool(one):
+            for part in _parts(one, found):
+                if id(part) not in found.objects and form_of(type(part)) != "scalar":
+                    found.objects[id(part)] = part
+                    waiting.append(part)
+    return found
+
+
+def is_tool(value: Any) -> bool:
+    """Whether this is a tool of LangChain."""
+    return any(one.__name__ == "BaseTool" for one in type(value).__mro__)
+
+
+def _parts(value: Any, found: Reach) -> Iterator[Any]:
+    if isinstance(value, FunctionType) and is_authors(value.__module__):
+        yield from _named(value, found)
+    elif isinstance(value, dict | list | tuple):
+        yield from list(islice(value.values() if isinstance(value, dict) else value, REACHED_MAX))
+    elif isinstance(value, staticmethod | classmethod):
+        yield value.__func__
+    elif isinstance(value, type):
+        if is_authors(value.__module__) and not issubclass(value, Agent):
+            yield from (*vars(value).values(), *value.__bases__)
+    else:
+        yield from parts_with_code(value)
+        if form_of(type(value)) == "object":
+            yield from (type(value), *attributes_of(value).values())
+
+
+def _named(function: FunctionType, found: Reach) -> Iterator[Any]:
+    code, names = function.__code__, _names(function.__code__)
+    found.words |= names.words
+    yield from (*(function.__defaults__ or ()), getattr(function, "__wrapped__", None))
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        if name in names.variables and cell != CellType():
+            yield cell.cell_contents
+    is_dynamic = not _BY_NAME.isdisjoint(names.variables)
+    spaces = [
+        (function.__globals__, names.variables.difference(code.co_freevars), "globals" in names.variables)
+    ]
+    seen = {id(function.__globals__)}
+    while spaces:
+        space, wanted, is_whole = spaces.pop()
+        for name in list(space) if is_whole else wanted:
+            if isinstance(value := space.get(name), ModuleType):
+                if is_authors(value.__name__) and id(vars(value)) not in seen:
+                    seen.add(id(vars(value)))
+                    spaces.append((vars(value), names.words, is_dynamic))
+            elif name in space and not name.startswith("__"):
+                found.variables[id(space), name] = space
+                yield value
+
+
+@functools.lru_cache(CODES_MAX)
+def _names(code: CodeType) -> _Names:
+    variables, words, is_binding = set[str](), set(code.co_names), False
+    for one in dis.get_instructions(code):
+        if one.opname in _LOADS and not is_binding:
+            variables.add(one.argval)
+        is_binding = not one.opname.startswith("CALL") and (is_binding or one.argval == "bind_tools")
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            inner = _names(constant)
+            variables |= inner.variables
+            words |= inner.words
+        else:
+            words.update(
+                one for one in (constant if type(constant) is tuple else [constant]) if type(one) is str
+            )
+    return _Names(frozenset(variables), frozenset(words))
