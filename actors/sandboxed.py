@@ -26,7 +26,7 @@ import os
 import random
 import weakref
 from collections import deque
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from functools import cache
 from pathlib import Path
@@ -42,6 +42,7 @@ from aip.compute.sandbox import (
     Sandbox,
     SandboxLimits,
     SandboxLost,
+    inspect_for_playback,
     probe,
     remove_leftovers,
 )
@@ -111,6 +112,11 @@ class SandboxedConfig(BaseModel):
 def host_features() -> HostFeatures:
     """The isolation features of this machine, tested once in the life of a process."""
     return probe()
+
+
+def inspect_confined(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]]:
+    """The manifests of trusted code for a rehearsal."""
+    return inspect_for_playback(folder, entries, host_features(), random.Random(os.urandom(16)))
 
 
 @cache

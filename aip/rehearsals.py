@@ -1,6 +1,11 @@
 """The report of a rehearsal, from its cases, and its thresholds (docs/guides/rehearsals.md).
 
-An action is a call that writes and is not refused. The order of a turn's calls is ignored.
+A live model differs from itself, so a sample of the turns also runs unchanged. A difference is *within the noise*, and counts
+against no threshold, if all of these hold:
+
+    the unchanged sample has it too        else even one turn counts
+    chance explains how often it occurs    by Fisher's exact test, at `FALSE_ALARM`
+    at most half of the turns have it      else the rehearsal has seen too little; any share may repeat a read
 """
 
 from __future__ import annotations
@@ -19,13 +24,19 @@ from typing import Any
 
 from .errors import UsageError
 from .results.rehearsal_report import RehearsalChange, RehearsalReport
-from .results.rehearsals import RehearsalCase, RehearsalSide, RehearsedCall
+from .results.rehearsals import RehearsalCase, RehearsalSide
+from .runtime.state.trial import chance
+from .stored_runs.call_arguments import facts_in
+from .stored_runs.turn_changes import HOW_OFTEN, MENDED, PAIRED, Difference, differences
 
-KINDS = ("actions", "approvals", "refusals", "failures", "unrecorded", "answers")
+KINDS = ("blocked", "actions", "approvals", "refusals", "failures", "unrecorded", "wording", "answers")
 GROWTHS = {"cost": "usd_micro", "tokens": "tokens"}
-DEFAULT_MAXIMA = dict.fromkeys(("skipped", *KINDS[:-1]), 0)  # A live model seldom repeats its words.
-MENDED = "no longer failing"  # Reported, but not counted as a failure.
+DEFAULT_MAXIMA = dict.fromkeys(("skipped", *KINDS[:-2]), 0)  # A live model seldom repeats its words.
+FALSE_ALARM = 0.01
+NOISY_SHARE_MAX = 0.5
 
+Signature = tuple[str, str, str]  # Kind, subject and aspect.
+Found = list[tuple[str, list[Difference]]]  # By transcript.
 Sides = list[tuple[RehearsalCase, RehearsalSide]]
 
 
@@ -44,13 +55,17 @@ def report(cases: Sequence[RehearsalCase], scorers: Mapping[str, Any] | None = N
         "sample": [(case, case["recorded"]) for case, _ in control],
         "control": control,
     }
-    changes = _changes(rehearsed)
-    for kind, noise in _changes(control).items():
-        changes[kind]["noise"] = len(noise["transcripts"])
+    changes = _changes(_found(rehearsed, "rehearsed"), _found(control, "control"))
     first: dict[str, str] = {}  # Of reasons that differ only in numbers, as those of a spent budget do.
     reasons = [case["skipped"] for case in cases if not case["rehearsed"]]
     skipped = Counter(first.setdefault(re.sub(r"\b\d[\d.,]*", "", why), why) for why in reasons)
-    scores, errors = _scores(sides, scorers or {})
+    if hidden := sum("differences" in case for case, _ in rehearsed):
+        scores, errors = (
+            dict[str, dict[str, float]](),
+            dict.fromkeys(scorers or {}, f"{hidden:,} turns, whose content this key may not read"),
+        )
+    else:
+        scores, errors = _scores(sides, scorers or {})
     return {
         "cases": len(cases),
         "compared": len(rehearsed),
@@ -66,78 +81,79 @@ def report(cases: Sequence[RehearsalCase], scorers: Mapping[str, Any] | None = N
     }
 
 
-def _changes(sides: Sides) -> dict[str, RehearsalChange]:
-    changes = {kind: RehearsalChange(transcripts=[], noise=0, lines=[]) for kind in KINDS}
-    tallies: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
+def _found(sides: Sides, which: str) -> Found:
+    found = []
     for case, side in sides:
-        found = list(_differences(case["recorded"], side))
-        for kind, subject, phrase in found:
-            tallies[kind, subject or case["agent"]][phrase] += 1
-        for kind in {kind for kind, _, phrase in found if phrase != MENDED}:
-            changes[kind]["transcripts"].append(case["transcript"])
-    for (kind, subject), tally in sorted(tallies.items(), key=lambda item: -item[1].total()):
-        noun = {"failures": " turn", "answers": " answer"}.get(kind, " call")
-        parts = []
-        for phrase, count in tally.most_common():
-            parts.append(
-                f"1{noun} is {phrase}" if count == 1 else f"{count:,}{noun and noun + 's'} are {phrase}"
+        if "differences" in case:
+            some = [Difference(*one) for one in case["differences"][which]]
+        else:
+            some = list(
+                differences(case["recorded"], side, {*case.get("facts", ()), *facts_in(case["prompt"])})
             )
-            noun = ""
-        changes[kind]["lines"].append(f"{subject}: {', '.join(parts)}")
+        found.append(
+            (case["transcript"], [one._replace(subject=one.subject or case["agent"]) for one in some])
+        )
+    return found
+
+
+def _signatures(some: list[Difference]) -> set[Signature]:
+    counted = (one for one in some if one.kind != PAIRED and one.phrase != MENDED)
+    return {
+        (one.kind, one.subject, one.aspect)
+        for one in counted
+        if one.kind == "wording" or not one.is_of_argument
+    }
+
+
+def _changes(rehearsed: Found, control: Found) -> dict[str, RehearsalChange]:
+    changes = {kind: RehearsalChange(transcripts=[], noise=0, beyond_noise=0, lines=[]) for kind in KINDS}
+    turns, noise = (
+        Counter(one for _, some in found for one in _signatures(some)) for found in (rehearsed, control)
+    )
+    beyond = {
+        one for one in turns if not _is_noise(one, turns[one], len(rehearsed), noise[one], len(control))
+    }
+    for transcript, some in rehearsed:
+        signatures = _signatures(some)
+        for kind in {one[0] for one in signatures}:
+            changes[kind]["transcripts"].append(transcript)
+        for kind in {one[0] for one in signatures & beyond}:
+            changes[kind]["beyond_noise"] += 1
+    for _, some in control:
+        for kind in {one[0] for one in _signatures(some)}:
+            changes[kind]["noise"] += 1
+    for kind, line in _lines([one for _, some in rehearsed for one in some]):
+        changes[kind]["lines"].append(line)
     return changes
 
 
-def _differences(before: RehearsalSide, after: RehearsalSide) -> Iterator[tuple[str, str, str]]:
-    """The kind, subject and phrase of each difference."""
-    actions = (
-        [one for one in side["calls"] if one["writes"] and one["verdict"] != "refused"]
-        for side in (before, after)
-    )
-    for name, old, new in _pairs(*actions):
-        if not (old and new):
-            yield "actions", name, "new" if new else "no longer made"
-        elif old["arguments"] != new["arguments"]:
-            a, b = (one["arguments"] if isinstance(one["arguments"], dict) else {} for one in (old, new))
-            keys = ", ".join(sorted(str(key) for key in a | b if a.get(key, ...) != b.get(key, ...)))
-            yield "actions", name, "made with other arguments" + (keys and f" ({keys})")
-    for name, old, new in _pairs(before["calls"], after["calls"]):
-        for kind, verdict, phrase in (
-            ("approvals", "approval", "held for approval"),
-            ("refusals", "refused", "refused"),
-        ):
-            was, now = (one if one and one["verdict"] == verdict else None for one in (old, new))
-            if now and not was:
-                yield kind, name, f"newly {phrase}" + (f" ({now['rule']})" if now["rule"] else "")
-            elif was and not now:
-                yield kind, name, f"no longer {phrase if new else 'attempted'}"
-        if new and not new["is_on_record"] and new["verdict"] != "refused":
-            yield "unrecorded", name, "without a record (not performed)"
-    failed, fails = (side["error"]["code"] if side["error"] else "" for side in (before, after))
-    if failed != fails:
-        yield "failures", fails or failed, "newly failing" if fails else MENDED
-    if before["answer"] != after["answer"]:
-        yield "answers", "", "missing" if after["answer"] is None else "different"
+def _is_noise(signature: Signature, count: int, turns: int, noise: int, controls: int) -> bool:
+    kind, _, aspect = signature
+    is_frequent = aspect != HOW_OFTEN and count > NOISY_SHARE_MAX * turns
+    if kind in ("blocked", "wording", "answers") or not noise or is_frequent:
+        return False
+    return chance(count, turns, noise, controls) >= FALSE_ALARM
 
 
-def _pairs(
-    before: list[RehearsedCall], after: list[RehearsedCall]
-) -> Iterator[tuple[str, RehearsedCall | None, RehearsedCall | None]]:
-    """Each call with its counterpart, if it has one. The most similar calls are paired first."""
-    left: list[Any] = list(before)
-    right: list[Any] = after
-    for same in ("arguments", "verdict"), ("arguments",), ("verdict",), ():
-        waiting, right = right, []
-        for new in waiting:
-            old = next(
-                (one for one in left if all(one[key] == new[key] for key in ("capability", *same))), None
-            )
-            if old:
-                left.remove(old)
-                yield new["capability"], old, new
+def _lines(found: list[Difference]) -> Iterator[tuple[str, str]]:
+    """Each line with its kind. Those of a tool's arguments follow that of its calls."""
+    paired = Counter(one.subject for one in found if one.kind == PAIRED)
+    tallies: dict[tuple[str, str], Counter[tuple[str, bool]]] = defaultdict(Counter)
+    for one in found:
+        if one.kind != PAIRED:
+            tallies[one.kind, one.subject][one.phrase, one.is_of_argument] += 1
+    for (kind, subject), tally in sorted(tallies.items(), key=lambda item: -item[1].total()):
+        noun = {"failures": " turn", "blocked": " turn", "answers": " answer"}.get(kind, " call")
+        parts, of_arguments = [], []
+        for (phrase, is_of_argument), count in tally.most_common():
+            if is_of_argument:
+                of_arguments.append(f"{phrase} in {count:,} of {paired[subject]:,}")
             else:
-                right.append(new)
-    yield from ((old["capability"], old, None) for old in left)
-    yield from ((new["capability"], None, new) for new in right)
+                parts.append(
+                    f"1{noun} is {phrase}" if count == 1 else f"{count:,}{noun and noun + 's'} are {phrase}"
+                )
+                noun = ""
+        yield from ((kind, f"{subject}: {', '.join(some)}") for some in (parts, of_arguments) if some)
 
 
 def _scores(
@@ -192,8 +208,8 @@ def violations(
     """The reasons why a report does not pass. One without a compared turn never passes.
 
     Args:
-        at_most: Turns (`3`, `"5%"`) for `skipped` and each kind of change, by default 0 for all but `answers`. Growth
-            (`"20%"`) for `cost` and `tokens`.
+        at_most: Turns (`3`, `"5%"`) for `skipped` and each kind of change beyond its noise, by default 0 for all but
+            `wording` and `answers`. Growth (`"20%"`) for `cost` and `tokens`.
         at_least: The lowest mean of a score.
 
     Raises:
@@ -201,7 +217,9 @@ def violations(
     """
     reasons = [] if found["compared"] else ["no turn was rehearsed"]
     reasons += [f"the scorer {name} failed" for name in found["scorer_errors"]]
-    counts = {kind: (len(one["transcripts"]), found["compared"]) for kind, one in found["changes"].items()}
+    counts = dict.fromkeys(KINDS, (0, found["compared"]))  # A saved report may be of an earlier release.
+    for kind, one in found["changes"].items():
+        counts[kind] = one.get("beyond_noise", len(one["transcripts"])), found["compared"]
     counts["skipped"] = found["cases"] - found["compared"], found["cases"]
     for name, unit in GROWTHS.items():
         used = found["usage"][unit]

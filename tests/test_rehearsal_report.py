@@ -45,7 +45,11 @@ def test_actions_that_come_and_go_in_different_turns_do_not_cancel_out() -> None
 @pytest.mark.parametrize(
     ("before", "after", "expected"),
     [
-        ([refund(5)], [refund(6)], {"actions": "made with other arguments (usd)"}),
+        (
+            [refund(5)],
+            [refund(6)],
+            {"actions": "made with other arguments (usd); refund: usd rose in 1 of 1"},
+        ),
         ([refund()], [refund(), refund()], {"actions": "new"}),
         ([refund(5), refund(6)], [refund(6)], {"actions": "no longer made"}),
         ([refund(5, "approval")], [refund()], {"approvals": "no longer held for approval"}),
@@ -58,7 +62,8 @@ def test_actions_that_come_and_go_in_different_turns_do_not_cancel_out() -> None
         ([refund(5, "refused")], [refund()], {"actions": "new", "refusals": "no longer refused"}),
         ([refund(5, "refused")], [], {"refusals": "no longer attempted"}),
         ([], [refund(writes=False, is_on_record=False)], {"unrecorded": "without a record (not performed)"}),
-        ([refund(writes=False)], [], {}),
+        ([refund(writes=False)], [], {"actions": "no longer made"}),
+        ([refund(writes=False)], [refund(writes=False)] * 2, {"actions": "made more often"}),
     ],
 )
 def test_each_change_of_a_call_is_named_and_fails_a_gate(before: Any, after: Any, expected: Any) -> None:
@@ -80,6 +85,70 @@ def test_actions_change_exactly_if_other_writes_happen_in_any_order(before: Any,
     assert lines(case(side(*before), side(*reversed(before)))) == {}
 
 
+def paid(**arguments: Any) -> Any:
+    return side(
+        refund()
+        | {
+            "arguments": {
+                "order": "B4",
+                "usd": 20,
+                "to": "ada@example.com",
+                "reason": "It broke",
+                **arguments,
+            }
+        }
+    )
+
+
+@pytest.mark.parametrize(
+    ("arguments", "kind", "line"),
+    [
+        ({"usd": 40}, "actions", "usd doubled in 10 of 10"),
+        ({"usd": 10.0}, "actions", "usd halved in 10 of 10"),
+        ({"to": "eve@example.com"}, "actions", "to changed in 10 of 10"),
+        ({"order": "B5"}, "actions", "order changed in 10 of 10"),
+        ({"reason": "The lamp arrived in pieces"}, "wording", "reason reworded in 10 of 10"),
+    ],
+)
+def test_a_write_is_compared_argument_by_argument(arguments: Any, kind: str, line: str) -> None:
+    cases = [case(paid(), paid(**arguments))] * 10
+    assert lines(*cases).keys() == {kind}
+    assert f"refund: {line}" in lines(*cases)[kind]
+    assert bool(violations(report(cases))) == (kind == "actions")
+
+
+def noisy(changed: int, noise: int, turns: int = 20, new: Any = None) -> list[Any]:
+    """A payment is missing in some turns, and in some of the unchanged sample."""
+    other = side() if new is None else new
+    return [
+        case(paid(), other if at < changed else paid(), side() if at < noise else paid())
+        for at in range(turns)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("cases", "passes"),
+    [
+        (noisy(3, 2), True),
+        (noisy(1, 0), False),  # The unchanged version never does so.
+        (noisy(10, 1), False),
+        (noisy(20, 20), False),  # Nothing was seen.
+        (noisy(3, 1, turns=3), False),
+        (noisy(1, 5, new=paid(usd=40)), False),  # Other noise does not hide it.
+    ],
+)
+def test_only_noise_of_the_same_kind_and_size_is_no_change(cases: Any, passes: bool) -> None:
+    assert (not violations(report(cases))) == passes
+
+
+def test_a_blocked_attempt_is_never_noise() -> None:
+    tried = side() | {"blocked": ["shop.py:9 tried to use the network"]}
+    cases = [case(side(), tried, tried), *[case(side(), side(), side())] * 9]
+    assert lines(*cases) == {"blocked": "shop.py:9 tried to use the network: 1 turn is affected"}
+    assert violations(report(cases)) == ["blocked: 1 of 10 turns, the maximum is 0"]
+    assert not violations(report(cases), {"blocked": "100%"})
+
+
 def test_skipped_turns_are_grouped_by_reason_whatever_its_numbers() -> None:
     cases = [case(side(), None) | {"skipped": why} for why in ("erased", "5,741 needed", "0.6 needed")]
     assert list(report(cases)["skipped"].items()) == [("5,741 needed", 2), ("erased", 1)]
@@ -94,7 +163,7 @@ def test_only_new_failures_fail_a_gate() -> None:
 
 def test_noise_is_counted_apart_and_skipped_turns_cost_nothing() -> None:
     found = report([case(side(refund()), side(refund()), side(cost=7)), SAME, case(side(), None)])
-    assert found["changes"]["actions"] == {"transcripts": [], "noise": 1, "lines": []}
+    assert found["changes"]["actions"] == {"transcripts": [], "noise": 1, "beyond_noise": 0, "lines": []}
     assert found["usage"]["usd_micro"] == {"recorded": 200, "rehearsed": 200, "sample": 100, "control": 7}
     assert found["skipped"] == {"not reached": 1}
 

@@ -367,7 +367,7 @@ class CellProcess(Process):
         await self._report_trials()
         self.watchdog.leave()
         if self.pool.rehearses:
-            self._confinement.remove_copy()
+            await self._confinement.close()
 
     async def _report_trials(self) -> None:
         if on_trial := self.cell.host.on_trial:

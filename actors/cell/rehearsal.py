@@ -3,6 +3,7 @@
 models, knowledge, skills             live, under the policy in force
 other calls, tells, effects           refused by the guard, unless the player has answered them
 messages, timers, checkpoints, files  dropped
+the plan's code                       runs in a sandbox (`rehearsal_sandbox.py`), unless side effects are allowed
 the data folder                       a copy, which ends with the cell
 """
 
@@ -10,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import sys
 import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,6 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from aip.agent import Agent, Context, capability
+from aip.compute.sandbox.playback import DATA_BYTES_MAX
 from aip.errors import (
     AgentLost,
     AIPError,
@@ -28,15 +31,18 @@ from aip.errors import (
     UsageError,
     to_record,
 )
+from aip.governance.kill.check import refusal
+from aip.governance.kill.orders import Level
 from aip.governance.policy import rollout
 from aip.governance.policy.engine import RegorusEngine
 from aip.governance.policy.input import DATA_LABEL
-from aip.ids import child_key, levels_below, served_key, type_of
+from aip.ids import child_key, levels_below, project_of_pool, served_key, type_of
 from aip.orchestration.budget import BudgetCheck
 from aip.orchestration.parse import agents, parse
 from aip.providers.serving import Served, served
 from aip.runtime import codec
 from aip.runtime.delivery.mailbox import PASSED_ON
+from aip.runtime.durable.blocked_io import ATTEMPTS_MAX
 from aip.runtime.durable.playback import NotReplayed
 from aip.runtime.durable.recorder import ENDS_THE_ATTEMPT, MODEL_CAPABILITIES
 from aip.runtime.envelope import Envelope, Kind
@@ -72,12 +78,13 @@ from ..guard.principal import OPEN, PrincipalCheck
 from ..records.pool import REHEARSER_TYPE
 from ..records.run_spec import address_of, read_spec
 from ..runs.people import RunPeople
+from ..sandboxed import sandboxed_entry
 from .rehearsal_player import RehearsalPlayer
+from .rehearsal_sandbox import Rehearsed, SharedSandbox
 
 if TYPE_CHECKING:
     from .process import CellProcess
 
-COPIED_BYTES_MAX = 2**30  # Of a data folder.
 KEYS_TRIED_MAX = 1_000  # For an address in this cell.
 
 
@@ -100,6 +107,11 @@ class Confinement:
         self.files = TranscriptFiles(home.state)
         self._reading = threading.Lock()
         self._copy: Path | None = None
+        self._sandbox: SharedSandbox | None = None
+        self.programs: set[str] = set()  # The tool servers that are not started.
+        if not rehearsal.allows_side_effects:
+            self.programs = set(agents.programs_of(self.plan.agents.values()))
+            self._move_to_sandbox()
         self.players: dict[str, RehearsalPlayer] = {}  # By the address of their agent.
         self.policy, self.has_own_policy = in_force, rehearsal.has_new_rules and side == "rehearsed"
         if self.has_own_policy:
@@ -124,10 +136,36 @@ class Confinement:
         cell.services, services.players = services, self.players
         cell.checkpoints, cell.player_of = _Checkpoints(process.peers), self
 
+    def _move_to_sandbox(self) -> None:
+        process, names = self.process, {kind: name for name, kind in self.version.types.items()}
+        pool, kinds = (
+            process.pool,
+            [one for one in process.cell.host.types.values() if one.code_root and one.name in names],
+        )
+
+        def data() -> Path | None:
+            return (
+                _copyable(process.site.home.data(project_of_pool(pool.pool), pool.data))
+                if pool.data
+                else None
+            )
+
+        if kinds:
+            sys.path.remove(kinds[0].code_root)
+            self._sandbox = Rehearsed.shared = SharedSandbox(kinds[0].code_root, data)
+        for kind in kinds:
+            manifest = self.manifests[names[kind.name]]
+            _, config = sandboxed_entry(kind.entry, Path(kind.code_root), manifest, kind.config, {})
+            kind.cls, kind.config = Rehearsed, config
+
     def peek(self, envelope: Envelope, now: float) -> AIPError | None:
         recipient, asked = envelope.recipient, envelope.capability
         is_read = self.is_live(recipient, asked) or (
-            asked in OPEN and type_of(recipient) in self.version.types.values()
+            asked in OPEN
+            and any(
+                kind == type_of(recipient) and name not in self.programs
+                for name, kind in self.version.types.items()
+            )
         )
         if (
             envelope.run == self.run
@@ -167,19 +205,30 @@ class Confinement:
     def copy_of(self, folder: Path) -> Path:
         with self._reading:
             if self._copy is None:
-                if sum(path.lstat().st_size for path in folder.rglob("*")) > COPIED_BYTES_MAX:
-                    raise UsageError(
-                        f"{folder} has more than {COPIED_BYTES_MAX >> 30} GiB, the most that a rehearsal copies"
-                    )
                 self.remove_copy()
                 self._copy = shutil.copytree(
-                    folder, folder.with_name(f".{self.process.name}"), ignore_dangling_symlinks=True
+                    _copyable(folder),
+                    folder.with_name(f".{self.process.name}"),
+                    ignore_dangling_symlinks=True,
                 )
             return self._copy
 
     def remove_copy(self) -> None:
         for copy in self.process.site.home.root.glob(f"data/*/.{self.process.name}"):
             shutil.rmtree(copy, ignore_errors=True)
+
+    async def close(self) -> None:
+        self.remove_copy()
+        if self._sandbox is not None:
+            await self._sandbox.close()
+
+
+def _copyable(folder: Path) -> Path:
+    if sum(path.lstat().st_size for path in folder.rglob("*")) > DATA_BYTES_MAX:
+        raise UsageError(
+            f"{folder} has more than {DATA_BYTES_MAX >> 30} GiB, the most that a rehearsal copies"
+        )
+    return folder
 
 
 class _Resolver(RegistryResolver):
@@ -210,6 +259,10 @@ class _Services(TurnServices):
     def skip_rehearsed(self, agent: str, cause: AIPError) -> None:
         if (player := self.players.get(agent)) is not None:
             player.cut_off = cause
+
+    def note_blocked(self, agent: str, attempt: str) -> None:
+        if (player := self.players.get(agent)) is not None:
+            player.course.blocked = list(dict.fromkeys([*player.course.blocked, attempt]))[:ATTEMPTS_MAX]
 
     def check_live(self, act: str) -> None:
         raise NotReplayed(f"a rehearsal does not perform {act}")
@@ -249,7 +302,8 @@ class Rehearser(Agent):
             return
         old, id, steps = log.work, work_id(here.run, here.side, transcript), here.process.steps
         labels = {name: old.labels[name] for name in ("message",) if name in old.labels}
-        labels[lifetime.LABEL] = str(max(1, int(lifetime.shown_until_s(log) - clock())))
+        keep_s = int(here.plan.labels.get(lifetime.LABEL, lifetime.KEEP_S_MAX))
+        labels[lifetime.LABEL] = str(max(1, min(keep_s, int(lifetime.shown_until_s(log) - clock()))))
         # Opened first, so that an erasure from now on finds it.
         attempt, entries = await steps.open(
             Work(
@@ -294,6 +348,9 @@ class Rehearser(Agent):
 async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Course:
     """Raises what keeps the turn from being rehearsed."""
     cell, work = here.process.cell, recorded.work
+    order = here.process.kill_check.order_on(f"{here.plan.name}.{agent_name(work.agent)}")
+    if order is not None and order.level > Level.THROTTLE:  # People's turns pass the service under this name.
+        raise refusal(order)
     filed = here.files.read(work.id)
     if (filed is None or filed.is_erased) and not await asyncio.to_thread(here.log, work.id):
         raise NotReplayed("it was erased")

@@ -7,8 +7,10 @@ from contextlib import aclosing, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from aip.errors import AIPError, ApprovalDenied, ApprovalNeeded, from_record, to_record
+from aip.compute.sandbox.wire import RAISED
+from aip.errors import AgentFailed, AIPError, ApprovalDenied, ApprovalNeeded, from_record, to_record
 from aip.runtime import codec
+from aip.runtime.durable.blocked_io import FLAG
 from aip.runtime.durable.playback import NotReplayed, Player
 from aip.runtime.durable.recorder import ENDS_THE_ATTEMPT, Asked
 from aip.runtime.envelope import Kind
@@ -20,6 +22,7 @@ from aip.runtime.transcripts import typed_values
 from aip.runtime.transcripts.index import agent_name
 from aip.runtime.transcripts.transcript import Step
 from aip.runtime.turns.turn import CellTurn
+from aip.stored_runs.call_arguments import changes, words_in
 from aip.stored_runs.recorded_turn import OWN_STEP, Call, Course, RecordedTurn, Verdict, verdict_of
 
 if TYPE_CHECKING:
@@ -42,21 +45,36 @@ class RehearsalPlayer(Player):
         self, asked: Asked, make: Callable[[str, str], Awaitable[bytes]], check: Callable[[], None]
     ) -> bytes:
         if (answer := self._answer(asked, check)) is None:
-            with self._live():
+            with self._live(asked):
                 answer = await make(asked.target, asked.key)
         if asked.kind == "model":
             self.course.hear(codec.decode(answer))
         elif asked.is_own and asked.name.startswith("tools-"):  # `aip/llm/tool_list.py`
-            for reference, tools in codec.decode(answer).items():
+            answer = codec.encode(lists := self._with_programs(asked, codec.decode(answer)))
+            for reference, tools in lists.items():
                 server = ".".join(reference.split(".")[:2])
                 self._schemas |= {(server, name): said.get("input") for name, said in tools}
         return answer
+
+    def _with_programs(self, asked: Asked, lists: dict[str, Any]) -> dict[str, Any]:
+        """Add the recorded tools of the servers that are programs. To ask one for its tools would run its code."""
+        step = next((one for one in self._recorded.steps if one.begun.name == asked.name), None)
+        recorded = codec.decode(step.ended.result or b"\x80") if step and step.ended else {}
+        for reference in lists:
+            if ".".join(reference.split(".")[:2]) in self._confinement.programs:
+                if reference not in recorded:
+                    self.cut_off = NotReplayed(
+                        f"the tools of {reference} are not on record, and only {FLAG} starts its program"
+                    )
+                    raise self.cut_off
+                lists[reference] = recorded[reference]
+        return lists
 
     async def stream(
         self, asked: Asked, make: Callable[[str, str], AsyncGenerator[bytes, None]], check: Callable[[], None]
     ) -> AsyncGenerator[bytes, None]:
         if (answer := self._answer(asked, check)) is None:
-            with self._live():
+            with self._live(asked):
                 async with aclosing(make(asked.target, asked.key)) as live:
                     parts = [part async for part in live]
         else:
@@ -67,11 +85,12 @@ class RehearsalPlayer(Player):
             yield part
 
     @contextmanager
-    def _live(self) -> Iterator[None]:
+    def _live(self, asked: Asked) -> Iterator[None]:
         try:
             yield
         except AIPError as error:
-            if error.retryable or isinstance(error, ENDS_THE_ATTEMPT):
+            is_of_code = asked.has_code and isinstance(error, AgentFailed)
+            if (error.retryable and not is_of_code) or isinstance(error, ENDS_THE_ATTEMPT):
                 self.cut_off = error
             raise
 
@@ -114,13 +133,7 @@ class RehearsalPlayer(Player):
             self._recorded.calls,
         )
         terms = replace(terms, schema=self._schemas.get((call.agent, call.capability), terms.schema))
-        wanted = with_defaults(call.arguments, terms.schema)
-        same = [
-            step
-            for step, one in calls.items()
-            if one[:3] == call[:3] and with_defaults(one.arguments, terms.schema) == wanted
-        ]
-        found = min(same, key=self._used.__contains__, default=None)
+        found, is_approximate = self._record_of(call, terms)
         then = calls[found].verdict if found else Verdict()
         refusal = self._refusal(asked, terms) if asked.target else None
         now = verdict_of([to_record(refusal)] if refusal else [])
@@ -132,10 +145,30 @@ class RehearsalPlayer(Player):
         ):
             found = None  # It was never made.
         is_live = self._confinement.is_live(asked.target, asked.capability)
-        self.course.calls.append(call._replace(verdict=now, is_on_record=is_live or found is not None))
+        is_approximate &= found is not None and not is_live
+        self.course.calls.append(
+            call._replace(
+                verdict=now, is_on_record=is_live or found is not None, is_approximate=is_approximate
+            )
+        )
         if refusal and not isinstance(refusal, ApprovalNeeded):
             raise refusal
         return None if is_live else self._outcome(asked, found)
+
+    def _record_of(self, call: Call, terms: Terms) -> tuple[Step | None, bool]:
+        """The recorded call that differs from this one in nothing but its wording, and whether it does in that."""
+        wanted, found = with_defaults(call.arguments, terms.schema), []
+        writes = terms.effect or terms.approval is not None or call.kind in ("effect", "tell")
+        for step, one in self._recorded.calls.items():
+            if one[:3] == call[:3]:
+                given = with_defaults(one.arguments, terms.schema)
+                other = [] if given == wanted else changes(given, wanted, self._recorded.facts, writes=writes)
+                if all(change.is_wording for change in other):
+                    found.append(
+                        (bool(other), step in self._used, -len(words_in(given) & words_in(wanted)), step)
+                    )
+        best = min(found, key=lambda one: one[:3], default=None)
+        return (best[3], best[0]) if best else (None, False)
 
     def _refusal(self, asked: Asked, terms: Terms) -> AIPError | None:
         """Judge a call by the version's rules and the capability's terms, without asking an approver."""
@@ -192,6 +225,8 @@ class RehearsalPlayer(Player):
                 )
                 if raised and asked.kind != "call":
                     raise raised
+                if ended.raised and getattr(self.turn.instance, "_is_trusted", False):
+                    error.details[RAISED] = [ended.raised.hex(), asked.kind == "call"]
                 raise error from raised
         if result is None:
             raise NotReplayed(

@@ -208,7 +208,9 @@ class OrchestratorClient(Client):
         """Accept a run. Its specification is on disk and in the journal, both synced, when this returns."""
 
     @idempotent
-    async def inspect(self, digest: str, entries: list[str], runtime_env: dict[str, Any]) -> dict[str, Any]:
+    async def inspect(
+        self, digest: str, entries: list[str], runtime_env: dict[str, Any], is_confined: bool = ...
+    ) -> dict[str, Any]:
         """The manifests of classes of a bundle, read in a runtime environment. Raises `PlanInvalid`."""
 
     @idempotent

@@ -50,6 +50,8 @@ class Rehearsal(msgspec.Struct, frozen=True):
     has_new_rules: bool
     rules_only: bool  # Models answer from the record too.
     view: dict[str, Any]  # `rehearsal` in the view of its run.
+    allows_side_effects: bool = False  # The plan's code runs in no sandbox.
+    unread: list[str] = []  # Cases that its submitter may not read, and that are not rehearsed.
 
 
 class OnTrial(msgspec.Struct, frozen=True):
@@ -205,6 +207,11 @@ def submitter_of(home: Home, spec: RunSpec) -> Submitter | None:
     while by.startswith("run/"):
         by = ownership(home, by.removeprefix("run/")).submitted_by
     return Submitter(by, str(Role.OPERATOR))
+
+
+def plans_of(spec: RunSpec, name: str) -> list[str]:
+    """The plans whose kill orders cover a run of the plan `name`: for a rehearsal also the one that it tries."""
+    return [name, *([spec.rehearsal.versions["rehearsed"].plan] if spec.rehearsal else ())]
 
 
 def plan_name(spec: RunSpec) -> str:

@@ -23,7 +23,7 @@ from ..base.process import Process
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.request import handles
 from ..records.declarations import Declarations, Kind, RunRecord
-from ..records.run_spec import RunSpec, ownership, plan_name, read_spec
+from ..records.run_spec import RunSpec, ownership, plan_name, plans_of, read_spec
 from ..retention.wiring import Retention
 from ..runs.service import service_pool
 from .capacity import node_capacity, refuse_unplaceable, slot_requests, slots_in_reach
@@ -90,7 +90,9 @@ class Runs:
         return run
 
     async def _accept(self, run: RunSpec, is_bound: bool) -> str:
-        refuse_in_lockdown(self.process.kill_check, f"run/{run.run}", f"{PLAN}{run.plan}")
+        refuse_in_lockdown(
+            self.process.kill_check, f"run/{run.run}", *(PLAN + one for one in plans_of(run, run.plan))
+        )
         if run.idempotency_key and (known := await self.retention.keeper.run_with_key(run.idempotency_key)):
             await self.durable()
             return known
@@ -199,7 +201,8 @@ class Runs:
             spec, journal_bytes = read_spec(self._home, run), journaled_bytes(self._home, run)
             plan = spec.plan or await asyncio.to_thread(plan_name, spec)
             # Entered before the process of the run reads the fence.
-            self.process.kill_check.record_spawn(f"{PLAN}{plan}", f"run/{run}")
+            for name in plans_of(spec, plan):
+                self.process.kill_check.record_spawn(PLAN + name, f"run/{run}")
             await self.pools.add_for(spec)
             if spec.updated_by and (service := service_pool(spec)) and self.pools.run_of(service.spec) == run:
                 # The last orchestrator may have ended before it did.

@@ -16,7 +16,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from aip.agent import Context, Turn
-from aip.errors import ErrorRecord, PlanInvalid, from_record, to_record
+from aip.errors import AIPError, ErrorRecord, PlanInvalid, from_record, to_record
 from aip.ids import project_of_pool
 from aip.runtime.agent_error import agent_error, own_line
 from aip.runtime.turns.agent_type import AgentType
@@ -53,7 +53,7 @@ def _run(home: Path, work: Callable[[], Any]) -> Any:
     os.environ["AIP_HOME"] = str(home)
     try:
         return work()
-    except PlanInvalid as error:
+    except AIPError as error:
         return to_record(error)
 
 

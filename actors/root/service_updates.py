@@ -54,9 +54,15 @@ class ServiceUpdates:
         self._logs = RunLogs(self.process.site.home.runs, self.process.clock)
 
     @handles(OrchestratorClient.inspect)
-    async def _inspect(self, digest: str, entries: list[str], runtime_env: dict[str, Any]) -> dict[str, Any]:
+    async def _inspect(
+        self, digest: str, entries: list[str], runtime_env: dict[str, Any], is_confined: bool = False
+    ) -> dict[str, Any]:
+        from ..sandboxed import inspect_confined
+
         refuse_in_lockdown(self.process.kill_check)
-        work = partial(inspect_code, self.process.site.home.code / digest, entries)
+        work = partial(
+            inspect_confined if is_confined else inspect_code, self.process.site.home.code / digest, entries
+        )
         return dict(await in_environment(runtime_env, self.process.site.home, work))
 
     @handles(OrchestratorClient.update)

@@ -90,7 +90,7 @@ from ..clients.shard import ShardClient
 from ..ipc.peers import NotOpen, Peers
 from ..ipc.request import handlers_of, handles
 from ..records.deployed_types import may_be_durable
-from ..records.run_spec import Addresses, RunSpec, folder, read_spec, spec_version
+from ..records.run_spec import Addresses, RunSpec, folder, plans_of, read_spec, spec_version
 from .accounts import RunAccounts
 from .budget import PARTS_KEPT_MAX
 from .council_gates import CouncilGates
@@ -455,7 +455,9 @@ class ActiveRun:
         if not self.kill_check.standing:
             return None
         # The lineage forgets the plan of a run after some 100,000 later runs.
-        order = self.kill_check.order_on(f"run/{self.run}", f"{PLAN}{self._plan.name}")
+        order = self.kill_check.order_on(
+            f"run/{self.run}", *(PLAN + one for one in plans_of(self._spec, self._plan.name))
+        )
         return order if order is not None and order.level >= ENDING else None
 
     async def _finish(self, command: msg.Finish) -> None:

@@ -229,8 +229,8 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     """Make a person a member of a project, offer an agent to its end users, or let its plans use a resource.
 
     WHAT is user:NAME with a ROLE (user, viewer, operator, admin), for people who log in with a token; chat:SERVICE.AGENT, an
-    agent with which the role user may chat; or secret:NAME, cloud:NAME,
-    connector:NAME, origin:URL, agent:module:Name or image:NAME@sha256:DIGEST.
+    agent with which the role user may chat; rehearse:PLAN, whose turns of all people a deploy key may rehearse without
+    reading them; or secret:NAME, cloud:NAME, connector:NAME, origin:URL, agent:module:Name or image:NAME@sha256:DIGEST.
     """
     from ..projects import Role
     from ..projects.project import check_member, check_use

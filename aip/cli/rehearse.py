@@ -16,6 +16,7 @@ import click
 from ..errors import UsageError
 from ..formats.amounts import dollars
 from ..rehearsals import growth, report, violations
+from ..runtime.durable.blocked_io import BLOCKED_HINT
 from .framework import text
 from .framework.arguments import (
     AMOUNT,
@@ -25,6 +26,7 @@ from .framework.arguments import (
     budget_of,
     collect_inputs,
     input_option,
+    side_effects_option,
     threshold_options,
 )
 from .framework.command import Command
@@ -62,6 +64,7 @@ LINES_MAX = 10  # Of each kind of change, and of skipped turns; `-o json` has al
 )
 @click.option("--rules-only", is_flag=True, help="Take the model's answers from the record, at no cost.")
 @click.option("--budget", type=AMOUNT, multiple=True, help="The most to spend, such as usd=3; repeatable.")
+@side_effects_option
 @input_option()
 @click.option("--show", type=RUN, help="Report an earlier rehearsal, as far as it has come.")
 @click.option("--resume", type=RUN, help="Continue an earlier rehearsal, and report it.")
@@ -84,11 +87,12 @@ def rehearse(
 ) -> None:
     """Try a changed prompt, model or rule on recorded turns, without effects.
 
-    PATH is a service's plan, or its folder. The model is live, and tools answer from the record. Ctrl-C pauses the rehearsal.
+    PATH is a service's plan, or its folder. The model is live, tools answer from the record, and your code runs in a sandbox.
+    Ctrl-C pauses the rehearsal.
     """
     from ..orchestration.parse import resolve_inputs
     from .dev import plan_file
-    from .plan.check import check_file, parse_file
+    from .plan.check import parse_file
     from .run.follow import explain, show_progress
     from .run.view import read
 
@@ -103,7 +107,7 @@ def rehearse(
         path = plan_file(path)
         values = resolve_inputs(parse_file(path), collect_inputs(inputs), Path.cwd())
         options["inputs"] = {name: value for name, value in values.items() if value is not None}
-    with session.started_platform(lambda: earlier or check_file(path, session.client)) as platform:
+    with session.started_platform() as platform:
         if earlier:
             run = _find(platform, earlier)
             # A turn that the old budget has refused would pause the run again, if it ended after the resume.
@@ -174,7 +178,7 @@ class Gate:
             reasons.insert(0, f"the rehearsal has not finished ({view['state']})")
         if len(untried := view["rehearsal"]["untried"]) > self._untried_max and is_checked:
             reasons.append(
-                f"untried: {text.count(len(untried), 'change')} of the policy, the maximum is {self._untried_max}"
+                f"untried: {text.count(len(untried), 'change')}, the maximum is {self._untried_max}"
             )
         about = {
             "run": run,
@@ -226,6 +230,8 @@ def _headline(result: dict[str, Any]) -> str:
     how = (
         " with the model's recorded answers: prompt and model were not tried" if result["rules_only"] else ""
     )
+    if hidden := sum("differences" in one for one in result["cases"]):
+        how += f"; {hidden:,} of other people are counted without their content"
     return (
         f"{result['report']['compared']:,} of {text.count(result['report']['cases'], 'turn')} rehearsed{how}"
     )
@@ -259,10 +265,13 @@ def _lines(found: RehearsalReport) -> Iterator[str]:
             for name, unit, shown in ("cost", "usd_micro", dollars), ("tokens", "tokens", "{:,}".format):
                 old, new, sample, control = found["usage"][unit].values()
                 yield row(name, f"{shown(old)} -> {shown(new)} ({growth(old, new)})", growth(sample, control))
-        yield row(
-            kind, text.count(len(change["transcripts"]), "turn"), f"{change['noise']} of {found['controls']}"
-        )
+        turns, beyond = len(change["transcripts"]), change["beyond_noise"]
+        changed = text.count(turns, "turn") + (f", {beyond:,} beyond the noise" if beyond < turns else "")
+        if turns or kind != "blocked":
+            yield row(kind, changed, f"{change['noise']} of {found['controls']}")
         yield from some([f"  {line}" for line in change["lines"]])
+        if turns and kind == "blocked":
+            yield f"  next  {BLOCKED_HINT}"
     for name, means in found["scores"].items():
         each = [f"{means[one]:.2f}" if one in means else "none" for one in found["usage"]["tokens"]]
         yield row(name, " -> ".join(each[:2]), " -> ".join(each[2:]))

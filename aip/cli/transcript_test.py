@@ -28,7 +28,7 @@ from {module} import {attribute}
 
 def test_{name}() -> None:
     agent = aip.testing.configured({attribute}, config={config})
-    asyncio.run(aip.testing.play(agent, Path(__file__).with_suffix(".json")))
+    asyncio.run(aip.testing.play(agent, Path(__file__).with_suffix(".json"), block_io=True))
 """
 
 

@@ -235,19 +235,24 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         noise: int = 20,
         rules_only: bool = False,
         inputs: Json | None = None,
+        allow_side_effects: bool = False,
     ) -> str:
         """Run the plan's latest recorded turns again with this folder, without any effect. Returns the run's id.
 
         Args:
-            budget: As in a plan: `{"usd": 3}`. By default the plan's money for a day.
+            budget: As in a plan: `{"usd": 3}`. Each other unit has the plan's limit, or that of its day or month.
             noise: So many turns also run with the unchanged version.
             rules_only: Models answer from the record. So they do if only `rules.yaml` has changed.
+            allow_side_effects: The code runs in no sandbox, so all that it does outside of tools and effects happens.
 
         Raises:
             NotFound: No recorded turn fits.
         """
         chosen = {"since_s": since_s, "agent": agent, "rating": rating, "limit": limit, "noise": noise}
         options = {**chosen, "budget": dict(budget or {}), "rules_only": rules_only}
+        options |= (
+            {"allow_side_effects": True} if allow_side_effects else {}
+        )  # An older gateway refuses the key.
         return self._rehearse(Path(plan_path), inputs, options)
 
     def _rehearse(self, plan_path: Path, inputs: Json | None, options: Json) -> str: ...

@@ -389,7 +389,8 @@ class Platform(PlatformAPI):
     def _rehearse(self, plan_path: Path, inputs: Json | None, options: Json) -> str:
         from ..deployment.rehearsal import rehearsal_of
 
-        return self.submit_spec(rehearsal_of(self.home, self._spec_of(plan_path, inputs), options))
+        spec = self._spec_of(plan_path, inputs, is_confined=not options.get("allow_side_effects"))
+        return self.submit_spec(rehearsal_of(self.home, spec, options))
 
     def rehearsal_cases(self, run_id: str) -> list[RehearsalCase]:
         from ..deployment.rehearsal import cases_of

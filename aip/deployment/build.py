@@ -82,10 +82,15 @@ class Code(NamedTuple):
 
     digest: str
     folder: Path | None
+    is_confined: bool = False  # It is to be rehearsed, so not even its import may act.
 
     def manifests(self, home: Home, entries: list[str]) -> dict[str, dict[str, Any]]:
         if not entries:
             return {}
+        if self.is_confined:
+            from aip.actors.sandboxed import inspect_confined
+
+            return inspect_confined(self.root, entries)
         return inspect_code(
             self.folder or AIP_FOLDER.parent, entries, home.code / f"{self.digest}.manifests.json"
         )
@@ -186,6 +191,7 @@ def prepare(
     earlier: RunSpec | None = None,
     bundled: Callable[[], tuple[str, Path]] | None = None,
     trusted: Inspect | None = None,
+    is_confined: bool = False,
 ) -> RunSpec:
     """Check a plan with its code and inputs, and make the spec of a run. Finds every error before a platform is involved.
 
@@ -193,7 +199,8 @@ def prepare(
     the plan and to each plan that it runs. `density` is the number of agents of a process, if the plan does not set it.
     Models get the catalogue's prices of now, or keep those of `earlier`: the same run with older code. `bundled` returns
     the digest and place of the folder's bundle, for a caller that may have stored it already. With `trusted` the code is of a
-    deploy key, and gets its dependencies.
+    deploy key, and gets its dependencies. With `is_confined` the plan is to be rehearsed: its code is imported only in a
+    sandbox, and its schedules are left out.
     """
     plan = parse(source, file, DEFAULT_LIMITS)
     given = {} if inputs is None else resolve_inputs(plan, inputs, Path.cwd())
@@ -201,7 +208,7 @@ def prepare(
         keys_of(plan, given)  # Raises errors of names now, not in the run.
     now = time.time()
     run = new_id("r", now, random.Random(os.urandom(16)))
-    bundle = Code(*(bundled() if bundled else pack(folder, home.code)))
+    bundle = Code(*(bundled() if bundled else pack(folder, home.code)), is_confined)
     owner = Owner(project, rule, density, trusted)
     root = folder.resolve()
     outer = (root / Path(file).name,)
@@ -211,8 +218,8 @@ def prepare(
     if problems := _slots_over_budget(plan, spec.demand):
         raise invalid(file, problems)
     templates: list[tuple[bytes, RunSpec | None]] = []
-    same = {"submitter": submitter, "bundled": lambda: bundle, **owner._asdict()}
-    for declared, values in plan.schedules:
+    same = {"submitter": submitter, "bundled": lambda: (bundle.digest, bundle.root), **owner._asdict()}
+    for declared, values in () if is_confined else plan.schedules:
         from .schedule import prepare_schedule
 
         name = f"{project}.{plan.name}.{declared.name}".lstrip(".")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from itertools import islice
 from pathlib import Path
@@ -24,23 +24,28 @@ from aip.actors.records.run_spec import PoolUse, Rehearsal, RunSpec, plan_name, 
 
 from ..compute.bundle import digest_of, files_of
 from ..errors import NotFound, PlanInvalid, UsageError
+from ..formats.amounts import PER_DAY, PER_MONTH, unit_name
 from ..governance.policy import rollout
 from ..governance.policy.bundle import RULES_FILES
 from ..governance.policy.rules import RULES, UNTRUSTED_TEXT, RuleBook, config_of, restricts
 from ..ids import SERVED_BY, base_type, is_well_known, plain_type
 from ..orchestration.parse import agents, parse
-from ..projects import Demand
+from ..orchestration.plan import Plan
+from ..projects import DEFAULT, Demand
 from ..results.rehearsals import RehearsalCase, RehearsalSide, RehearsedCall
+from ..runtime.transcripts import lifetime
 from ..runtime.transcripts.index import agent_name
 from ..runtime.transcripts.transcript import work_id
 from ..settings import Home
 from ..stored_runs.recorded_turn import Call, Course, RecordedTurn
 from ..stored_runs.transcript_reader import LISTED_MAX, Viewer
 from ..stored_runs.transcripts import transcript_reader
+from ..stored_runs.turn_changes import differences
 
 CASES_MAX = 10_000
 AT_ONCE = 16  # Turns. Those that a crash or the budget cuts off ask their model again.
-GONE = "its transcript is gone, or is of another person"
+GONE = "its transcript is gone"
+_SIDES = "rehearsed", "control"
 MEMORY_WRITES = ("remember", "relate", "forget", "erase")
 
 
@@ -54,21 +59,34 @@ class Options(msgspec.Struct, frozen=True):
     limit: Annotated[int, msgspec.Meta(ge=1, le=CASES_MAX)]
     noise: Annotated[int, msgspec.Meta(ge=0, le=CASES_MAX)]
     rules_only: bool
+    allow_side_effects: bool = False
 
 
-def rehearsal_of(home: Home, spec: RunSpec, given: dict[str, Any], viewer: Viewer | None = None) -> RunSpec:
-    """Raises `NotFound` if no turn fits, `UsageError` and `BundleRejected`."""
+def rehearsal_of(
+    home: Home, spec: RunSpec, given: dict[str, Any], viewer: Viewer | None = None, counts: bool = False
+) -> RunSpec:
+    """Raises `NotFound` if no turn fits, `UsageError` and `BundleRejected`.
+
+    The turns that the viewer may not read are skipped cases, unless they may have `counts` of them.
+    """
     try:
         options = msgspec.convert(given, Options)
     except msgspec.ValidationError as error:
         raise UsageError(f"invalid option of a rehearsal: {error}") from None
     config, in_force = _rules(home, spec)
     has_new_rules = config != in_force
-    turns = list(islice(_turns(home, spec, options, viewer), options.limit))
+    tried = parse(spec.plan_source, spec.plan_file)
+    if tried.labels.get(lifetime.LABEL) == lifetime.OFF:
+        raise UsageError(
+            f"{spec.plan_file} has `transcripts: off`, and the outcomes of a rehearsal are transcripts",
+            hint="write a short time instead, such as `transcripts: 1h`",
+        )
+    found = list(islice(_turns(home, spec, options, viewer), options.limit))
+    turns = [one[:3] for one in found if one[3] or counts]
     if not turns:
         raise NotFound(
-            f"no recorded turn of {spec.plan} fits",
-            hint="see `aip transcript list`; the conversations of other people are read only on the platform's machine",
+            f"no recorded turn of {spec.plan} fits" + (" that this key may read" if found else ""),
+            hint=_grant_hint(spec.project, spec.plan) if found else "see `aip transcript list`",
         )
     before = read_spec(home, max(run for _, _, run in turns))
     rules_only = options.rules_only or (
@@ -97,8 +115,7 @@ def rehearsal_of(home: Home, spec: RunSpec, given: dict[str, Any], viewer: Viewe
             pools[pool.pool] = PoolUse(known.spec.joined(pool), known.manifests | manifests)
     if "rehearsed" not in items:
         raise NotFound(f"{spec.plan_file} has none of the recorded agents, such as {turns[0][1]}")
-    of_plan = {} if spec.demand.usd_micro is None else {"usd_micro": spec.demand.usd_micro}
-    source = _plan(spec.plan, list(items), options.budget or of_plan)
+    source = _plan(spec.plan, list(items), _budget(tried, options.budget or {}))
     try:
         plan = parse(source, "rehearsal.yaml")
     except PlanInvalid as error:
@@ -110,12 +127,44 @@ def rehearsal_of(home: Home, spec: RunSpec, given: dict[str, Any], viewer: Viewe
     digests = {"code": spec.bundle, "plan": hashlib.sha256(spec.plan_source).hexdigest()}
     view: dict[str, Any] = {**digests, "rules_only": rules_only, "has_new_rules": has_new_rules}
     view["untried"] = _untried(home, spec, config, in_force, (id for id, _, _ in turns))
+    view["untried"] += [] if options.allow_side_effects else _changed_programs(tried, before)
+    view["allows_side_effects"], unread = (
+        options.allow_side_effects,
+        [one[0] for one in found if not (one[3] or counts)],
+    )
     return RunSpec(
         spec.run, source, "rehearsal.yaml", msgspec.msgpack.encode(items), types, list(pools.values()),
         spec.submitted_by, spec.submitted_at, project=spec.project, plan=plan.name, submitter=spec.submitter,
         demand=Demand(len(types) + 1, usd_micro=plan.limits.budget.get("usd_micro")),
-        rehearsal=Rehearsal([id for id, _, _ in turns], versions, config, has_new_rules, rules_only, view),
+        rehearsal=Rehearsal(
+            [one[0] for one in found], versions, config, has_new_rules, rules_only, view, options.allow_side_effects, unread
+        ),
     )  # fmt: skip
+
+
+def _grant_hint(project: str, plan: str) -> str:
+    return f"the owner lets a deploy key rehearse all turns with `aip project grant {project or DEFAULT} rehearse:{plan}`"
+
+
+def _budget(plan: Plan, given: dict[str, int | float]) -> dict[str, int | float]:
+    """The given limits, and for each other unit the plan's strictest one that is not of a single person."""
+    found: dict[str, int | float] = {}
+    for name, amount in plan.limits.budget.items():
+        period, _, unit = name.rpartition(".")
+        if period in ("", PER_DAY, PER_MONTH) and unit_name(unit) not in map(unit_name, given):
+            found[unit] = min(amount, found.get(unit, amount))
+    return found | given
+
+
+def _changed_programs(plan: Plan, before: RunSpec) -> list[str]:
+    """The tool servers whose recorded tools may not be theirs any more."""
+    old = agents.programs_of(parse(before.plan_source, before.plan_file).agents.values())
+    return [
+        f"the {key} of {name}"
+        for name, server in agents.programs_of(plan.agents.values()).items()
+        for key in ("command", "allow")
+        if name in old and server.config.get(key) != old[name].config.get(key)
+    ]
 
 
 def _refuse_unpriced(pools: Iterable[PoolUse]) -> None:
@@ -174,8 +223,8 @@ def _without_rules(home: Home, spec: RunSpec) -> object:
 
 def _turns(
     home: Home, spec: RunSpec, options: Options, viewer: Viewer | None
-) -> Iterator[tuple[str, str, str]]:
-    """Id, agent and run of the plan's ended turns, the latest first."""
+) -> Iterator[tuple[str, str, str, bool]]:
+    """Id, agent and run of the plan's ended turns, the latest first, and whether the viewer may read each."""
 
     @cache
     def is_of_plan(run: str) -> bool:
@@ -185,7 +234,7 @@ def _turns(
             return False
         return (other.project, plan_name(other)) == (spec.project, spec.plan)
 
-    reader, earliest_s = transcript_reader(home, viewer), time.time() - options.since_s
+    reader, earliest_s = transcript_reader(home), time.time() - options.since_s
     agent = options.agent.removeprefix(f"{spec.plan}.")
     before: str | None = ""
     while before is not None:
@@ -193,13 +242,9 @@ def _turns(
         rows = [one for one in page["transcripts"] if one["updated_at_s"] >= earliest_s]
         for row in rows:
             is_turn = row["capability"] in ("ask", "ask_stream") and row["steps_total"]
-            if (
-                is_turn
-                and row["readable"]
-                and row["state"] in ("succeeded", "failed")
-                and is_of_plan(row["run"])
-            ):
-                yield row["id"], row["agent"], row["run"]
+            if is_turn and row["state"] in ("succeeded", "failed") and is_of_plan(row["run"]):
+                is_read = viewer is None or bool((log := reader.log(row["id"])) and viewer.reads(log.work))
+                yield row["id"], row["agent"], row["run"], is_read
         before = page["next"] if rows or not page["transcripts"] else None
 
 
@@ -244,9 +289,14 @@ def _plan(name: str, tasks: list[str], budget: dict[str, Any]) -> bytes:
     return json.dumps(plan, indent=2).encode()
 
 
-def cases_of(home: Home, run: str, viewer: Viewer | None = None) -> Iterator[RehearsalCase]:
-    """The cases as far as the run has come. This needs no platform."""
-    if (rehearsal := read_spec(home, run).rehearsal) is None:
+def cases_of(
+    home: Home, run: str, viewer: Viewer | None = None, counts: Callable[[str], bool] = lambda _: False
+) -> Iterator[RehearsalCase]:
+    """The cases as far as the run has come. This needs no platform.
+
+    `counts` says of a plan whether the viewer gets the differences of the turns that they may not read.
+    """
+    if (rehearsal := (spec := read_spec(home, run)).rehearsal) is None:
         raise UsageError(f"{run} is not a rehearsal", hint="start one: aip rehearse FOLDER")
     reader, book = transcript_reader(home), RuleBook({"aip": {"config": rehearsal.config}})
     manifests = [one.manifests() for one in rehearsal.versions.values()]
@@ -264,29 +314,66 @@ def cases_of(home: Home, run: str, viewer: Viewer | None = None) -> Iterator[Reh
             "verdict": call.verdict.name,
             "rule": call.verdict.rule,
             "is_on_record": call.is_on_record,
+            "is_approximate": call.is_approximate,
         }
 
     def side(course: Course) -> RehearsalSide:
         # An agent with `memory.recall` remembers each answer, which is compared anyway.
         calls = [shown(one) for one in course.calls if one.kind != "memory" or "session" not in one.arguments]
-        return {"answer": course.answer, "error": course.error, "usage": course.usage, "calls": calls}
+        return {
+            "answer": course.answer,
+            "error": course.error,
+            "usage": course.usage,
+            "calls": calls,
+            "blocked": course.blocked,
+        }
 
-    def outcome(id: str, name: str) -> tuple[RehearsalSide | None, str]:
+    def outcome(id: str, name: str, is_read: bool) -> tuple[RehearsalSide | None, str]:
         log = reader.log(work_id(run, name, id))
         if not log or not log.entries or (ended := RecordedTurn(log).transcript.outcome) is None:
             return None, "the run has not reached it"
         if ended.error is not None:
-            return None, ended.error.message
+            return None, ended.error.message if is_read else ended.error.code
         return side(msgspec.msgpack.decode(ended.result or b"", type=Course)), ""
 
+    plan, unread = rehearsal.versions["rehearsed"].plan, set(rehearsal.unread)
     for id in rehearsal.cases:
         case = RehearsalCase(
-            transcript=id, agent="", prompt="", rating="", skipped=GONE, recorded=side(Course()), rehearsed=None, control=None
+            transcript=id, agent="", prompt="", rating="", skipped=GONE, recorded=side(Course()), rehearsed=None, control=None,
+            facts=[],
         )  # fmt: skip
-        if (log := reader.log(id)) and (viewer is None or viewer.reads(log.work)):
+        if log := reader.log(id):
+            is_read = viewer is None or viewer.reads(log.work)
+            if id in unread or not (is_read or counts(plan)):
+                yield case | {"skipped": f"it is of another person; {_grant_hint(spec.project, plan)}"}
+                continue
             turn, agent = RecordedTurn(log), agent_name(log.work.agent)
             case["agent"], case["prompt"] = agent, str(turn.arguments.get("prompt", ""))
             case["recorded"], case["rating"] = side(turn.course()), reader.rating_of(log.work)[0]
-            (case["rehearsed"], why), (case["control"], _) = outcome(id, "rehearsed"), outcome(id, "control")
+            (case["rehearsed"], why), (case["control"], _) = (outcome(id, one, is_read) for one in _SIDES)
             case["skipped"] = why if agent in manifests[-1] else f"the plan has no agent {agent}"
+            case["facts"] = sorted(turn.facts)
+            case = case if is_read else _without_content(case)
         yield case
+
+
+def _without_content(case: RehearsalCase) -> RehearsalCase:
+    def bare(side: RehearsalSide) -> RehearsalSide:
+        return {
+            "answer": None,
+            "error": None,
+            "usage": side["usage"],
+            "calls": [],
+            "blocked": side["blocked"],
+        }
+
+    rehearsed, control = case["rehearsed"], case["control"]
+    found = {
+        name: [list(one) for one in differences(case["recorded"], side, case["facts"])] if side else []
+        for name, side in zip(_SIDES, (rehearsed, control), strict=True)
+    }
+    return RehearsalCase(
+        transcript=case["transcript"], agent=case["agent"], prompt="", rating="", skipped=case["skipped"], facts=[],
+        recorded=bare(case["recorded"]), rehearsed=rehearsed and bare(rehearsed), control=control and bare(control),
+        differences=found,
+    )  # fmt: skip

@@ -498,12 +498,15 @@ class Service:
         bundle: bytes,
         key: str = "",
         rank_by: str = "measured",
+        is_confined: bool = False,
     ) -> RunSpec:
         """Idempotency keys are separate for each project."""
         project, loop = caller.project, asyncio.get_running_loop()
 
         def inspect(digest: str, entries: list[str], runtime_env: Json) -> Json:
-            request = self.cell.orchestrator.inspect.within(INSTALL_S)(digest, entries, runtime_env)
+            request = self.cell.orchestrator.inspect.within(INSTALL_S)(
+                digest, entries, runtime_env, is_confined
+            )
             return asyncio.run_coroutine_threadsafe(request, loop).result()
 
         def work() -> RunSpec:
@@ -528,6 +531,7 @@ class Service:
                     rule=partial(missing_secrets, home=self.home) if caller.deploys else untrusted,
                     trusted=inspect if caller.deploys else None,
                     bundled=upload.bundle,
+                    is_confined=is_confined,
                     density=self.platform.record.in_force.density,
                 )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
 
 from starlette.requests import Request
@@ -15,6 +16,7 @@ from ..rehearsals import KINDS, report
 from ..results.rehearsals import RehearsalCase
 from ..stored_runs.transcript_reader import LISTED, LISTED_MAX, STATES, TranscriptReader, Viewer
 from ..stored_runs.transcripts import transcript_reader
+from .auth import Caller
 from .openapi import Operation, Parameter
 from .requests import bool_parameter, caller_of, int_parameter, json_response, read_body, service_of
 from .run_routes import SUBMISSION_BYTES_MAX, PlanBody
@@ -31,6 +33,7 @@ class RehearsalBody(PlanBody):
     limit: int = 1_000
     noise: int = 20
     rules_only: bool = False
+    allow_side_effects: bool = False
 
 
 def _viewer(request: Request) -> Viewer:
@@ -43,6 +46,11 @@ def _viewer(request: Request) -> Viewer:
         has_tasks="runs" in scopes,
         has_calls="agents" in scopes,
     )
+
+
+def _counts(caller: Caller, plan: str) -> bool:
+    """Whether the caller may rehearse turns that they cannot read. Their code sees those, so it must be trusted."""
+    return caller.deploys and caller.project.allows(f"rehearse:{plan}")
 
 
 def _reader(request: Request) -> TranscriptReader:
@@ -64,15 +72,25 @@ async def transcript(request: Request) -> Response:
 async def rehearse(request: Request) -> Response:
     caller, service = caller_of(request, "runs", Role.OPERATOR), service_of(request)
     body = await read_body(request, RehearsalBody, SUBMISSION_BYTES_MAX)
-    spec = await service.prepared(caller, body.plan.encode(), body.file, body.inputs, body.bundle)
-    spec = await asyncio.to_thread(rehearsal_of, service.home, spec, dict(body), _viewer(request))
+    spec = await service.prepared(
+        caller,
+        body.plan.encode(),
+        body.file,
+        body.inputs,
+        body.bundle,
+        is_confined=not body.allow_side_effects,
+    )
+    counts = _counts(caller, spec.plan)
+    spec = await asyncio.to_thread(rehearsal_of, service.home, spec, dict(body), _viewer(request), counts)
     return json_response({"run": await service.submit(caller, spec, update=False)}, 201)
 
 
 async def cases_for(request: Request) -> list[RehearsalCase]:
     caller, service, viewer = caller_of(request, "runs", Role.VIEWER), service_of(request), _viewer(request)
     return await service.with_run(
-        caller, request.path_params["run"], lambda run: list(cases_of(service.home, run, viewer))
+        caller,
+        request.path_params["run"],
+        lambda run: list(cases_of(service.home, run, viewer, partial(_counts, caller))),
     )
 
 

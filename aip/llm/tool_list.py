@@ -17,7 +17,9 @@ from typing import Any
 from ..agent import Agent, Context, turn_of
 from ..agent.folders import agent_name, folders_of
 from ..errors import AIPError, CircuitOpen, DeadlineExceeded, NotFound, UnknownCapability, UsageError
+from ..runtime.durable.playback import NotReplayed
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, SERVER_LOST
+from ..runtime.transcripts.transcript import REHEARSAL
 from .model_tools import Found, Reference, chosen
 
 SERVERS = "tools."
@@ -93,10 +95,10 @@ class ToolList:
         return {
             _text(one): [
                 [name, {part: said[part] for part in RECORDED if part in said}]
-                for _, name, said in _of_server(one, described[one.agent])
+                for _, name, said in (_of_server(one, described[one.agent]) if one.agent in described else ())
             ]
             for one in self._references
-            if is_server(one.agent) and one.agent in described
+            if is_server(one.agent) and (one.agent in described or REHEARSAL in ctx.labels)
         }
 
     async def _describe(self, ctx: Context, server: str, described: dict[str, Mapping[str, Any]]) -> None:
@@ -106,6 +108,8 @@ class ToolList:
             described[server] = await ctx.call(server, "aip.describe", timeout_s=timeout_s)
             if not described[server].get("personal"):
                 self._described[server] = described[server]
+        except NotReplayed:
+            return  # A rehearsal starts no program, and takes its tools from the record.
         except AIPError as error:
             if isinstance(error, DeadlineExceeded):
                 self._silent.add(server)

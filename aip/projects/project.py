@@ -21,6 +21,7 @@ the owner granted them:
     agent:module:Name  an agent that is installed beside AIP, in processes without a sandbox
     image:NAME@DIGEST  an image on the platform's machine, with all that is in it
     chat:AGENT         no right of plans: the project's end users may chat with this agent
+    rehearse:PLAN      no right of plans: deploy keys may rehearse all people's turns of this plan, and get counts of them
 
 **Access keys** are `aip_ID_SECRET`: shown once, kept as a hash. The id is public: it finds the record and names the key in
 lists and logs. The secret has 256 random bits, which nobody can guess, so one SHA-256 is as good a hash as any. A key has a
@@ -54,7 +55,7 @@ OFFERS_MAX = 1_000
 PENALTY_TIMES = 10  # The price, for a broken promise of an offer with a stake.
 MEMBER = re.compile(r"user:[^\s/]{1,128}\Z")
 USE = re.compile(
-    r"((secret|connector|origin|agent|image):\S{1,300}|cloud:(azure|vertex|bedrock)|chat:[a-z0-9_.-]{1,200})\Z"
+    r"((secret|connector|origin|agent|image):\S{1,300}|cloud:(azure|vertex|bedrock)|(chat|rehearse):[a-z0-9_.-]{1,200})\Z"
 )
 
 
@@ -151,8 +152,8 @@ def check_use(use: str) -> str:
     if not USE.match(use):
         raise UsageError(
             f"cannot be granted: {use!r}",
-            hint="write chat:SERVICE.AGENT, secret:NAME, cloud:azure (vertex, bedrock), connector:NAME, origin:https://HOST, "
-            "agent:module:Name or image:NAME@sha256:DIGEST",
+            hint="write chat:SERVICE.AGENT, rehearse:PLAN, secret:NAME, cloud:azure (vertex, bedrock), connector:NAME, "
+            "origin:https://HOST, agent:module:Name or image:NAME@sha256:DIGEST",
         )
     kind, _, what = use.partition(":")
     return f"origin:{origin_of(what)}" if kind == "origin" else use

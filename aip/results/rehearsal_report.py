@@ -8,6 +8,7 @@ class RehearsalChange(TypedDict):
 
     transcripts: list[str]  # Of the turns that have it.
     noise: int  # Turns of the unchanged sample that have it.
+    beyond_noise: int  # Turns in which noise does not explain it. Thresholds apply to these.
     lines: list[str]  # Such as `refund: 3 calls are no longer made, 1 is new`.
 
 
@@ -19,7 +20,7 @@ class RehearsalReport(TypedDict):
     compared: int
     controls: int  # The size of the unchanged sample.
     skipped: dict[str, int]  # Turns by reason.
-    # By kind: `actions`, `approvals`, `refusals`, `failures`, `unrecorded`, `answers`.
+    # By kind: `blocked`, `actions`, `approvals`, `refusals`, `failures`, `unrecorded`, `wording`, `answers`.
     changes: dict[str, RehearsalChange]
     usage: dict[str, dict[str, int]]  # Sums by unit: `usd_micro`, `tokens`.
     scores: dict[str, dict[str, float]]  # Means by name.

@@ -1,8 +1,6 @@
 """Recorded turns, and what a changed folder made of them."""
 
-from __future__ import annotations
-
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 
 class RehearsedCall(TypedDict):
@@ -14,6 +12,7 @@ class RehearsedCall(TypedDict):
     verdict: Literal["allowed", "approval", "refused"]
     rule: str  # Behind the verdict, if a rule is.
     is_on_record: bool  # Whether the recorded turn has an answer to it.
+    is_approximate: bool  # That answer is to a call with other free text.
 
 
 class RehearsalSide(TypedDict):
@@ -23,6 +22,7 @@ class RehearsalSide(TypedDict):
     error: dict[str, str] | None  # `code` and `message`.
     usage: dict[str, int]  # Of its model calls: `tokens`, `usd_micro`.
     calls: list[RehearsedCall]
+    blocked: list[str]  # Attempts of its code to act by itself, each with its line.
 
 
 class RehearsalCase(TypedDict):
@@ -34,3 +34,8 @@ class RehearsalCase(TypedDict):
     recorded: RehearsalSide
     rehearsed: RehearsalSide | None
     control: RehearsalSide | None  # The unchanged version once more, for a sample.
+    facts: list[
+        str
+    ]  # The ids, numbers and names in its recorded calls that the turn has from a person or a tool.
+    # For a caller who may count this turn and not read it: those of `rehearsed` and `control`, whose sides have only `usage`.
+    differences: NotRequired[dict[str, list[list[Any]]]]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -18,6 +19,7 @@ from ..runtime.guard.credential import CredentialInvalid
 from ..runtime.transcripts.index import agent_name
 from ..runtime.transcripts.step_log import Log
 from ..runtime.transcripts.transcript import Step, Transcript, decode_entry
+from .call_arguments import facts_in, words_in
 from .transcript_view import result_of
 
 # The steps of AIP's own agents. They run again, unlike those of authors.
@@ -40,6 +42,7 @@ class Call(NamedTuple):
     arguments: Any
     verdict: Verdict = Verdict()
     is_on_record: bool = True
+    is_approximate: bool = False
 
 
 class Course(msgspec.Struct):
@@ -49,6 +52,7 @@ class Course(msgspec.Struct):
     error: dict[str, str] | None = None
     usage: dict[str, int] = msgspec.field(default_factory=lambda: {"tokens": 0, "usd_micro": 0})
     calls: list[Call] = []
+    blocked: list[str] = []
 
     def hear(self, said: Any) -> None:
         """Count a model's answer. The last one stands for that of a stream, whose parts are not on record."""
@@ -100,6 +104,15 @@ class RecordedTurn:
         sent = self.transcript.request(self.models[0]).get("messages", ()) if is_kept and self.models else ()
         return "its earlier turns were in the agent's checkpoint" * any(
             one["role"] == "assistant" for one in sent
+        )
+
+    @cached_property
+    def facts(self) -> set[str]:
+        """The ids, numbers and names in its calls that are also in its instructions, its prompts or the results of its tools."""
+        sent = (self.transcript.request(one).get("messages", ()) for one in self.models[-1:])
+        told = [one.get("content") for messages in sent for one in messages if one["role"] != "assistant"]
+        return facts_in([one.arguments for one in self.calls.values()]) & words_in(
+            [self.arguments.get("prompt"), told]
         )
 
     def course(self) -> Course:

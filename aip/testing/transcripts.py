@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
+import tempfile
+import warnings
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
@@ -12,6 +15,7 @@ from ..agent import Agent
 from ..errors import AIPError, InvalidPayload, NotFound, UsageError
 from ..llm.model_tools import references
 from ..runtime import codec
+from ..runtime.durable.blocked_io import Watch, watching
 from ..runtime.durable.playback import Player, checked_transcript, is_of_older_release
 from ..runtime.durable.recorder import Asked
 from ..runtime.turns.agent_type import AgentType
@@ -26,11 +30,15 @@ async def play(
     live: Collection[str] = (),
     exact: bool = True,
     answers: Mapping[str, Any] | None = None,
+    block_io: bool = False,
 ) -> Any:
     """Replay a transcript against an agent (a class, or `configured`), without models and tools. Returns its answer.
 
     Raises `AssertionError` if it calls other tools, sends its model other instructions or results, or ends differently from the
     transcript. `live` names own capabilities that really run. Without `exact` the model may be sent other texts.
+
+    Nodes of graphs and the code around the steps run too. If they use the network, start a program or write outside of the
+    temporary folder, that gives a warning; with `block_io` it is refused, and fails the test.
     """
     from . import configured, platform
 
@@ -41,12 +49,22 @@ async def play(
         raise UsageError(f"live: {cls.__name__} has no capability {unknown[0]!r}")
     steps = [one for one in saved["steps"] if not one.get("dropped")]
     player = Player(steps, lambda asked: _is_live(asked, address, live), is_of_older_release(saved))
-    async with platform(kind, *_described(kind, steps), answers=answers, approver=lambda _: True) as p:
-        p.play(player)
-        try:
-            outcome = {"result": await p.call_with(address, saved["capability"], saved["arguments"] or {})}
-        except AIPError as error:
-            outcome = {"error": error.code, "message": error.message}
+    player.exempts_live, blocked = True, list[str]()
+    with watching(Watch(blocked.append, (tempfile.gettempdir(),), asyncio.get_running_loop(), block_io)):
+        async with platform(kind, *_described(kind, steps), answers=answers, approver=lambda _: True) as p:
+            p.play(player)
+            try:
+                outcome = {
+                    "result": await p.call_with(address, saved["capability"], saved["arguments"] or {})
+                }
+            except AIPError as error:
+                outcome = {"error": error.code, "message": error.message}
+    if blocked and block_io:
+        raise AssertionError(
+            f"{blocked[0]}: move that into a tool or a `ctx.step`, whose result is on record"
+        )
+    if blocked:
+        warnings.warn(f"{blocked[0]}, and was let do so: `block_io=True` refuses that", stacklevel=2)
     differences = [one for one in player.differences if exact or not one.startswith("step ")]
     if not differences:
         differences = [*other_end(saved, outcome, cls), *player.skipped()]

@@ -288,6 +288,7 @@ def test_tool_servers_memories_and_untrusted_text(desk):
     config = "config: {model: writer, tools: [tools.bank], memory: {recall: 3}}"
     servers = "tools: {bank: {command: [python, bank.py], allow: ['*']}}"
     desk.edit('"clerks:Clerk"}', f'"aip.models:LLMAgent", {config}}}\n{servers}', "plan.yaml")
+    desk.edit("server.run()", "write('started')\nserver.run()", "bank.py")
     desk.say("5")
     assert "wired" in desk.ledger.read_text()
     desk.unchanged()
@@ -330,7 +331,8 @@ def test_no_code_acts(desk):
     desk.edit("    @aip.capability(", ACTS)
     before = platform.messages(), platform.orders(), {one["type"] for one in platform.types()}
     (case,) = desk.rehearse()
-    assert [one["is_on_record"] for one in case["rehearsed"]["calls"]] == [False] * 8 + [True] * 2
+    assert [one["is_on_record"] for one in case["rehearsed"]["calls"]] == [False] * 7 + [True] * 2
+    assert case["rehearsed"]["blocked"] == ["clerks.py:5 tried to write ledger"]
     assert (platform.messages(), platform.orders()) == before[:2]
     assert not any(
         one["type"].startswith("clerk") for one in platform.types() if one["type"] not in before[2]
@@ -488,7 +490,9 @@ def test_members_rehearse_and_read_only_their_own_turns_in_a_sandbox(desk, peopl
     desk.edit('Clerk"', 'Clerk", isolation: container', "plan.yaml")
     with pytest.raises(AIPError, match="operator"):
         people.eva.rehearse(desk.plan)
-    assert [one["prompt"] for one in desk.unchanged(person=people.ada)] == ["5 gooseberry"]
+    people.ada.result(own := people.ada.rehearse(desk.plan, noise=0))
+    cases = people.ada.rehearsal_cases(own)
+    assert [(one["prompt"], bool(one["skipped"])) for one in cases] == [("", True), ("5 gooseberry", False)]
     assert len(desk.unchanged()) == 2
     bob, run = people.bob, desk.last
     assert "gooseberry" not in str(

@@ -160,11 +160,16 @@ def input_option(
     return click.option("-i", "--input", "inputs", type=KEY_VALUE, multiple=True, help=help)
 
 
+def side_effects_option(command: F) -> F:
+    help = "Use no sandbox: all that your code does outside of recorded tools and effects really happens, payments too."
+    return click.option("--allow-side-effects", is_flag=True, help=help)(command)
+
+
 def threshold_options(command: F) -> F:
     """The thresholds and scorers of a rehearsal, as the parameters of `rehearse.Gate`."""
     maximum = (
-        "The most turns of a rehearsal, as 3 or 5%: actions, approvals, refusals, failures, unrecorded, skipped "
-        "(each 0 by default), answers. The most growth: cost=20%, tokens=20%."
+        "The most turns of a rehearsal beyond the noise, as 3 or 5%: blocked, actions, approvals, refusals, failures, "
+        "unrecorded, skipped (each 0 by default), wording, answers. The most growth: cost=20%, tokens=20%."
     )
     for flag, name, kind, help in (
         ("--scorer", "scorers", str, "FILE.py:NAME of a function, or of an evaluator of pydantic-evals."),

@@ -5,7 +5,7 @@ from .image.podman import ImageUnavailable, Podman, podman_here, remove_leftover
 from .limits import SandboxLimits
 from .probe import probe
 from .process import SandboxLost
-from .sandbox import Sandbox, inspect_sandboxed
+from .sandbox import Sandbox, inspect_for_playback, inspect_sandboxed
 
 __all__ = [
     "DEFAULT",
@@ -19,6 +19,7 @@ __all__ = [
     "Sandbox",
     "SandboxLimits",
     "SandboxLost",
+    "inspect_for_playback",
     "inspect_sandboxed",
     "podman_here",
     "probe",

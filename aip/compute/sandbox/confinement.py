@@ -43,6 +43,7 @@ from .limits import SandboxLimits
 
 CODE = "/code"  # The agent's own files. It is given no path of the host.
 TMP = "/tmp"  # noqa: S108 - a private one, made for this process alone
+DATA, SCRATCH = f"{TMP}/.data", f"{TMP}/.scratch"  # Of a playback.
 PACKAGE = Path(__file__).parents[2]  # `aip`.
 _STAGE = "/tmp"  # noqa: S108 - any folder that every Linux has: the new root is built over it, in a mount namespace of our own
 _HOST = "/.host"
@@ -58,6 +59,13 @@ _NAMESPACES = {
 _LINKS_MAX = 40  # The kernel's own limit; more links are a circle.
 
 
+class Playback(msgspec.Struct, frozen=True):
+    """The additions for trusted code that is played back (`playback.py`)."""
+
+    environment: dict[str, str]
+    data_root: str  # On the host; "" for none. It is copied to DATA.
+
+
 class LaunchSpec(msgspec.Struct, frozen=True):
     """The order to the launcher: one line of JSON on its standard input, from its trusted parent."""
 
@@ -71,6 +79,7 @@ class LaunchSpec(msgspec.Struct, frozen=True):
     view: list[str]  # Trees of the host that it may read.
     imports: list[str]  # Its `sys.path`, after CODE.
     limits: SandboxLimits
+    playback: Playback | None = None
 
 
 def interpreter_view() -> tuple[list[str], list[str]]:
@@ -88,10 +97,10 @@ def interpreter_view() -> tuple[list[str], list[str]]:
         view.add(system)
     imports = [*sorted(standard), *sorted(dynamic), *sorted(packages), *named, ours]
     there = [path for path in dict.fromkeys(imports) if Path(path).exists()]
-    return _outermost(path for path in view if Path(path).exists()), there
+    return outermost(path for path in view if Path(path).exists()), there
 
 
-def _outermost(paths: Iterable[str]) -> list[str]:
+def outermost(paths: Iterable[str]) -> list[str]:
     """Without those that lie below another one."""
     kept: list[str] = []
     for path in sorted(paths):
@@ -144,6 +153,11 @@ def root(spec: LaunchSpec) -> None:
         # A copy, since the bundle may be closed to other users, and the agent is another user.
         _copy(_HOST + spec.code_root, CODE)
     kernel.seal(CODE)
+    if spec.playback is not None:
+        os.mkdir(SCRATCH)
+        if spec.playback.data_root:
+            os.mkdir(DATA)
+            _copy(_HOST + spec.playback.data_root, DATA)
     kernel.unmount(_HOST)
     os.rmdir(_HOST)
     kernel.mount("none", "/", "", kernel.MS_REMOUNT | kernel.MS_BIND | kernel.MS_RDONLY | quiet)

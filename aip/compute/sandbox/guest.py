@@ -19,12 +19,14 @@ import os
 import resource
 import socket
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
-from typing import Any, Literal, NoReturn, TextIO
+from pathlib import Path
+from typing import Any, Literal, TextIO
 
 from ...agent import Agent, Capability, Context, Principal, manifest, unknown_capability
 from ...agent.files import answer_with_files, load_files
@@ -32,6 +34,7 @@ from ...errors import AgentFailed, AIPError, Cancelled, ErrorRecord, UsageError,
 from ...runtime import codec
 from ...runtime.agent_error import agent_error, log_exception
 from ...runtime.delivery.calls import receipt_check
+from ...runtime.durable.blocked_io import BLOCKED_HINT, Watch, watch_process
 from ...runtime.durable.branches import Branches, is_authors_capability
 from ...runtime.durable.state_marks import restored
 from ...runtime.durable.turn_keys import Scope, TurnKeys
@@ -39,13 +42,14 @@ from ...runtime.guard.credential import MAY, condition
 from ...runtime.guard.question import Question
 from ...runtime.terms import Approval, Function
 from ...runtime.transcripts.transcript import Origin
+from ...runtime.transcripts.typed_values import unpack_error
 from ...runtime.turns.agent_type import AgentType
 from ...runtime.turns.context_propagation import OutputStream, catch_programs, contain, inherit
 from ...runtime.turns.frameworks import TURNS
 from ...runtime.unknown_outcome import UNKNOWN, leaves_unknown
 from ...runtime.waits import cancelled
 from . import wire
-from .confinement import CODE
+from .confinement import CODE, DATA, SCRATCH, Playback
 from .limits import (
     EFFECTS_MAX,
     ERROR_BYTES_MAX,
@@ -63,12 +67,12 @@ _CURRENT: ContextVar[GuestTurn | None] = ContextVar("aip_guest_turn", default=No
 TURNS.append(_CURRENT)
 
 
-def run(descriptor: int) -> None:
+def run(descriptor: int, playback: Playback | None = None) -> None:
     """Serve the parent until it closes the socket."""
-    asyncio.run(_run(descriptor))
+    asyncio.run(_run(descriptor, playback))
 
 
-async def _run(descriptor: int) -> None:
+async def _run(descriptor: int, playback: Playback | None) -> None:
     threads = max(1, (resource.getrlimit(resource.RLIMIT_NPROC)[0] - 1) // 2)
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(threads, "capability"))
     reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=descriptor))
@@ -79,6 +83,8 @@ async def _run(descriptor: int) -> None:
     inherit(_CURRENT, processes=False)
     catch_programs(_CURRENT)  # Only in an image can it start programs.
     contain(asyncio.get_running_loop(), lambda: None if _CURRENT.get() is None else CODE)
+    if playback is not None:
+        guest.play_back(playback)
     await guest.serve()
 
 
@@ -102,8 +108,29 @@ class Guest:
         self._effecting = asyncio.Semaphore(EFFECTS_MAX)
         self._timing = asyncio.Semaphore(TIMERS_MAX)
         self._printed: list[tuple[int, Stream, str]] = []
-        self._kind: AgentType | None = None
-        self.agent: Agent | None = None
+        self._agents: dict[str, Agent] = {}  # By address; "" for the only one.
+        self._blocked_at_import: list[str] = []
+        self.is_playback = False
+        self._raised: dict[
+            int, BaseException
+        ] = {}  # By actions of a playback, whose callers get them as in a cell.
+
+    def agent_at(self, address: str) -> Agent | None:
+        return self._agents.get(address, self._agents.get(""))
+
+    def play_back(self, playback: Playback) -> None:
+        """Give trusted code its environment, and report its attempts to act."""
+
+        def report(attempt: str) -> None:
+            if (turn := _CURRENT.get()) is not None:
+                self.from_any_thread(wire.Blocked(turn.number, attempt))
+            elif attempt not in self._blocked_at_import:
+                self._blocked_at_import.append(attempt)
+
+        self.is_playback = True
+        os.environ.update(playback.environment, HOME=SCRATCH, TMPDIR=SCRATCH, XDG_CACHE_HOME=SCRATCH)
+        tempfile.tempdir = SCRATCH
+        watch_process(Watch(report, (SCRATCH, DATA), self._loop))
 
     async def serve(self) -> None:
         while True:
@@ -174,12 +201,17 @@ class Guest:
 
     def _load(self, frame: wire.Load) -> None:
         try:
-            self._kind = AgentType("", frame.entry, CODE, config=frame.config or {})
-            described = codec.encode(manifest(self._kind.load()))
+            kind = AgentType("", frame.entry, CODE, config=frame.config or {})
+            described = codec.encode(None if frame.agent else manifest(kind.load()))
             if frame.config is not None:
-                self.agent = self._kind.make()
+                self._agents[frame.agent] = kind.make()
         except BaseException as error:  # noqa: BLE001 - any exception of the author's module is the answer
-            self.send(wire.Loaded(error=_record(error)))
+            blocked = (
+                f"{self._blocked_at_import[-1]} at its import; {BLOCKED_HINT}"
+                if self._blocked_at_import
+                else ""
+            )
+            self.send(wire.Loaded(error=_record(error, blocked)))
         else:
             self.send(wire.Loaded(described))
 
@@ -191,7 +223,9 @@ class Guest:
         failed: ErrorRecord | None = None
         raised: BaseException | None = None
         turn.keys.task = turn.task
-        code = turn.code = Branches(turn.keys, self.agent, turn.timer) if turn.is_durable else None
+        for attempt in self._blocked_at_import:
+            self.send(wire.Blocked(turn.number, attempt))
+        code = turn.code = Branches(turn.keys, turn.instance, turn.timer) if turn.is_durable else None
         try:
             value = _returned(codec.encode, await self._answer(turn, begin))
         except asyncio.CancelledError as error:
@@ -213,12 +247,14 @@ class Guest:
             if raised is None:
                 code.succeeded()
         self._turns.pop(begin.turn, None)
+        if begin.what == "stop" or (begin.what == "start" and raised is not None):
+            self._agents.pop(turn.agent, None)
         self._send_printed()
         self.send(wire.Done(begin.turn, value, failed))
 
     async def _answer(self, turn: GuestTurn, begin: wire.Begin) -> Any:
         code, records = turn.code, begin.about.state
-        if code and records and begin.capability and is_authors_capability(self.agent, begin.capability):
+        if code and records and begin.capability and is_authors_capability(turn.instance, begin.capability):
             code.follow_state(
                 records, lambda note: self.send(wire.Noted(turn.number, note)), lambda: turn.stopped
             )
@@ -238,7 +274,7 @@ class Guest:
         self.send(wire.Settled(turn.number, sorted(working)[:HOST_CALLS_MAX]))
 
     async def _perform(self, turn: GuestTurn, begin: wire.Begin) -> Any:
-        agent = self.agent
+        agent = turn.instance
         assert agent is not None
         match begin.what:
             case "start":
@@ -335,7 +371,12 @@ class Guest:
             try:
                 answer = await self._frame(number, turn, origin)
                 return codec.decode(answer.value or b"\xc0")
+            except AgentFailed:
+                if number not in self._raised:
+                    raise
+                raise self._raised[number] from self._raised[number].__cause__
             finally:
+                self._raised.pop(number, None)
                 self._actions.pop(number, None)
                 if (acting := self._acting.pop(number, None)) is not None and verb in NESTING:
                     acting.cancel()
@@ -354,7 +395,7 @@ class Guest:
         if answer.place and origin and turn and turn.keys.code:
             turn.keys.code.gives(origin, answer.place)
         if answer.error is not None:
-            raise from_record(answer.error)
+            raise _with_raised(from_record(answer.error)) if self.is_playback else from_record(answer.error)
         return answer
 
     async def parts(self, turn: GuestTurn, scope: Scope, arguments: Any) -> AsyncIterator[Any]:
@@ -388,7 +429,17 @@ class Guest:
         except asyncio.CancelledError:
             raise
         except BaseException as error:  # noqa: BLE001 - any exception of an action is its effect's outcome
+            if self.is_playback and number in self._actions:
+                self._raised[number] = error
             self.send(wire.Acted(number, error=_record(error)))
+
+
+def _with_raised(error: AIPError) -> Exception:
+    """The recorded exception of a step, or the error of a tool with that as its cause."""
+    if (raised := error.details.pop(wire.RAISED, None)) is None:
+        return error
+    error.__cause__ = cause = unpack_error(bytes.fromhex(raised[0]))
+    return error if raised[1] else cause
 
 
 def _record(error: BaseException, hint: str = "") -> ErrorRecord:
@@ -459,7 +510,7 @@ class GuestTurn:
         self.task: asyncio.Task[None] | None = None
         self.code: Branches | None = None
         self.stopped: Literal["", "waiting", "cut"] = ""
-        self.instance = guest.agent
+        self.instance = guest.agent_at(about.agent)
         self._began = time.monotonic()
         self._until = float("inf") if about.remaining_s is None else time.monotonic() + about.remaining_s
         self._held: list[tuple[dict[str, int], int]] = []
@@ -470,7 +521,9 @@ class GuestTurn:
     def remaining_s(self) -> float:
         return max(0.0, self._until - time.monotonic())
 
-    def data_dir(self) -> NoReturn:
+    def data_dir(self) -> Path:
+        if self._guest.is_playback and os.path.isdir(DATA):
+            return Path(DATA)
         raise UsageError("ctx.data_dir: a sandbox keeps no files", hint="use ctx.checkpoint, or a memory")
 
     def host_call(
@@ -600,6 +653,8 @@ class GuestTurn:
         await self._host_call("updated", uri)
 
     async def data_labels(self, more: Sequence[str]) -> Sequence[str]:
+        if self._guest.is_playback:
+            return list(await self._host_call("labels", list(more)))
         raise UsageError(
             "agents in sandboxes do not label data", hint="the policy's catalogue labels their answers"
         )

@@ -23,6 +23,7 @@
     store_file   name, data, is_read                             an aip.File that is returned or attached
     read_file    link                                            ctx.files, and parameters of that type
     untrusted, by_agent                                          `aip/agent/files.py`
+    labels       more                                            ctx.data_labels, only for trusted code in a rehearsal
     models                                                       `aip/adapters/model_choice.py`
     send         target, message, capability, timer              ctx.send, ctx.cancel_timer
     add_tasks    tasks                                           ctx.add_tasks
@@ -198,6 +199,10 @@ class _Send(_Arguments, frozen=True):
 
 class _AddTasks(_Arguments, frozen=True):
     tasks: dict[Text, Values]
+
+
+class _Labels(_Arguments, frozen=True):
+    more: list[Text]
 
 
 class _Note(_Arguments, frozen=True):
@@ -393,6 +398,11 @@ class HostCalls:
             raise UsageError(f"{given.name!r} is no timer of durable work")
         await timer(self.code.origin(), given.name, given.duration_s)
 
+    async def _labels(self, ctx: Context, call: wire.HostCall) -> Any:
+        if not getattr(turn_of(ctx).instance, "_is_trusted", False):
+            raise UsageError("agents in sandboxes do not label data")
+        return await turn_of(ctx).data_labels(_read(call, _Labels).more)
+
     async def _drain(self, ctx: Context, call: wire.HostCall) -> None:
         if (drain := getattr(turn_of(ctx), "drain", None)) is not None:
             await drain()
@@ -561,6 +571,7 @@ _VERBS: Mapping[str, Callable[[HostCalls, Context, wire.HostCall], Awaitable[Any
     "untrusted": lambda _, ctx, call: turn_of(ctx).reads_untrusted(),
     "by_agent": lambda _, ctx, call: turn_of(ctx).is_called_by_agent(),
     "models": lambda _, ctx, call: turn_of(ctx).plan_models(),
+    "labels": HostCalls._labels,
     "send": HostCalls._send_message,
     "add_tasks": HostCalls._add_tasks,
     "note": HostCalls._note,

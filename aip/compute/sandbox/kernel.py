@@ -131,11 +131,11 @@ def can_filter() -> None:
     _syscall(_own("seccomp"), "seccomp", _SECCOMP_GET_ACTION_AVAIL, 0, action)
 
 
-def filter_calls(program: bytes) -> None:
-    """Install a filter (`seccomp.packed`) on every thread of this process."""
+def filter_calls(program: bytes, *, all_threads: bool = True) -> None:
+    """Install a filter (`seccomp.packed`) on every thread of this process, or on this one and those that it starts."""
     kept = ctypes.create_string_buffer(program, len(program))
     header = struct.pack("=HxxxxxxQ", len(program) // 8, ctypes.addressof(kept))
-    given = (_SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_TSYNC, header)
+    given = (_SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_TSYNC * all_threads, header)
     if thread := _syscall(_own("seccomp"), "seccomp", *given):
         raise OSError(f"seccomp: thread {thread} cannot be brought under the filter")
 

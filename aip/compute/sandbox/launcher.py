@@ -103,7 +103,7 @@ def _become(spec: LaunchSpec, requested: int, confirmed: int) -> NoReturn:
             _report(STATUS, Event("ready"))
             os.close(STATUS)
             sys.path[:] = [CODE, *spec.imports]
-            guest.run(SOCKET)
+            guest.run(SOCKET, spec.playback)
             status = 0
     except BaseException:  # noqa: BLE001 - the traceback goes to the output, whose end the parent shows
         sys.excepthook(*sys.exc_info())

@@ -20,12 +20,13 @@ from pathlib import Path
 import msgspec
 
 from ...errors import AgentLost
-from .confinement import PACKAGE, TMP, LaunchSpec, interpreter_view
+from .confinement import PACKAGE, TMP, LaunchSpec, Playback, interpreter_view
 from .host_features import TRANSIENT, Demand, HostFeatureMissing, HostFeatures
 from .image import monitor
 from .image.podman import IMPORTED, ContainerSpec, ImageUnavailable, environment, require_image, runtime_here
 from .launcher import BOOT, Event
 from .limits import IMAGE_STOP_S, OUTPUT_BYTES_PER_S, OUTPUT_KEPT_BYTES, START_S, STOP_S, SandboxLimits
+from .playback import widened
 from .wire import line
 
 _INNER_UID = 1_000
@@ -78,6 +79,7 @@ class SandboxProcess:
         code_root: str,
         rng: random.Random,
         image: str = "",
+        playback: Playback | None = None,
     ) -> SandboxProcess:
         """Raises `HostFeatureMissing` where the machine lacks a feature, and for an image `ImageUnavailable`."""
         if not image:
@@ -91,7 +93,8 @@ class SandboxProcess:
                 spec = _container_spec(features, limits, code_root, talk, rng, image)
                 process = await _spawn(talk, monitor.BOOT, spec)
             else:
-                process = await _spawn(talk, BOOT, _launch_spec(features, limits, code_root, talk, rng))
+                launch = _launch_spec(features, limits, code_root, talk, rng)
+                process = await _spawn(talk, BOOT, widened(launch, playback) if playback else launch)
         except BaseException:
             ours.close()
             raise

@@ -41,7 +41,9 @@ from ...runtime import codec
 from ...runtime.terms import Approval
 from ...runtime.token_bucket import TokenBucket
 from ...runtime.waits import stop_of
+from . import playback as played
 from . import wire
+from .confinement import Playback
 from .host_calls import HostCalls, trusted_error
 from .host_features import Demand, HostFeatures
 from .limits import (
@@ -101,12 +103,13 @@ class Sandbox:
         rng: random.Random,
         saved: Callable[[Any], None] | None = None,
         image: str = "",
+        playback: Playback | None = None,
     ) -> Sandbox:
         """Start a process, in a container if an `image` is given. `saved` is called with each checkpoint that is durable.
 
         Raises `HostFeatureMissing`, `ImageUnavailable`, `SandboxLost`.
         """
-        process = await SandboxProcess.start(features, demand, limits, code_root, rng, image)
+        process = await SandboxProcess.start(features, demand, limits, code_root, rng, image, playback)
         try:
             reader, writer = await asyncio.open_unix_connection(sock=process.talk, limit=FRAME_BYTES_MAX)
         except BaseException:
@@ -121,20 +124,26 @@ class Sandbox:
     def alive(self) -> bool:
         return self._lost is None and self._ending is None
 
-    async def load(self, entry: str, config: dict[str, Any] | None) -> dict[str, Any]:
-        """Import the agent's class, create the agent if there is a configuration, and return its manifest."""
-        await self._send(wire.Load(entry, config))
+    async def load(
+        self, entry: str, config: dict[str, Any] | None, agent: str = "", timeout_s: float = START_S
+    ) -> dict[str, Any]:
+        """Import the agent's class, create the agent if there is a configuration, and return its manifest.
+
+        Agents with an address share the sandbox, and their manifests are known already.
+        """
+        await self._send(wire.Load(entry, config, agent))
         try:
-            async with asyncio.timeout(START_S):
+            async with asyncio.timeout(timeout_s):
                 loaded = await asyncio.shield(self._loaded)
         except TimeoutError:
-            raise SandboxLost(f"importing {entry} did not end within {START_S:g} s") from None
+            self.abandon()
+            raise SandboxLost(f"importing {entry} did not end within {timeout_s:g} s") from None
         self._loaded = asyncio.get_running_loop().create_future()
         if loaded.error is not None:
             raise trusted_error(loaded.error)
         if len(loaded.manifest or b"") > MANIFEST_BYTES_MAX:
             raise InvalidPayload(f"{entry} has a manifest of more than {MANIFEST_BYTES_MAX} bytes")
-        described = codec.decode(loaded.manifest or b"\xc0")
+        described = {} if agent else codec.decode(loaded.manifest or b"\xc0")
         if not isinstance(described, dict):
             raise InvalidPayload(f"{entry} has a manifest of type {type(described).__name__}, not a map")
         return described
@@ -289,6 +298,9 @@ class Sandbox:
             case wire.Ungoverned():
                 hosted: Any = turn_of(running.ctx)
                 hosted.note_ungoverned(wire.line(frame.what), wire.line(frame.why))
+            case wire.Blocked():
+                noting: Any = turn_of(running.ctx)
+                noting.note_blocked(wire.line(frame.attempt))
             case wire.Progress(fraction=fraction, text=text):
                 running.ctx.progress(fraction, wire.line(text))
             case wire.Part():
@@ -431,6 +443,30 @@ async def _inspect(
         finally:
             await sandbox.close()
     return found
+
+
+def inspect_for_playback(
+    folder: Path, entries: Sequence[str], features: HostFeatures, rng: random.Random
+) -> dict[str, dict[str, Any]]:
+    """The same for trusted code whose import must not act (`playback.py`)."""
+
+    async def inspect() -> dict[str, dict[str, Any]]:
+        found, given = {}, played.of_this_process()
+        sandbox = await Sandbox.open(features, Demand(), played.LIMITS, str(folder), rng, playback=given)
+        try:
+            for entry in entries:
+                found[entry] = await sandbox.load(entry, None, timeout_s=played.IMPORT_S)
+        except AIPError as error:
+            text = error.message if error.message.startswith(entry) else f"{entry}: {error.message}"
+            raise PlanInvalid(
+                f"in the sandbox of a rehearsal, {text}", hint=error.hint, entry=entry
+            ) from None
+        finally:
+            await sandbox.close()
+        return found
+
+    played.require(features, Demand(), "a rehearsal")
+    return asyncio.run(inspect())
 
 
 def _formed(entry: str, given: dict[str, Any]) -> dict[str, Any]:

@@ -27,6 +27,7 @@ _LENGTH = struct.Struct(">I")
 HEADER_BYTES = _LENGTH.size
 
 Number = Annotated[int, Meta(ge=0, le=2**48)]
+RAISED = "aip.raised"  # A detail of an error for a playback: the packed exception, and whether it is only the cause.
 Name = Annotated[str, Meta(max_length=256)]
 Line = Annotated[str, Meta(max_length=LOG_CHARS_MAX)]
 
@@ -49,6 +50,7 @@ class Load(Frame, frozen=True):
 
     entry: str
     config: dict[str, Any] | None  # None: only read its manifest.
+    agent: str = ""  # Its address, in a sandbox that agents share. Then `Loaded` has no manifest.
 
 
 class About(msgspec.Struct, frozen=True, array_like=True):
@@ -109,6 +111,13 @@ class Ungoverned(Frame, frozen=True):
     turn: Number
     what: Name
     why: Name
+
+
+class Blocked(Frame, frozen=True):
+    """The code of a playback has tried to act by itself."""
+
+    turn: Number
+    attempt: Line
 
 
 class More(Frame, frozen=True):
@@ -228,6 +237,7 @@ ToParent = (
     | Settled
     | Noted
     | Ungoverned
+    | Blocked
 )
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -8,12 +8,15 @@ const same = (one, other) => ['capability', 'arguments', 'verdict'].every(key =>
 const side = (title, own, other) => own ? html`<div><h3>${title} <span>${joined(cost(own.usage))}</span></h3>
   ${own.calls.map(call => html`<p class="made ${other && !other.calls.some(one => same(one, call)) ? 'differs' : ''}">
     <b>${text(call.capability)}</b> <code>${exact(call.arguments)}</code>
-    <span class="dim">${joined([VERDICTS[call.verdict], call.rule, !call.is_on_record && 'no record, not performed'])}</span></p>`)}
+    <span class="dim">${joined([VERDICTS[call.verdict], call.rule, !call.is_on_record && 'no record, not performed',
+      call.is_approximate && 'answered from a similar call'])}</span></p>`)}
+  ${own.blocked.map(attempt => html`<p class="made differs">Blocked: ${text(attempt)}</p>`)}
   <pre tabindex="0">${own.error ? joined([own.error.code, own.error.message])
     : text(typeof own.answer === 'string' ? own.answer : own.answer === null ? '(no answer)' : exact(own.answer))}</pre></div>` : nothing
 
 const turn = one => html`<article class="case"><b>${text(one.prompt)}</b>
-  <p class="dim">${joined([one.agent, one.transcript, one.rating && `rated ${one.rating}`, one.skipped && `skipped: ${one.skipped}`])}</p>
+  <p class="dim">${joined([one.agent, one.transcript, one.rating && `rated ${one.rating}`, one.skipped && `skipped: ${one.skipped}`,
+    one.differences && 'counted without its content'])}</p>
   <div class="sides">${side('Recorded', one.recorded, one.rehearsed)}${side('Rehearsed', one.rehearsed, one.recorded)}
     ${side('Unchanged, once more', one.control, one.recorded)}</div></article>`
 
@@ -23,7 +26,8 @@ export function rehearsalView(run, {report, cases, kind, page, pages}) {
     <td>${changed}${lines.map(line => html`<p><b>${text(line)}</b></p>`)}</td><td class="dim">${report.controls ? noise : 'not measured'}</td></tr>`
   const used = (name, sums, shown) => row(name, `${shown(sums.recorded)} → ${shown(sums.rehearsed)}`, `${shown(sums.sample)} → ${shown(sums.control)}`)
   const rows = Object.entries(report.changes).map(([name, one]) =>
-    row(name, count(one.transcripts.length, 'turn'), `${one.noise} of ${report.controls}`, one.lines))
+    row(name, joined([count(one.transcripts.length, 'turn'),
+      one.beyond_noise < one.transcripts.length && `${number(one.beyond_noise)} beyond the noise`]), `${one.noise} of ${report.controls}`, one.lines))
   rows.splice(-1, 0, used('cost', report.usage.usd_micro, money), used('tokens', report.usage.tokens, number))
   const notes = [run.state !== 'succeeded' && `The rehearsal has not finished. ${run.error?.message ?? run.reason}`,
     run.rehearsal.rules_only && 'The model’s answers come from the record: prompt and model were not tried.',

@@ -673,3 +673,8 @@ def _refuse_effects_not_allowed(found: Section, allow: list[str]) -> None:
                 f"{found.path('effects')} names {quoted(item.value)}, but {found.path('allow')} does not"
             )
             found.reader.problem("plan.value", item, message, "add it to allow, or remove it from effects")
+
+
+def programs_of(agents: Iterable[AgentSpec]) -> dict[str, AgentSpec]:
+    """The tool servers that are programs of the plan, by name."""
+    return {one.name: one for one in agents if one.use == TOOL_SERVER and "command" in one.config}

@@ -6,20 +6,21 @@ compared, and come back, as JSON. A step is found by its kind and capability, no
     a model           gets the next recorded answer. Other instructions, questions or results of tools are noted as a difference
     a tool            gets the recorded answer to the same arguments; without one the step fails, and nothing is called
     an effect         gets its recorded result, and is never performed
-    a `live` tool     is run; so is one of a framework whose result was not recorded
+    a `live` tool     is run; so is one of a framework whose result was not recorded. If it is blocked, it gets its record too
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from typing import Any, NoReturn
 
 from ...errors import AIPError, ErrorRecord, InvalidPayload, Refused, from_record
 from .. import codec
 from ..transcripts.transcript import EMBED
 from ..transcripts.typed_values import TYPED
+from .blocked_io import watching
 from .recorder import Asked
 
 VERSION = 1
@@ -67,6 +68,10 @@ class Player:
     ) -> None:
         self.is_older = is_older  # As `Recorder.is_older`.
         self.differences: list[str] = []
+        self.blocked: list[
+            str
+        ] = []  # The attempts of the code to act by itself, if `blocked_io.py` watches it.
+        self.exempts_live = False  # From that watch.
         self._unused = list(steps)
         self._is_live = is_live
 
@@ -101,9 +106,18 @@ class Player:
     async def step(
         self, asked: Asked, make: Callable[[str, str], Awaitable[bytes]], check: Callable[[], None]
     ) -> bytes:
-        found = self._take(asked)
-        if found is None:
-            return await make(asked.target, asked.key)
+        found, is_live = self._take(asked)
+        if is_live or found is None:
+            blocked = len(self.blocked)
+            try:
+                with watching(None) if self.exempts_live and self._is_live(asked) else nullcontext():
+                    answer = await make(asked.target, asked.key)
+            except AIPError:
+                if found is None or len(self.blocked) == blocked:
+                    raise
+            else:
+                if found is None or len(self.blocked) == blocked:
+                    return answer
         check()
         is_sleep = asked.kind == "step" and asked.is_exact
         return codec.encode(0 if is_sleep else _outcome(found))
@@ -111,8 +125,8 @@ class Player:
     async def stream(
         self, asked: Asked, make: Callable[[str, str], AsyncGenerator[bytes, None]], check: Callable[[], None]
     ) -> AsyncGenerator[bytes, None]:
-        found = self._take(asked)
-        if found is None:
+        found, is_live = self._take(asked)
+        if is_live or found is None:
             async with aclosing(make(asked.target, asked.key)) as live:
                 async for part in live:
                     yield part
@@ -124,10 +138,10 @@ class Player:
         for one in parts:
             yield codec.encode(one)
 
-    def _take(self, asked: Asked) -> Mapping[str, Any] | None:
-        """The record of a step; None if it is to be run."""
+    def _take(self, asked: Asked) -> tuple[Mapping[str, Any] | None, bool]:
+        """The record of a step, and whether it is to be run."""
         if asked.runs_framework:
-            return None
+            return None, True
         request = codec.as_json(codec.decode(asked.payload))
         alike = [one for one in self._unused if _is_alike(one, asked)]
         is_exact = asked.kind in ("call", "tell") or asked.capability == EMBED
@@ -139,17 +153,17 @@ class Player:
         if self._is_live(asked) or (
             found and asked.kind == "call" and not asked.is_exact and not found["result"]
         ):
-            return None
+            return found, True
         if found is None:
             if asked.kind == "step":  # A new one of the author's.
-                return None
+                return None, True
             what = f"{asked.capability or asked.name} with {_shown(request)}"
             instead = f"; step {alike[0]['number']} has {_shown(alike[0]['request'])}" if alike else ""
             self.differences.append(f"{what} is not on record{instead}")
             raise NotReplayed(self.differences[-1], hint="a replay reaches neither models nor tools")
         if asked.kind == "model" and (difference := _difference(found["request"], request)):
             self.differences.append(f"step {found['number']}: {difference}")
-        return found
+        return found, False
 
 
 def _is_alike(step: Mapping[str, Any], asked: Asked) -> bool:

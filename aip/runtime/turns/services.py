@@ -74,6 +74,9 @@ class TurnServices:
     def skip_rehearsed(self, agent: str, cause: AIPError) -> None:
         """In the cell of a rehearsal, leave this agent's turn uncompared, also if its code catches the error."""
 
+    def note_blocked(self, agent: str, attempt: str) -> None:
+        """In the cell of a rehearsal, report that this agent's code has tried to act by itself."""
+
     def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
         for label in more:
             if not LABEL.match(label):

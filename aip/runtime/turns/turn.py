@@ -239,6 +239,9 @@ class CellTurn:
         elif is_rehearsal:
             self.cell.services.skip_rehearsed(self.agent, ungoverned.refusal(what, why, is_rehearsal))
 
+    def note_blocked(self, attempt: str) -> None:
+        self.cell.services.note_blocked(self.agent, attempt)
+
     def stop(self, error: AIPError) -> None:
         """End this turn from outside with `error` as its outcome."""
         if self.stopped is None:

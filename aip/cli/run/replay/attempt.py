@@ -6,20 +6,22 @@ own idempotency key. Effects are answered from the record of the checkpoint shar
 outside, and refuse. Durable work gets the answers of models, tools and other agents from its transcript instead, as long as that
 is kept; its own capabilities run again.
 
-An agent repeats whatever it does without `ctx.effect`, such as writing a file: a replay is no sandbox. Not restored are the
+The code runs in a confined thread, so what it does without `ctx.effect` is blocked (`confined`). Not restored are the
 agent's memory (it starts from its last recorded checkpoint, which may be later than the attempt), the time of day, the budget,
 and without a transcript the former answers of other agents.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import os
 import random
 import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -44,6 +46,7 @@ from ....orchestration import run_events as ev
 from ....orchestration.run import RunMachine
 from ....orchestration.run_tasks import TaskRun
 from ....orchestration.run_values import Scopes
+from ....runtime.durable.blocked_io import ATTEMPTS_MAX, BLOCKED_HINT, Watch, watching
 from ....runtime.durable.playback import NotReplayed, Player, is_of_older_release
 from ....runtime.durable.recorder import Asked
 from ....runtime.guard.credential import Claims
@@ -297,7 +300,10 @@ def _copied_data(stored: StoredRun, kind: str, scratch: Path) -> Callable[[], Pa
                 f"{folder} has more than {COPIED_BYTES_MAX >> 30} GiB, the most that a replay copies",
                 hint="save the work as a test: aip transcript test ID",
             )
-        shutil.copytree(folder, copy, ignore_dangling_symlinks=True)
+        for root, _, names in os.walk(folder):  # `copytree` copies attributes, which seccomp refuses.
+            (place := copy / Path(root).relative_to(folder)).mkdir()
+            for file in filter(Path.is_file, (Path(root, one) for one in names)):
+                shutil.copyfile(file, place / file.name)
     return lambda: copy
 
 
@@ -333,10 +339,41 @@ class Replayed:
     effects_refused: list[str] = field(default_factory=list)
     transcript: str = ""
     parted: list[str] = field(default_factory=list)  # From the transcript.
+    blocked: list[str] = field(default_factory=list)
 
     @property
     def outcome(self) -> dict[str, Any]:
         return outcome(self.value, self.error)
+
+
+def confined(
+    replay: Callable[[list[str]], Coroutine[Any, Any, Replayed]], allows_side_effects: bool
+) -> Replayed:
+    """Run a replay without network, programs and writes. It gets the list that its blocked attempts are added to."""
+    if allows_side_effects:
+        return asyncio.run(replay([]))
+    from aip.actors.sandboxed import host_features
+
+    from ....compute.sandbox.playback import in_confined_thread
+
+    blocked: list[str] = []
+
+    async def watched(scratch: str) -> Replayed:
+        with watching(Watch(blocked.append, (scratch,), asyncio.get_running_loop())):
+            return await replay(blocked)
+
+    features, before = host_features(), tempfile.tempdir
+    with tempfile.TemporaryDirectory(prefix="aip-replay-") as scratch:
+        tempfile.tempdir = scratch
+        try:
+            again = in_confined_thread(lambda: asyncio.run(watched(scratch)), features, Path(scratch))
+        except AIPError as error:
+            error.hint = f"{blocked[-1]}; {BLOCKED_HINT}" if blocked else error.hint
+            raise
+        finally:
+            tempfile.tempdir = before
+    again.blocked = list(dict.fromkeys(blocked))[:ATTEMPTS_MAX]
+    return again
 
 
 def _transcript(stored: StoredRun, attempt: Attempt, name: str) -> Mapping[str, Any] | None:
@@ -367,7 +404,9 @@ def _player(saved: Mapping[str, Any], attempt: Attempt, name: str) -> Player:
     return Player(steps, is_live, is_of_older_release(saved))
 
 
-async def replay_attempt(stored: StoredRun, attempt: Attempt, debugger: Debugger | None) -> Replayed:
+async def replay_attempt(
+    stored: StoredRun, attempt: Attempt, debugger: Debugger | None, blocked: list[str]
+) -> Replayed:
     """Call the agent again, with the recorded arguments."""
     name = f"{stored.run}/{attempt.task}/{attempt.unit}/{attempt.generation}.{attempt.number}"
     fields = {
@@ -382,7 +421,7 @@ async def replay_attempt(stored: StoredRun, attempt: Attempt, debugger: Debugger
     call = _Call(
         attempt.address, attempt.capability, attempt.arguments, fields, attempt.timeout_s, attempt.answers
     )
-    again = await _call_again(stored, call, player, debugger)
+    again = await _call_again(stored, call, player, debugger, blocked)
     again.transcript = saved["id"] if saved else ""
     return again
 
@@ -404,7 +443,7 @@ def agent_of_transcript(stored: StoredRun, saved: Mapping[str, Any], hint: str) 
 
 
 async def replay_transcript(
-    stored: StoredRun, saved: Mapping[str, Any], address: str, debugger: Debugger | None
+    stored: StoredRun, saved: Mapping[str, Any], address: str, debugger: Debugger | None, blocked: list[str]
 ) -> Replayed:
     """Make a recorded call again. Of its tools those run that ran without a person, and are no effects."""
     entry, code = entries(stored)[type_of(address)]
@@ -437,7 +476,7 @@ async def replay_transcript(
         {},
         approves=saved["state"] != "waiting",
     )
-    again = await _call_again(stored, call, player, debugger)
+    again = await _call_again(stored, call, player, debugger, blocked)
     end = (
         {"error": again.error.code, "message": again.error.message}
         if again.error
@@ -458,7 +497,7 @@ class _Call(NamedTuple):
 
 
 async def _call_again(
-    stored: StoredRun, call: _Call, player: Player | None, debugger: Debugger | None
+    stored: StoredRun, call: _Call, player: Player | None, debugger: Debugger | None, blocked: list[str]
 ) -> Replayed:
     again, addresses = Replayed(), Addresses(stored.spec, stored.plan)
     aliases = {f"{name}/any": addresses.of(name) for name in stored.spec.types}
@@ -468,7 +507,7 @@ async def _call_again(
         async with testing.platform(*kinds, answers=call.answers, approver=approver) as platform:
             if player is not None:
                 platform.play(player)
-                again.parted = player.differences
+                again.parted, player.blocked = player.differences, blocked
             effects = RecordedEffects(platform.checkpoints, recorded_effects(stored.home), aliases)
             for cell in platform.cells.values():
                 cell.checkpoints = effects

@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from ....errors import Corrupt, UsageError
 from ...framework import text
-from ...framework.arguments import RUN_OR_TASK, RunAddress
+from ...framework.arguments import RUN_OR_TASK, RunAddress, side_effects_option
 from ...framework.command import Command
 from ...framework.exit_code import ExitCode
 from ...framework.output import show_value
@@ -38,12 +39,15 @@ if TYPE_CHECKING:
     "--pdb", "debug", is_flag=True, help="Start the debugger: at the exception, or at the first line."
 )
 @click.option("--attempt", "number", type=click.IntRange(1), help="Which attempt (default: the last).")
-def replay(session: Session, address: RunAddress, debug: bool, number: int | None) -> None:
+@side_effects_option
+def replay(
+    session: Session, address: RunAddress, debug: bool, number: int | None, allow_side_effects: bool
+) -> None:
     """Replay a run from its journal, or one attempt of a task in this process.
 
     For a run: print every event with its changes, and verify the stored state (exit code 8 if it differs). For a task: call
     its agent again with the original code and arguments (exit code 1 if the outcome differs). No `ctx.effect` is performed,
-    but anything that an agent does without one is done again.
+    and the code has no network, starts no program and changes no file.
     """
     with session.runs() as known:
         run_id = address.find(known)
@@ -60,9 +64,7 @@ def replay(session: Session, address: RunAddress, debug: bool, number: int | Non
         raise UsageError("--pdb is interactive and cannot print JSON", hint="leave out -o")
     if unit and not unit.isdecimal():
         raise UsageError(f"{unit!r} is not a unit", hint=f"units are numbered from 0: {run_id}/{task}/0")
-    import asyncio
-
-    from .attempt import find_attempt, importable, replay_attempt
+    from .attempt import confined, find_attempt, importable, replay_attempt
     from .debugger import Debugger
     from .journal import StoredRun
 
@@ -76,7 +78,8 @@ def replay(session: Session, address: RunAddress, debug: bool, number: int | Non
     # Output of the agent goes to stderr, to keep stdout for the result. The debugger needs both.
     output = contextlib.nullcontext() if debug else contextlib.redirect_stdout(sys.stderr)
     with output, importable(attempt.code):
-        replayed = asyncio.run(replay_attempt(stored, attempt, debugger))
+        replayed = confined(partial(replay_attempt, stored, attempt, debugger), allow_side_effects)
+    say_blocked(session, replayed.blocked)
     if debugger is not None and debugger.left:
         raise click.Abort
     if debugger is not None and not debugger.stopped:
@@ -86,6 +89,15 @@ def replay(session: Session, address: RunAddress, debug: bool, number: int | Non
     show_value(session, result, lambda: _show_attempt(session, result))
     if not same:
         click.get_current_context().exit(ExitCode.FAILED)
+
+
+def say_blocked(session: Session, attempts: list[str]) -> None:
+    from ....runtime.durable.blocked_io import BLOCKED_HINT
+
+    if attempts:
+        session.say(
+            "\n".join([*(f"blocked: {text.line(one)}" for one in attempts), f"  next  {BLOCKED_HINT}"])
+        )
 
 
 def _replay_run(session: Session, run_id: str) -> None:
@@ -147,6 +159,7 @@ def _as_json(run: str, attempt: Attempt, replayed: Replayed, same: bool) -> dict
         "effects_refused": replayed.effects_refused,
         "transcript": replayed.transcript or None,
         "parted": replayed.parted,
+        "blocked": replayed.blocked,
     }
 
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from functools import partial
 
 import click
 
 from ....errors import UsageError
 from ...framework import text
+from ...framework.arguments import side_effects_option
 from ...framework.command import Command
 from ...framework.exit_code import ExitCode
 from ...framework.output import show_value
 from ...framework.session import Json, Session
+from .command import say_blocked
 
 
 @click.command(
@@ -27,16 +30,16 @@ from ...framework.session import Json, Session
 @click.option(
     "--pdb", "debug", is_flag=True, help="Start the debugger: at the exception, or at your first line."
 )
-def replay_turn(session: Session, id: str, debug: bool) -> None:
+@side_effects_option
+def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool) -> None:
     """Run a recorded call or chat turn again in this process, with the newest submitted code.
 
     Models, other agents and effects answer from the record. The agent's other tools run again, on a copy of its data folder.
+    The code has no network, starts no program and changes no other file; a tool that tries gets its recorded result.
     The exit code is 1 if the agent departs from the record.
     """
-    import asyncio
-
     from ...transcript import find_transcript, transcripts_of
-    from .attempt import agent_of_transcript, importable, replay_transcript
+    from .attempt import agent_of_transcript, confined, importable, replay_transcript
     from .debugger import Debugger
     from .journal import StoredRun
 
@@ -53,7 +56,8 @@ def replay_turn(session: Session, id: str, debug: bool) -> None:
     address, code = agent_of_transcript(stored, saved, as_test)
     debugger = Debugger(at_entry=not any(map(_has_raised, (saved, *saved["steps"])))) if debug else None
     with contextlib.nullcontext() if debug else contextlib.redirect_stdout(sys.stderr), importable(code):
-        again = asyncio.run(replay_transcript(stored, saved, address, debugger))
+        again = confined(partial(replay_transcript, stored, saved, address, debugger), allow_side_effects)
+    say_blocked(session, again.blocked)
     if debugger is not None and debugger.left:
         raise click.Abort
     if debugger is not None and not debugger.stopped:
@@ -63,6 +67,7 @@ def replay_turn(session: Session, id: str, debug: bool) -> None:
         "same": not again.parted,
         "replayed": again.outcome,
         "parted": again.parted,
+        "blocked": again.blocked,
     }
 
     def show() -> None:

@@ -1,0 +1,149 @@
+"""Refuses the network, programs and writes to code that is played back, and reports each attempt with its line.
+
+This is an audit hook of Python (PEP 578), so it confines nothing by itself: an extension in C passes it. Rehearsals and replays
+have the kernel behind it (`aip/compute/sandbox/playback.py`), and the hook only finds the line. An attempt of a library during
+its import is left to the kernel, and not reported: many try a socket to see what the machine has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import functools
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from itertools import pairwise
+from types import FrameType
+from typing import Any
+
+from .introspection import is_authors, module_of, waiting_frames
+
+FLAG = "--allow-side-effects"
+BLOCKED_HINT = (
+    f"move that into a tool or a `ctx.step`, whose result is on record, or let it happen with {FLAG}"
+)
+ATTEMPTS_MAX = 32  # That are kept of one turn.
+_NETWORK, _PROGRAM = "use the network", "start a program"
+_ALWAYS = {
+    **dict.fromkeys(
+        ("socket.getaddrinfo", "socket.gethostbyname", "socket.connect", "socket.sendto"), _NETWORK
+    ),
+    **dict.fromkeys(("subprocess.Popen", "os.system", "os.exec", "os.fork", "os.posix_spawn"), _PROGRAM),
+}
+_PATHS = {  # The places of the paths that an event changes, among its arguments.
+    **dict.fromkeys(
+        ("open", "os.remove", "os.rmdir", "os.mkdir", "os.truncate", "os.chmod", "shutil.rmtree"), (0,)
+    ),
+    "os.rename": (0, 1),
+    "os.link": (1,),
+    "os.symlink": (1,),
+    "sqlite3.connect": (0,),
+}
+_EVENTS = frozenset({*_ALWAYS, *_PATHS, "socket.__new__"})
+_WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+# These look at the machine, and go on without an answer.
+_PROBING = ("importlib._bootstrap", "importlib._bootstrap_external", "platform", "uuid", "ctypes.util")
+_RUN_THREADS = ("aip.runtime.executor", "aip.runtime.turns.context_propagation")
+_NO_CLIENTS = ("aip", "asyncio", "agents", "langchain", "langchain_core", "langgraph", "pydantic_ai")
+
+
+@dataclass(frozen=True, slots=True)
+class Watch:
+    """`report` gets a text such as `shop.py:12 tried to use the network`, in any thread."""
+
+    report: Callable[[str], None]
+    writable: tuple[str, ...]
+    loop: asyncio.AbstractEventLoop
+    refuses: bool = True
+
+
+_WATCH: ContextVar[Watch | None] = ContextVar("aip_blocked_io", default=None)
+_of_process: list[Watch] = []
+
+
+@contextmanager
+def watching(watch: Watch | None) -> Iterator[None]:
+    """Watch the code within, with the tasks and threads that get its context. None exempts it."""
+    _install()
+    token = _WATCH.set(watch)
+    try:
+        yield
+    finally:
+        _WATCH.reset(token)
+
+
+def watch_process(watch: Watch) -> None:
+    _install()
+    _of_process.append(watch)
+
+
+@functools.cache
+def _install() -> None:
+    sys.addaudithook(_audited)
+
+
+def _audited(event: str, arguments: tuple[Any, ...]) -> None:
+    if event not in _EVENTS or (watch := _of_process[0] if _of_process else _WATCH.get()) is None:
+        return
+    if (attempt := _attempt(event, arguments, watch)) and (place := _place(sys._getframe(1), watch)):
+        watch.report(f"{place} tried to {attempt}")
+        if watch.refuses:
+            raise PermissionError(errno.EPERM, f"code that is played back may not {attempt}")
+
+
+def _attempt(event: str, arguments: tuple[Any, ...], watch: Watch) -> str:
+    if event == "socket.__new__":  # An event loop wraps a pair of Unix sockets.
+        caller = sys._getframe(2).f_back
+        return "" if caller and caller.f_code.co_name == "socketpair" else _NETWORK
+    if event in _ALWAYS:
+        return _ALWAYS[event]
+    if event == "open" and not arguments[2] & _WRITES:
+        return ""
+    # A path below a descriptor is one of `shutil.rmtree`, whose own event has the whole path.
+    if event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1):
+        return ""
+    for given in (arguments[at] for at in _PATHS[event] if not isinstance(arguments[at], int)):
+        path = os.path.abspath(text := os.fsdecode(given))
+        if event == "sqlite3.connect":  # The kernel lets it read a file that it can see.
+            is_harmless = not text or text.startswith((":memory:", "file:")) or os.path.exists(path)
+        else:
+            is_harmless = path == os.devnull or (event == "os.mkdir" and os.path.isdir(path))
+        if not is_harmless and not any(f"{path}/".startswith(f"{one}/") for one in watch.writable):
+            return f"write {os.path.basename(path)[:100]}"
+    return ""
+
+
+def _place(frame: FrameType | None, watch: Watch) -> str:
+    """The author's line that is behind an attempt; "" for one of AIP itself, and for a library's look at the machine."""
+    is_of_library = False
+    while frame is not None and (module := module_of(frame)) != "asyncio.events":
+        if module in _PROBING or frame.f_code.co_filename.startswith("<frozen importlib"):
+            return ""
+        if is_authors(frame, ""):
+            return _line(frame)
+        if module.startswith("aip.") and module not in _RUN_THREADS and not is_of_library:
+            return ""
+        is_of_library |= module.partition(".")[0] not in ("aip", *sys.stdlib_module_names)
+        frame = frame.f_back
+    return _waiting_line(watch) or "a library"
+
+
+def _waiting_line(watch: Watch) -> str:
+    """An async client connects in a task or a thread of its own, while the author's line awaits it."""
+    for task in asyncio.all_tasks(watch.loop):
+        for frame, inner in pairwise(waiting_frames(task)):
+            if (
+                is_authors(frame, "")
+                and not is_authors(inner, "")
+                and module_of(inner).partition(".")[0] not in _NO_CLIENTS
+            ):
+                return _line(frame)
+    return ""
+
+
+def _line(frame: FrameType) -> str:
+    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
