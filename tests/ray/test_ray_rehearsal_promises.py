@@ -108,7 +108,7 @@ def test_no_attempt_to_act_gets_out_and_each_is_reported_with_its_line(desk, ban
     (case,) = result["cases"]
     assert case["rehearsed"] == case["control"] == case["recorded"] | {"blocked": attempts}
     assert result["violations"] == ["blocked: 1 of 1 turns, the maximum is 0"]
-    assert cli.json("transcript", "replay", case["transcript"])["blocked"] == attempts
+    assert cli.json("transcript", "replay", case["transcript"], code=1)["blocked"] == attempts
     assert is_untouched()
 
     desk.edit("def missing", "pay()\n\ndef missing")
@@ -171,8 +171,8 @@ def test_the_outside_ledger_stays_empty_for_each_pattern_of_the_adapters(desk, b
     assert (len(bank.requests), desk.ledger.read_text()) == paid
     assert [one["skipped"] for one in cases.values()] == [""] * len(KINDS)
     assert cases.pop("by-hand")["rehearsed"]["blocked"]  # Its node carries out the calls.
-    assert violations(found := report([*cases.values()])) == [], found
-    assert found["compared"] == len(KINDS) - 1
+    assert not {kind: error for kind, one in cases.items() if (error := one["rehearsed"]["error"])}
+    assert violations(report([*cases.values()])) == []
 
 
 # Its report survives a model that rewords everything ----------------------------------------------------------------------

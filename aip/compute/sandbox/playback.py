@@ -1,9 +1,9 @@
 """Confines trusted code that is played back, so that it cannot act: in a rehearsal, and in a replay.
 
-    the code runs in               reads                                                      writes
-    a sandbox, for a rehearsal     its folder, the import path and the environment of its     a scratch folder, and a copy of
-                                   parent, as the parent's user                               its data folder
-    a thread, for a replay         all that its user can, so that a debugger works            a scratch folder
+    the code runs in             reads                                                   writes
+    a sandbox, for a rehearsal   its folder, and its parent's import path, environment   a scratch folder, and a copy of
+                                 and the files that this names, as the parent's user     its data folder
+    a thread, for a replay       all that its user can, so that a debugger works         a scratch folder
 
 Neither has the network or starts programs. `aip/runtime/durable/blocked_io.py` finds the line of each attempt.
 """
@@ -11,6 +11,7 @@ Neither has the network or starts programs. `aip/runtime/durable/blocked_io.py` 
 from __future__ import annotations
 
 import os
+import re
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -22,7 +23,7 @@ import msgspec
 
 from ...runtime.durable.blocked_io import FLAG
 from . import confinement, kernel, seccomp
-from .confinement import TMP, LaunchSpec, Playback
+from .confinement import CODE, TMP, LaunchSpec, Playback
 from .host_features import TRANSIENT, Demand, HostFeature, HostFeatureMissing, HostFeatures
 from .limits import MIB, SandboxLimits
 
@@ -37,6 +38,8 @@ LIMITS = SandboxLimits(
     tmp_bytes=DATA_BYTES_MAX + 512 * MIB,
     tmp_files=1_000_000,
 )
+_NAMES_A_PATH = re.compile(r"_(FILE|DIR|PATH|BUNDLE|CERTS?|CONFIG|CREDENTIALS)\Z")  # As `SSL_CERT_FILE` does.
+_OF_THE_SYSTEM = ("/etc/ssl", "/etc/pki", "/usr/share/ca-certificates", "/etc/localtime", "/etc/mime.types")
 _THREAD_NEEDS = Demand(frozenset({HostFeature.NO_NEW_PRIVS, HostFeature.SECCOMP, HostFeature.LANDLOCK}))
 
 T = TypeVar("T")
@@ -59,18 +62,26 @@ def of_this_process(data: Path | None = None) -> Playback:
 
 def widened(spec: LaunchSpec, playback: Playback) -> LaunchSpec:
     """The same sandbox with what the code would find in this process."""
-    paths = [one for one in dict.fromkeys(_import_path()) if one not in ("/", TMP) and os.path.isdir(one)]
+    paths = list(dict.fromkeys(filter(_can_be_shown, _import_path())))
+    named = [one for name, one in playback.environment.items() if _NAMES_A_PATH.search(name)]
     return msgspec.structs.replace(
         spec,
         uid=os.geteuid() if spec.user == TRANSIENT else spec.uid,
-        view=confinement.outermost([*spec.view, *paths]),
+        view=confinement.outermost([*spec.view, *paths, *filter(_can_be_shown, (*named, *_OF_THE_SYSTEM))]),
         imports=list(dict.fromkeys([*paths, *spec.imports])),
         playback=playback,
     )
 
 
+def _can_be_shown(path: str) -> bool:
+    """Whether a path of the host is data, and would hide none of the sandbox's own folders."""
+    real = os.path.realpath(path)
+    is_own = real in ("/", TMP) or f"{real}/".startswith(("/proc/", "/sys/", "/dev/", f"{CODE}/"))
+    return path == os.path.abspath(path) and not is_own and (os.path.isdir(path) or os.path.isfile(path))
+
+
 def _import_path() -> Iterator[str]:
-    yield from filter(os.path.isabs, sys.path)
+    yield from sys.path
     for name, module in list(sys.modules.items()):
         if name.startswith("__editable__"):  # The finders of setuptools, which a sandbox does not install.
             yield from map(os.path.dirname, getattr(module, "MAPPING", {}).values())

@@ -11,6 +11,7 @@ import asyncio
 import errno
 import functools
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -44,6 +45,7 @@ _PATHS = {  # The places of the paths that an event changes, among its arguments
     "sqlite3.connect": (0,),
 }
 _EVENTS = frozenset({*_ALWAYS, *_PATHS, "socket.__new__"})
+_CONNECTS = re.compile("connect|send|open|endpoint|makeSocket|createSocket")
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 # These look at the machine, and go on without an answer.
 _PROBING = ("importlib._bootstrap", "importlib._bootstrap_external", "platform", "uuid", "ctypes.util")
@@ -96,9 +98,13 @@ def _audited(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _attempt(event: str, arguments: tuple[Any, ...], watch: Watch) -> str:
-    if event == "socket.__new__":  # An event loop wraps a pair of Unix sockets.
+    if (
+        event == "socket.__new__"
+    ):  # A sandbox refuses this before any `connect`. Libraries also make one to try its options.
         caller = sys._getframe(2).f_back
-        return "" if caller and caller.f_code.co_name == "socketpair" else _NETWORK
+        return (
+            _NETWORK if caller and (is_authors(caller, "") or _CONNECTS.search(caller.f_code.co_name)) else ""
+        )
     if event in _ALWAYS:
         return _ALWAYS[event]
     if event == "open" and not arguments[2] & _WRITES:
