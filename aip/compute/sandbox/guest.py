@@ -511,6 +511,8 @@ class GuestTurn:
         self.code: Branches | None = None
         self.stopped: Literal["", "waiting", "cut"] = ""
         self.instance = guest.agent_at(about.agent)
+        if guest.is_playback:  # Without it the agent leads no team.
+            self.find = functools.partial(self._host_call, "find")
         self._began = time.monotonic()
         self._until = float("inf") if about.remaining_s is None else time.monotonic() + about.remaining_s
         self._held: list[tuple[dict[str, int], int]] = []

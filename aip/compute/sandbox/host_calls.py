@@ -24,6 +24,7 @@
     read_file    link                                            ctx.files, and parameters of that type
     untrusted, by_agent                                          `aip/agent/files.py`
     labels       more                                            ctx.data_labels, only for trusted code in a rehearsal
+    find         target, capability                              the address of a team's member, likewise
     models                                                       `aip/adapters/model_choice.py`
     send         target, message, capability, timer              ctx.send, ctx.cancel_timer
     add_tasks    tasks                                           ctx.add_tasks
@@ -199,6 +200,11 @@ class _Send(_Arguments, frozen=True):
 
 class _AddTasks(_Arguments, frozen=True):
     tasks: dict[Text, Values]
+
+
+class _Find(_Arguments, frozen=True):
+    target: Text
+    capability: Text
 
 
 class _Labels(_Arguments, frozen=True):
@@ -399,9 +405,10 @@ class HostCalls:
         await timer(self.code.origin(), given.name, given.duration_s)
 
     async def _labels(self, ctx: Context, call: wire.HostCall) -> Any:
-        if not getattr(turn_of(ctx).instance, "_is_trusted", False):
-            raise UsageError("agents in sandboxes do not label data")
-        return await turn_of(ctx).data_labels(_read(call, _Labels).more)
+        return await _trusted(ctx, call).data_labels(_read(call, _Labels).more)
+
+    async def _find(self, ctx: Context, call: wire.HostCall) -> Any:
+        return await _trusted(ctx, call).find(*msgspec.structs.astuple(_read(call, _Find)))
 
     async def _drain(self, ctx: Context, call: wire.HostCall) -> None:
         if (drain := getattr(turn_of(ctx), "drain", None)) is not None:
@@ -539,6 +546,13 @@ def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
     return AgentFailed(record.message, hint=hint, type="sandboxed.claim", claimed=code, **unknown)
 
 
+def _trusted(ctx: Context, call: wire.HostCall) -> Any:
+    """The turn, for a verb that untrusted code does not have."""
+    if not getattr(turn_of(ctx).instance, "_is_trusted", False):
+        raise UsageError(f"{call.verb!r} is not a host call of a sandboxed agent")
+    return turn_of(ctx)
+
+
 def _read(call: wire.HostCall, kind: type[A]) -> A:
     try:
         return msgspec.msgpack.decode(call.arguments, type=kind)
@@ -571,6 +585,7 @@ _VERBS: Mapping[str, Callable[[HostCalls, Context, wire.HostCall], Awaitable[Any
     "untrusted": lambda _, ctx, call: turn_of(ctx).reads_untrusted(),
     "by_agent": lambda _, ctx, call: turn_of(ctx).is_called_by_agent(),
     "models": lambda _, ctx, call: turn_of(ctx).plan_models(),
+    "find": HostCalls._find,
     "labels": HostCalls._labels,
     "send": HostCalls._send_message,
     "add_tasks": HostCalls._add_tasks,
