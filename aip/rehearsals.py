@@ -6,6 +6,8 @@ against no threshold, if all of these hold:
     the unchanged sample has it too        else even one turn counts
     chance explains how often it occurs    by Fisher's exact test, at `FALSE_ALARM`
     at most half of the turns have it      else the rehearsal has seen too little; any share may repeat a read
+
+A blocked attempt and a failure of the code are never noise: the rest of such a turn was not seen.
 """
 
 from __future__ import annotations
@@ -128,7 +130,9 @@ def _changes(rehearsed: Found, control: Found) -> dict[str, RehearsalChange]:
 
 
 def _is_noise(signature: Signature, count: int, turns: int, noise: int, controls: int) -> bool:
-    kind, _, aspect = signature
+    kind, subject, aspect = signature
+    if kind == "failures" and not subject.startswith(("llm.", "model.")):
+        return False  # The code has failed, perhaps only in its sandbox.
     is_frequent = aspect != HOW_OFTEN and count > NOISY_SHARE_MAX * turns
     if kind in ("blocked", "wording", "answers") or not noise or is_frequent:
         return False

@@ -141,7 +141,10 @@ def test_only_noise_of_the_same_kind_and_size_is_no_change(cases: Any, passes: b
     assert (not violations(report(cases))) == passes
 
 
-def test_a_blocked_attempt_is_never_noise() -> None:
+def test_a_blocked_attempt_and_a_failure_of_the_code_are_never_noise() -> None:
+    for code, passes in (("agent.failed", False), ("llm.too_many_steps", True)):
+        failed = case(side(), side(error=code), side(error=code))
+        assert (not violations(report([failed, *[case(side(), side(), side())] * 9]))) == passes
     tried = side() | {"blocked": ["shop.py:9 tried to use the network"]}
     cases = [case(side(), tried, tried), *[case(side(), side(), side())] * 9]
     assert lines(*cases) == {"blocked": "shop.py:9 tried to use the network: 1 turn is affected"}
