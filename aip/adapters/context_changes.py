@@ -229,13 +229,13 @@ _FRAMEWORKS = ("agents", "pydantic_ai", "langchain_core", "langgraph", "openai",
 
 def attributes_of(value: Any) -> dict[str, Any]:
     slots = (name for one in type(value).__mro__ for name in _slots(one) if not name.startswith("__"))
-    found = {}
+    found: dict[str, Any] = {}
     for name in slots:
-        with suppress(AttributeError):  # Not `getattr`, which runs `__getattr__` for an empty one.
+        with suppress(AttributeError):  # Not `getattr`, which runs `__getattr__` for a missing one.
             found[name] = object.__getattribute__(value, name)
-    found |= getattr(value, "__dict__", {})
-    for more in ("__pydantic_extra__", "__pydantic_private__"):
-        found |= getattr(value, more, None) or {}
+    for more in ("__dict__", "__pydantic_extra__", "__pydantic_private__"):
+        with suppress(AttributeError):
+            found |= object.__getattribute__(value, more) or {}
     return found
 
 

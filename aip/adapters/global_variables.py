@@ -11,6 +11,7 @@ overwrite other people's changes. So the record of a call has only the names, an
 
 from __future__ import annotations
 
+import math
 import os
 from collections import deque
 from collections.abc import Iterable
@@ -79,8 +80,8 @@ def check_replayed(ctx: Context, record: dict[str, Any]) -> None:
 
 def _own_mark(value: Any, form: str) -> Any:
     if form == "array":
-        size = getattr(value, "size", 0)
-        return size if isinstance(size, int) and size > WATCHED_MAX else mark_of(value)
+        size = math.prod(shape) if isinstance(shape := getattr(value, "shape", None), tuple) else 0
+        return shape if size > WATCHED_MAX else mark_of(value)
     return len(value) if form in ("map", "list", "set") else form
 
 

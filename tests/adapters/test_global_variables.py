@@ -117,6 +117,18 @@ def reads() -> int:
     return len(TABLE)
 
 
+class Settings:
+    def __getattr__(self, name: str) -> str:
+        return {"region": "eu"}[name]
+
+
+SETTINGS = Settings()
+
+
+def asks_settings() -> str:
+    return SETTINGS.region
+
+
 class Shop:
     def __call__(self) -> None:
         self.note()
@@ -134,6 +146,7 @@ class Shop:
         (Shop(), [CART], []),  # It is the context, which a replay restores.
         (connects, [], []),
         (reads, [], []),
+        (asks_settings, [], []),
     ],
 )
 def test_only_changes_of_data_count(code: Any, roots: list[Any], changed: list[str]) -> None:
