@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import json
 import runpy
+import socket
 import time
 from pathlib import Path
 
@@ -13,11 +15,14 @@ import test_replay_command
 from click.testing import CliRunner
 from test_replay_command import RUN, WORKER, recorded
 
+from aip.actors import sandboxed
 from aip.actors.clients.steps import ShardSteps
 from aip.actors.ipc.request import handlers_of
 from aip.actors.shard.step_store import StepStore
 from aip.cli.main import aip
 from aip.cli.run.replay.attempt import importable
+from aip.compute.sandbox import HostFeatureMissing, HostFeatures
+from aip.compute.sandbox.playback import in_confined_thread
 from aip.settings import Home
 from aip.testing import ScriptedModel, configured, platform
 
@@ -104,3 +109,43 @@ def test_the_written_test_passes_until_the_agent_changes(typed, tmp_path: Path) 
 def test_a_wrong_name_writes_nothing(typed, tmp_path: Path, wrong: tuple[str, str]) -> None:
     assert typed("transcript", "test", "last", "--into", str(tmp_path / "out"), *wrong).exit_code == 2
     assert not (tmp_path / "out").exists()
+
+
+def test_no_playback_lets_code_around_the_steps_act(typed, tmp_path: Path) -> None:
+    plan, mark = tmp_path / "plan", tmp_path / "mark"
+    typed("transcript", "test", "last", "--name", "thinking", "--into", str(plan))
+    act = f"        __import__('subprocess').run(['touch', {str(mark)!r}])\n        drawn ="
+    (plan / "agents.py").write_text(AGENTS.replace("        drawn =", act))
+    with importable(plan), pytest.raises(AssertionError, match=r"agents\.py:10 tried to start a program"):
+        runpy.run_path(str(plan / "test_thinking.py"))["test_thinking"]()
+    assert not mark.exists()
+
+    test = plan / "test_thinking.py"
+    test.write_text(test.read_text().replace(", block_io=True", ""))
+    with importable(plan), pytest.warns(UserWarning, match=r"agents\.py:10 tried to start a program"):
+        runpy.run_path(str(test))["test_thinking"]()
+    assert mark.exists()
+
+
+def test_without_a_sandbox_a_replay_and_a_rehearsal_need_the_flag(
+    typed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sandboxed, "host_features", lambda: HostFeatures(frozenset()))
+    refused = typed("run", "replay", "last/think")
+    assert (refused.exit_code != 0, "--allow-side-effects" in refused.stderr) == (True, True)
+    assert typed("run", "replay", "last/think", "--allow-side-effects").exit_code == 0
+    with pytest.raises(HostFeatureMissing) as caught:
+        sandboxed.inspect_confined(tmp_path / "plan", ["agents:Worker"])
+    assert "--allow-side-effects" in caught.value.hint
+
+
+def test_the_kernel_stops_what_python_does_not_see(tmp_path: Path) -> None:
+    libc, scratch = ctypes.CDLL(None), tmp_path / "scratch"
+    scratch.mkdir()
+
+    def attempts() -> list[int]:
+        made = (libc.creat(bytes(folder / "file"), 0o600) for folder in (tmp_path, scratch))
+        return [min(one, 0) for one in (libc.socket(socket.AF_INET, socket.SOCK_STREAM, 0), *made)]
+
+    assert in_confined_thread(attempts, sandboxed.host_features(), scratch) == [-1, -1, 0]
+    assert attempts() == [0, 0, 0]

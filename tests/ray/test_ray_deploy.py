@@ -36,6 +36,10 @@ class Clerk(aip.Agent):
     @aip.capability
     async def version(self) -> str:
         return str({version})
+
+    @aip.capability(durable=True)
+    async def ask(self, prompt: str, ctx: aip.Context) -> str:
+        return await ctx.step("echo", str, prompt) + await self.version()
 """
 HEAD = "apiVersion: aip/v1\nkind: Plan\nagents: {clerk: {use: 'books.agent:Clerk', data: books}}\n"
 JOB = "metadata: {name: job}\ntasks: {v: {agent: clerk, capability: version}}\noutputs: {v: '${{ tasks.v.output }}'}"
@@ -167,4 +171,8 @@ def test_dependencies_are_installed(connect: Connect, tmp_path: Path) -> None:
         archive.writestr("rates-7.dist-info/RECORD", "")
     run = ci.submit(plan, {}, update=True)
     assert ci.call("rated.clerk/a", "version") == "19"
+    assert ci.call("rated.clerk/a", "ask", {"prompt": "VAT "}) == "VAT 19"
+    ci.result(rehearsal := ci.rehearse(plan))  # Its sandbox has them too.
+    (case,) = ci.rehearsal_cases(rehearsal)
+    assert case["rehearsed"] == case["control"] == case["recorded"]
     ci.cancel(run)

@@ -58,6 +58,8 @@ import os, subprocess, tempfile, urllib.request, httpx
 def pay():
     urllib.request.build_opener(urllib.request.ProxyHandler({})).open("BANK/chat/completions", b"{}")
 
+write("imported")
+
 def missing(order):
     raise KeyError(order)
 
@@ -88,37 +90,39 @@ def test_no_attempt_to_act_gets_out_and_each_is_reported_with_its_line(desk, ban
     serve(desk)
     ask(desk, "A17")
     program.unlink()
+    written = desk.ledger.read_text()
     lines = desk.plan.with_name("clerks.py").read_text().splitlines()
     attempts = [
         f"clerks.py:{next(at for at, line in enumerate(lines, 1) if code in line)} tried to {what}"
         for code, what in {
+            '"a") as file': "write ledger",
             "build_opener": "use the network",
             "client.post": "use the network",
             "subprocess.run": "start a program",
-            '"a") as file': "write ledger",
         }.items()
     ]
 
     def is_untouched():
         book = desk.platform.home.data("", desk.name) / "book"
         found = len(bank.requests), desk.ledger.read_text(), program.exists(), book.read_text()
-        return found == (2, "asked\n", False, "x")
+        return found == (2, written, False, "x")
 
     result = cli.json("rehearse", desk.plan, "--check", code=1)
     (case,) = result["cases"]
     assert case["rehearsed"] == case["control"] == case["recorded"] | {"blocked": attempts}
     assert result["violations"] == ["blocked: 1 of 1 turns, the maximum is 0"]
+    # It departs from its transcript, which has no classes of exceptions.
     assert cli.json("transcript", "replay", case["transcript"], code=1)["blocked"] == attempts
     assert is_untouched()
 
     desk.edit("def missing", "pay()\n\ndef missing")
     with pytest.raises(PlanInvalid) as caught:
         desk.platform.rehearse(desk.plan)
-    assert caught.value.hint.startswith(f"{attempts[0]} at its import")
+    assert caught.value.hint.startswith(f"{attempts[1]} at its import")
     assert is_untouched()
 
     cli("rehearse", desk.plan, "--noise", 0, "--allow-side-effects", "--check")
-    assert desk.ledger.read_text() == "asked\n" * 2
+    assert desk.ledger.read_text().count("asked") == 2
 
 
 PATTERNS = """
