@@ -21,6 +21,7 @@ from aip.orchestration.run_state import Run
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.delivery.placement import CellRecord
+from aip.runtime.spending import MODEL_CALLS
 
 from ..clients.ledger import SHARED, Grant, PayerClient, PlatformLedgerClient, Release, Reserve
 from ..ipc.request import handles
@@ -200,6 +201,8 @@ class RunAccounts:
 
     def _unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
         self._driver.flush()
+        if MODEL_CALLS in spent and not self._ledger.limits(name, MODEL_CALLS):
+            spent = {unit: amount for unit, amount in spent.items() if unit != MODEL_CALLS}
         self._ledger.unhold(name, account, spent)
         if (call := self._run.calls_in_flight.get(name)) is not None:
             self._journal(call.account, spent, name)

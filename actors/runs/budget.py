@@ -154,6 +154,15 @@ class RunLedger:
         opened = ledger.grant(LeaseRequest(account, name, {}, amounts, amounts))
         self.holds[name] = Hold(account, amounts, ledger, opened.reservation.id)
 
+    def limits(self, name: str, unit: str) -> bool:
+        """Whether the plan, or an account that pays for this hold, has a limit in a unit."""
+        hold = self.holds.get(name)
+        payers = [
+            (self._plan, self._run),
+            *([(hold.ledger, hold.ledger.reservation(hold.reservation).account)] if hold else ()),
+        ]
+        return any(ledger.available(account, unit) is not None for ledger, account in payers)
+
     def unhold(self, name: str, account: str, spent: Amounts) -> None:
         """Charge what the call has cost, and free the rest. A repetition changes nothing."""
         check_amounts(spent)

@@ -22,7 +22,7 @@ from ..agent import Agent, Context, Reservation, Turn, capability
 from ..errors import BulkheadFull, InvalidPayload
 from ..llm.fallback import model_name
 from ..llm.vendor_call import vendor_call
-from ..runtime.spending import Charge
+from ..runtime.spending import MODEL_CALLS, Charge
 from ..runtime.turns.actions import Actions, cell_turn
 from ..runtime.turns.turn import CellTurn
 from . import attachments, cloud, embeddings, fallback
@@ -198,11 +198,12 @@ class _Paying:
         self.hold = Actions(turn).hold
 
     def reserve(self, **amounts: int) -> Reservation:
-        return Reservation(cast(Turn, self), amounts)
+        return Reservation(cast(Turn, self), amounts | ({MODEL_CALLS: 1} if "tokens" in amounts else {}))
 
     async def unhold(self, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
         before, self._written = self._written, self.exchange.used.output_tokens
         written = self._written - before
         usage = {**spent, "input_tokens": spent.get("tokens", 0) - written, "output_tokens": written}
         charge = Charge.of(self._model, usage) if any(spent.values()) else None
+        spent = {**spent, MODEL_CALLS: 1} if spent.get("tokens") else spent
         self._turn.cell.services.unhold(self._turn.envelope, held, spent, charge)

@@ -374,8 +374,7 @@ class Exchange:
         """The amounts to reserve, or with `used` to settle. Money is among them if it has a bound, or was spent."""
         tokens, usd_micro = (used or bound).tokens, (used or bound).usd_micro or 0
         has_money = usd_micro or bound.usd_micro is not None
-        amounts = {"tokens": tokens, "model_calls": 1 if used is None else used.requests}
-        return amounts | ({"usd_micro": usd_micro} if has_money else {})
+        return {"tokens": tokens, "usd_micro": usd_micro} if has_money else {"tokens": tokens}
 
     def _settle(self, held: HeldBudget, bound: Bound, answer: Answer | Embeddings) -> None:
         usage = meter.measured(answer.usage, bound, self.model.config)

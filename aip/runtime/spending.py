@@ -23,6 +23,7 @@ DAYS_MAX = 92  # Any three months.
 # Each snapshot of the journal has all rows, of some 60 bytes each. Beyond this, the oldest days lose the names of their people.
 ROWS_MAX = 50_000
 UNITS = ("calls", "input_tokens", "output_tokens", "usd_micro")
+MODEL_CALLS = "model_calls"  # A unit of budgets. A run counts it only if one of its limits has it.
 # Of one call. An agent may call itself a model and claim anything; a sum must fit 64 bits.
 AMOUNT_MAX = 2**40
 SUM_MAX = 2**63 - 1

@@ -82,7 +82,7 @@ from ..runtime.guard.question import encode_answers
 from ..runtime.hosting.cell import Cell
 from ..runtime.new_message import NewMessage
 from ..runtime.ports import CellLost, EffectGrant, NotSent
-from ..runtime.spending import Charge
+from ..runtime.spending import MODEL_CALLS, Charge
 from ..runtime.state.checkpoint import MemoryCheckpoints
 from ..runtime.state.doubt import Doubt
 from ..runtime.transcripts.step_log import MemorySteps
@@ -614,7 +614,8 @@ class TestPlatform:
     @property
     def spent(self) -> Mapping[str, int]:
         """The spending of all finished turns, by unit of the budget."""
-        return self._ledger.statement(ACCOUNT).spent
+        found = self._ledger.statement(ACCOUNT)
+        return {unit: one for unit, one in found.spent.items() if unit != MODEL_CALLS or unit in found.limits}
 
     async def call(
         self,

@@ -18,7 +18,7 @@ from scripted_server import Say, scripted
 from test_ray_rehearsal_engine import CLERK, desk, people  # noqa: F401
 
 from aip.client import Place, RemotePlatform
-from aip.errors import Killed, PlanInvalid, UsageError
+from aip.errors import BudgetExceeded, Killed, PlanInvalid, UsageError
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.project import mint
 from aip.rehearsals import report, violations
@@ -335,3 +335,13 @@ def test_the_kill_orders_budgets_and_retention_of_the_plan_apply(desk, home):
     assert len(desk.model.requests) - asked == 11
     rows = platform.transcripts(run=run)["transcripts"]
     assert [round(one["kept_until_s"] - one["updated_at_s"]) for one in rows] == [60, 60]
+
+
+@pytest.mark.parametrize("budget", ["{model_calls: 4}", "{per_day: {model_calls: 4}}"])
+def test_a_service_makes_no_more_model_calls_than_its_budget_has(desk, budget):
+    desk.edit("agents:", f"limits: {{budget: {budget}}}\nagents:", "plan.yaml")
+    serve(desk)
+    ask(desk, "5")
+    with pytest.raises(BudgetExceeded, match="model_calls"):
+        ask(desk, "6")
+    assert len(desk.model.requests) == 4
