@@ -137,18 +137,14 @@ class Confinement:
         cell.checkpoints, cell.player_of = _Checkpoints(process.peers), self
 
     def _move_to_sandbox(self) -> None:
-        process, names = self.process, {kind: name for name, kind in self.version.types.items()}
-        pool, kinds = (
-            process.pool,
-            [one for one in process.cell.host.types.values() if one.code_root and one.name in names],
-        )
+        process, pool = self.process, self.process.pool
+        names = {kind: name for name, kind in self.version.types.items()}
+        kinds = [one for one in process.cell.host.types.values() if one.code_root and one.name in names]
 
         def data() -> Path | None:
-            return (
-                _copyable(process.site.home.data(project_of_pool(pool.pool), pool.data))
-                if pool.data
-                else None
-            )
+            if not pool.data:
+                return None
+            return _copyable(process.site.home.data(project_of_pool(pool.pool), pool.data))
 
         if kinds:
             sys.path.remove(kinds[0].code_root)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from aip.errors import PlanInvalid
+from aip.runtime.durable.introspection import parse
 from aip.settings import Home
 
 from ..records.pool import is_sandboxed
@@ -72,7 +73,7 @@ def undefined_names(folder: Path, modules: Iterable[str]) -> Iterator[Undefined]
             left_bytes -= size_bytes
             source = decode_source(file.read_bytes())
             with warnings.catch_warnings(action="ignore"):  # The author has seen them at the import.
-                tree, table = ast.parse(source), symtable.symtable(source, file.name, "exec")
+                tree, table = parse(source), symtable.symtable(source, file.name, "exec")
         except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
             continue
         files += [one for one in dict.fromkeys(_imported(tree, file, folder)) if one not in files]

@@ -161,9 +161,8 @@ class UpdateWatch:
                 chosen = Selection(AgentLost.code, spec.plan, since_s)
                 asked = BrokerClient(self._process.peers).failures.once(chosen, spec.project)
                 for row in await asyncio.wait_for(asked, COUNT_S):
-                    found[row["agent"].removeprefix(f"{spec.plan}.")] += row["count"] * (
-                        row["kind"] == "failed"
-                    )
+                    if row["kind"] == "failed":
+                        found[row["agent"].removeprefix(f"{spec.plan}.")] += row["count"]
         return found
 
     async def _count(

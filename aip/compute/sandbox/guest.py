@@ -111,9 +111,8 @@ class Guest:
         self._agents: dict[str, Agent] = {}  # By address; "" for the only one.
         self._blocked_at_import: list[str] = []
         self.is_playback = False
-        self._raised: dict[
-            int, BaseException
-        ] = {}  # By actions of a playback, whose callers get them as in a cell.
+        # By actions of a playback, whose callers get them as they would in a cell.
+        self._raised: dict[int, BaseException] = {}
 
     def agent_at(self, address: str) -> Agent | None:
         return self._agents.get(address, self._agents.get(""))

@@ -16,16 +16,20 @@ from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from itertools import islice
 from types import CodeType, FrameType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...errors import AIPError
 from ..transcripts.transcript import ENDS_THE_ATTEMPT
+
+if TYPE_CHECKING:
+    import ast
 
 CODE_BYTES = 8  # A fingerprint has so many for the code, and as many for its values.
 VALUES_MAX = 200  # Of one variable that are read for a fingerprint.
 TEXT_CHARS_MAX = 4_096  # Of each end of a text.
 DEPTH_MAX = 6
 CODES_MAX = 4_096  # Functions whose analysis is cached.
+PARSES_MAX = 10
 
 T = TypeVar("T")
 
@@ -39,6 +43,16 @@ _ANYIO = "anyio._backends._asyncio"
 def by_class(function: Callable[[type], T]) -> Callable[[type], T]:
     """Cache what a function says of a class."""
     return functools.lru_cache(CODES_MAX)(function)
+
+
+def parse(source: str | bytes) -> ast.Module:
+    """`ast.parse` beside other threads. Python 3.11 can fail if one of them parses meanwhile (CPython 106905)."""
+    import ast
+
+    for _ in range(PARSES_MAX - 1):
+        with contextlib.suppress(SystemError):
+            return ast.parse(source)
+    return ast.parse(source)
 
 
 def module_of(frame: FrameType) -> str:
@@ -184,7 +198,7 @@ def _guarded_lines(function: CodeType, file: str) -> list[tuple[range, set[str]]
     import linecache
 
     try:
-        module = ast.parse("".join(linecache.getlines(file)))
+        module = parse("".join(linecache.getlines(file)))
     except SyntaxError:  # The file was edited since its import.
         return None
     found = []

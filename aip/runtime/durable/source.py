@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from itertools import islice
 from types import CodeType
 
-from .introspection import CODES_MAX
+from .introspection import CODES_MAX, parse
 
 FILES_MAX = 64  # Whose syntax trees are cached.
 
@@ -65,7 +65,7 @@ class Site:
 @functools.lru_cache(FILES_MAX)
 def _parsed(text: str) -> ast.Module | None:
     try:
-        return ast.parse(text) if text else None
+        return parse(text) if text else None
     except (SyntaxError, ValueError):  # The file was edited since its import.
         return None
 
