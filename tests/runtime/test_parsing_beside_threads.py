@@ -17,10 +17,13 @@ def test_a_parse_within_a_parse_fails_neither() -> None:
             left.pop()
             ast.parse("y = 1")
 
+    thresholds = gc.get_threshold()
+    gc.set_threshold(700)
     gc.collect()
     gc.callbacks.append(meanwhile)
     try:
         assert len(parse(SOURCE).body) == 1
     finally:
         gc.callbacks.remove(meanwhile)
+        gc.set_threshold(*thresholds)
     assert not left
