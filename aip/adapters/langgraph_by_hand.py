@@ -53,6 +53,8 @@ def bare_tools(graph: GraphRun, node: str) -> list[str]:
     if node not in graph.nodes or not graph.tools or graph.run.turn.is_older:
         return []
     reach = reach_of(graph.nodes[node])
+    if reach.spreads_arguments:  # Its function may come from anywhere.
+        return list(graph.tools)
     if reach.words.isdisjoint(_OF_A_CALL):
         return []
 

@@ -7,6 +7,7 @@ what may differ between attempts. It ends at a tool, whose call passes the guard
 
 from __future__ import annotations
 
+import ast
 import dis
 import functools
 from collections import deque
@@ -18,6 +19,7 @@ from typing import Any, NamedTuple
 
 from ..agent import Agent
 from ..runtime.durable.introspection import CODES_MAX
+from ..runtime.durable.source import function_of
 from .context_changes import attributes_of, form_of, is_authors
 from .shared_values import parts_with_code
 
@@ -30,6 +32,7 @@ _BY_NAME = frozenset({"getattr", "globals", "vars"})
 class Reach:
     objects: dict[int, Any] = field(default_factory=dict)  # By id.
     words: set[str] = field(default_factory=set)  # The names and texts in the author's code.
+    spreads_arguments: bool = False  # It calls some function with `**call["args"]`.
     # The global variables that this code names, each with the namespace of its module.
     variables: dict[tuple[int, str], dict[str, Any]] = field(default_factory=dict)
 
@@ -74,6 +77,7 @@ def _parts(value: Any, found: Reach) -> Iterator[Any]:
 def _named(function: FunctionType, found: Reach) -> Iterator[Any]:
     code, names = function.__code__, _names(function.__code__)
     found.words |= names.words
+    found.spreads_arguments |= "args" in names.words and _spreads_arguments(code)
     yield from (*(function.__defaults__ or ()), getattr(function, "__wrapped__", None))
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         if name in names.variables and cell != CellType():
@@ -112,3 +116,16 @@ def _names(code: CodeType) -> _Names:
                 one for one in (constant if type(constant) is tuple else [constant]) if type(one) is str
             )
     return _Names(frozenset(variables), frozenset(words))
+
+
+@functools.lru_cache(CODES_MAX)
+def _spreads_arguments(code: CodeType) -> bool:
+    """A name with a capital is taken for a class, as in `Plan(**call["args"])`."""
+    function = function_of(code)
+    return any(
+        one.arg is None and ast.unparse(one.value).endswith(("['args']", ".get('args', {})"))
+        for call in (ast.walk(function) if function else ())
+        if isinstance(call, ast.Call)
+        and not getattr(call.func, "id", getattr(call.func, "attr", ""))[:1].isupper()
+        for one in call.keywords
+    )

@@ -272,7 +272,7 @@ async def test_an_approval_leaves_nothing_in_doubt(kind: str, tmp_path: Path) ->
 
 
 def carried_out(message: Any) -> list[ToolMessage]:
-    return [ToolMessage(pay(**one["args"]), tool_call_id=one["id"]) for one in message.tool_calls]
+    return [ToolMessage(pay(one["args"]["order"]), tool_call_id=one["id"]) for one in message.tool_calls]
 
 
 BY_NAME = {"tools": {"pay": pay}}
@@ -281,7 +281,14 @@ BY_NAME = {"tools": {"pay": pay}}
 class Desk:
     def carry_out(self, message: Any) -> list[ToolMessage]:
         found = ((one, BY_NAME["tools"][one["name"]]) for one in message.tool_calls)
-        return [ToolMessage(tool(**one["args"]), tool_call_id=one["id"]) for one, tool in found]
+        return [ToolMessage(tool(one["args"]["order"]), tool_call_id=one["id"]) for one, tool in found]
+
+
+def looked_up(message: Any) -> list[ToolMessage]:
+    found = vars(sys.modules[__name__])
+    return [
+        ToolMessage(found[one["name"]](**one["args"]), tool_call_id=one["id"]) for one in message.tool_calls
+    ]
 
 
 def logged(message: Any) -> list[ToolMessage]:
@@ -341,7 +348,9 @@ async def test_a_rule_holds_for_a_node_that_cannot_pass_a_call_on(how: str, tmp_
     assert ledger == []
 
 
-@pytest.mark.parametrize("carry_out", [carried_out, Desk().carry_out, functools.partial(carried_out)])
+@pytest.mark.parametrize(
+    "carry_out", [carried_out, Desk().carry_out, functools.partial(carried_out), looked_up]
+)
 @pytest.mark.parametrize("how", ["same node", "may pass on"])
 async def test_a_rule_holds_for_a_node_that_can_reach_the_bare_function(
     how: str, carry_out: Any, tmp_path: Path
