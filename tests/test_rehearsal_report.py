@@ -132,7 +132,7 @@ def noisy(changed: int, noise: int, turns: int = 20, new: Any = None) -> list[An
         (noisy(3, 2), True),
         (noisy(1, 0), False),  # The unchanged version never does so.
         (noisy(10, 1), False),
-        (noisy(20, 20), False),  # Nothing was seen.
+        (noisy(20, 20), False),  # No turn was like its record.
         (noisy(3, 1, turns=3), False),
         (noisy(1, 5, new=paid(usd=40)), False),  # Other noise does not hide it.
     ],
