@@ -56,7 +56,7 @@ class FailedWork:
     ) -> MessageView:
         project = self._store.find(id, tenant)
         if project.messages.get(id)[1].is_stalled and not fresh:
-            project.delivery.wake(id)
+            project.delivery.wake(id, probes=False)
             await project.journal.durable()
             return views.shown(project.messages, id)
         if not fresh and (found := project.messages.clean_up_of(id)):

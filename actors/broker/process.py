@@ -39,6 +39,7 @@ from aip.messaging import (
     queues,
 )
 from aip.messaging.addresses import is_url
+from aip.messaging.retries import probe_labels
 from aip.runtime import codec
 from aip.runtime.delivery.calls import RECEIPTS
 from aip.runtime.envelope import WAITED_S_MAX
@@ -211,6 +212,7 @@ class Broker(Process):
                 labels.append((PLAN_SETTING, message.untrusted))
             project, payload = self.store.project(message.tenant), message.payload
             progress = project.messages.get(message.id)[1]
+            labels[:0] = probe_labels(progress, self.clock())
             if answers or progress.failures or progress.stalls or progress.since is not None:
                 labels.append((FIRST_DUE, repr(message.first_due_at)))
             if message.cancels:

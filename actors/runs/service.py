@@ -147,7 +147,9 @@ class ServiceAgent(Agent):
 
     reentrant: ClassVar[bool] = True
     open_ended: ClassVar[bool] = True
-    _passes_cancel = True  # The label of a clean-up is for the agent behind it (`turns/handling.py`).
+    _passes_on = (
+        True  # The labels of a clean-up and of a probe are for the agent behind it (`turns/handling.py`).
+    )
     run: ClassVar[ServedRun]
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:

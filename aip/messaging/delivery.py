@@ -105,17 +105,17 @@ class Delivery:
             if (woken := woken + self.wake(other)) == retries.WOKEN_MAX:
                 return
 
-    def wake(self, id: str) -> bool:
+    def wake(self, id: str, *, probes: bool = True) -> bool:
         """End the pause of a stalled message, unless its error has asked for it. Returns whether it has."""
         (message, progress), now = self._messages.get(id), self._clock()
         if not (progress.is_stalled and progress.error and progress.due_at > now):
             return False
         if now < progress.at + asked_in(progress.error.details):
             return False
-        if progress.state is State.SCHEDULED:
-            self.write(self._messages.resume(id, now))
-        else:
-            self.write(self._messages.resume(id, now, due_at=0.0))
+        changes = {} if probes else {"probes_until": 0.0}
+        if progress.state is not State.SCHEDULED:
+            changes["due_at"] = 0.0
+        self.write(self._messages.resume(id, now, **changes))
         if (pause := self._pending.get(id)) is not None:
             pause.cancel()
         self.serve(message.line)

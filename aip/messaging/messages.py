@@ -80,7 +80,7 @@ from .chats import CHAT, Chats, Stored
 from .event_ids import EventIds, is_trigger
 from .failures import AGAIN, FAILED_KEPT_S, FRESH, Groups, group_of, needs_person
 from .retries import FAILURES_MAX as FAILURES_MAX
-from .retries import Stalls, cause_of, keeps_place, retry_after
+from .retries import Stalls, cause_of, counted, keeps_place, retry_after
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
@@ -243,6 +243,8 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stalls: int = 0  # Attempts that have met an outside cause, and are no `failures`.
     is_stalled: bool = False  # It waits for the next attempt after such a one.
     is_dismissed: bool = False  # A person has given this dead letter up.
+    starts: int = 0  # The stalls in code without a record.
+    probes_until: float = 0.0  # Until then, an attempt probes the cause of the last one first.
 
 
 def age_from(message: Message, progress: Progress) -> float:
@@ -526,7 +528,7 @@ class Messages:
             message, progress, record, rng, age_s=age_s, crowd=crowd, is_turn=id in self.chats
         )
         is_stall = retry is not None and retry.is_stall
-        counts = {"failures": progress.failures + (not is_stall), "stalls": progress.stalls + is_stall}
+        counts = counted(message, progress, record, is_stall, now)
         if retry is None:
             is_refusal = isinstance(error, Refused) and not error.retryable
             return self.move(id, State.REFUSED if is_refusal else State.FAILED, now, error=record, **counts)

@@ -12,21 +12,27 @@ A message does not stall if a person waits for it in a conversation. Written `at
 **Pauses.** That of a stalled message grows with its attempts and its age, and with the *crowd* of those that stall for the same
 cause, so that an endpoint that is down gets about two attempts a second however many wait. Each one that gets through wakes
 `WOKEN_MAX` others, so the crowd is soon gone.
+
+**Probes.** An attempt that stalls in code without a record is a *start*, whose side effects the next one repeats. So the attempts
+after it probe the cause first (`runtime/turns/probe.py`), but for those of `UNPROBED_AFTER_S`, in case that the probe is wrong.
+Where a probe passes and the work stalls all the same, each start doubles the pause.
 """
 
 from __future__ import annotations
 
+import json
+import math
 import random
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..errors import ErrorRecord
 from ..ids import base_type
 from ..runtime import notifications
 from ..runtime.backoff import Backoff, asked_in, ends_chat_turn
 from ..runtime.guard.conversations import conversation_owner
-from ..runtime.outages import COSTLY, outside_cause
+from ..runtime.outages import CALLEE, COSTLY, PROBE, PROBED, RESTARTS, outside_cause
 from .addresses import is_url
 from .bugs import is_repeated_bug
 
@@ -45,6 +51,10 @@ STALL_PAUSE_S_MAX = 900.0  # About 800 attempts in seven days.
 CROWD_SPACING_S = 0.5
 CROWD_PAUSE_S_MAX = 3_600.0
 WOKEN_MAX = 4
+UNPROBED_AFTER_S = (0.0, 240.0, 7_200.0, 172_800.0)  # By the number of starts: `FAILURES_MAX` in all.
+START_BACKOFF = Backoff(initial_s=1.0, max_s=7 * 86_400.0)  # Twenty starts in seven days.
+PROBE_CHARS_MAX = 2_000  # Two addresses take a fifth of it. A label that is cut off probes nothing.
+_OF_A_PROBE = RESTARTS, CALLEE, "unit", "wanted"
 LOOKED_AT_MAX = 100  # For messages to wake.
 
 Cause = tuple[str, str]  # A type of agents, and the account that is spent, if that is the cause.
@@ -83,6 +93,8 @@ def retry_after(
             min(age_s * AGE_SHARE, STALL_PAUSE_S_MAX), min(crowd * CROWD_SPACING_S, CROWD_PAUSE_S_MAX)
         )
         own_s = max(STALL_BACKOFF.plain_s(progress.stalls + 1), least_s)
+        if _is_start(message, error):
+            own_s = max(own_s, START_BACKOFF.plain_s(progress.starts + 1))
         return Retry(Backoff(own_s, max_s=own_s).pause_after_s(1, asked_s, rng), is_stall=True)
     if is_url(message.recipient):
         backoff = notifications.BACKOFF
@@ -93,6 +105,30 @@ def retry_after(
         is_bug = is_repeated_bug(progress.error, error, bool(conversation_owner(message.recipient)))
         is_last = (failures >= (message.attempts or most) or is_bug) and not message.keep_s
     return Retry(backoff.pause_after_s(failures, asked_s, rng)) if error.retryable and not is_last else None
+
+
+def counted(
+    message: Message, progress: Progress, error: ErrorRecord, is_stall: bool, now: float
+) -> dict[str, Any]:
+    """The fields of `Progress` that count this attempt."""
+    counts = {"failures": progress.failures + (not is_stall), "stalls": progress.stalls + is_stall}
+    if not (is_stall and _is_start(message, error)):
+        return counts
+    after_s = next(islice(UNPROBED_AFTER_S, progress.starts, None), math.inf)
+    return {**counts, "starts": progress.starts + 1, "probes_until": now + after_s}
+
+
+def _is_start(message: Message, error: ErrorRecord) -> bool:
+    """A written limit of attempts is the author's own bound."""
+    return RESTARTS in error.details and PROBED not in error.details and not message.attempts
+
+
+def probe_labels(progress: Progress, now: float) -> list[tuple[str, str]]:
+    """The first labels of the next attempt."""
+    if progress.error is None or RESTARTS not in progress.error.details or now >= progress.probes_until:
+        return []
+    cause = {name: value for name, value in progress.error.details.items() if name in _OF_A_PROBE}
+    return [(PROBE, json.dumps(cause, default=str)[:PROBE_CHARS_MAX])]
 
 
 def keeps_place(message: Message, progress: Progress) -> bool:

@@ -30,6 +30,12 @@ _OUTAGES = frozenset(
 # The endpoint may charge for each such attempt, and one request alone can bring them about.
 COSTLY = frozenset({"model.cut_off", "model.garbage"})
 
+# For `turns/probe.py`: the label of an attempt that probes first, and details of errors.
+PROBE = "aip.probe"
+CALLEE = "callee"  # The address and the capability of the innermost call that has failed.
+RESTARTS = "restarts"  # The error has left code that a retry starts anew. It is the type of the last agent on its way.
+PROBED = "is_probe"
+
 
 def outside_cause(error: AIPError | ErrorRecord) -> Cause | None:
     """The cause of an error that the same work will not meet once it has passed; None for any other error."""
@@ -49,6 +55,11 @@ def outside_cause(error: AIPError | ErrorRecord) -> Cause | None:
     if code == "refused.quota" and details.get("retry"):
         return "budget"
     return "pause" if code == Unavailable.code and details.get("is_paused") else None
+
+
+def note_callee(error: AIPError, target: str, capability: str) -> None:
+    if outside_cause(error):
+        error.details.setdefault(CALLEE, [target, capability])
 
 
 def _is_shared(account: str) -> bool:

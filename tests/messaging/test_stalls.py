@@ -27,6 +27,7 @@ from aip.models.errors import CutOff, QuotaExhausted, RateLimited, Rejected, Unr
 from aip.projects import QuotaExceeded
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.journal.records import Record
+from aip.runtime.outages import PROBED, RESTARTS
 from aip.simulation.clock import VirtualLoop
 
 HOUR_S = 3_600.0
@@ -246,3 +247,47 @@ def test_a_pause_can_be_ended_unless_a_server_has_asked_for_it(failing, error, d
     world.delivery.wake("m")
     world.heals(1.1)
     assert world.done == done
+
+
+def plain_work(failing, is_probe_right=True, **more):
+    """Work without a record in an outage. Its starts are in `starts`."""
+
+    def fault(message):
+        if is_probe_right and retries.probe_labels(world.messages.get(message.id)[1], world.loop.time()):
+            return Unreachable("503", **{RESTARTS: "clerk@1", PROBED: True})
+        world.starts.append(world.loop.time())
+        return Unreachable("503", **{RESTARTS: "clerk@1"})
+
+    world = failing(fault)
+    world.starts = []
+    world.accept("m", **more)
+    return world
+
+
+def test_work_without_a_record_starts_five_times_in_the_longest_outage(failing):
+    world = plain_work(failing)
+    world.passes(200)
+    assert len(world.starts) == 2
+    world.passes(KEPT_S - 2 * HOUR_S)
+    assert len(world.starts) == retries.FAILURES_MAX
+    world.heals(1.3 * retries.STALL_PAUSE_S_MAX)
+    assert world.done == ["m"]
+
+
+def test_starts_become_rare_where_the_probe_passes_and_the_work_stalls(failing):
+    world = plain_work(failing, is_probe_right=False)
+    world.passes(KEPT_S)
+    assert 15 <= len(world.starts) <= 21
+
+
+def test_a_persons_retry_and_a_written_limit_do_without_the_probe(failing):
+    world = plain_work(failing)
+    world.passes(100)
+    for probes, starts in ((True, 2), (False, 3)):
+        while not world.delivery.wake("m", probes=probes):
+            world.passes(1)
+        world.passes(2)
+        assert len(world.starts) == starts
+    limited = plain_work(failing, attempts=8)
+    limited.passes(200)
+    assert (len(limited.starts), limited.state("m")) == (8, State.FAILED)

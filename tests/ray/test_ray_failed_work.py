@@ -172,6 +172,29 @@ def test_an_answer_before_an_outage_is_paid_for_once(office):
     assert prompts() == ["draft", "a", "a", "a"]
 
 
+@pytest.mark.parametrize("cause", ["outage", "budget"])
+def test_work_that_is_not_durable_does_not_start_again_while_its_cause_lasts(office, cause):
+    def starts():
+        return (office.place / "ledger").read_text().split().count("quote-a")
+
+    office.mend()
+    office.edit("clerks.py", "(durable=True)", "")
+    office.edit("clerks.py", 'await ctx.step("quote", lambda: note(f"quote-{id}"))', 'note(f"quote-{id}")')
+    office.edit("clerks.py", 'lambda: note(f"rest-{id}")', 'lambda: note(f"rest-{id}"), key=f"rest-{id}"')
+    if cause == "budget":
+        office.edit("plan.yaml", "usd: 10", "usd: 0.0001")
+    office.status = 503
+    id = office.send("a")
+    office.reaches(id, "scheduled")
+    until(lambda: office.platform.message(id)["error"]["details"].get("is_probe"))
+    assert starts() == 2
+    office.status = 200
+    if cause == "budget":
+        office.platform.resume(office.run, {"per_day.usd_micro": 10**7})
+    office.reaches(id, "done")
+    assert starts() == 3
+
+
 def test_a_message_waits_for_a_raise_and_for_the_end_of_a_pause(office):
     platform = office.platform
     office.mend()

@@ -49,6 +49,7 @@ from ..delivery.mailbox import PASSED_ON, Delivery, Mailbox, is_late
 from ..delivery.placement import EpochWaiter
 from ..envelope import Cancel, Claim, Envelope, HandOver, Kind, Taken
 from ..guard.sessions import PLAN_SETTING, is_served_apart
+from ..outages import PROBED
 from ..ports import AgentQuota
 from ..state.trial import Tally
 from ..turns.activation import Activation, State
@@ -299,7 +300,7 @@ class Host:
             if cell.tasks.ends(raised, turn.task):
                 self._forget(turn)
                 raise
-            error = turn.stopped or agent_error(raised, activation.kind.code_root)
+            error = turn.error_for(raised)
             log_exception(envelope.capability, raised, error)
             if activation.instance is not None and turn.stopped is None:
                 failure = _failure(raised, error)
@@ -784,7 +785,10 @@ class Host:
 
 def _failure(raised: BaseException, error: AIPError) -> Exception | None:
     """The error for `on_failure`: None where the caller was wrong, the turn was cut off, or its work waits."""
-    if isinstance(raised, UserError | asyncio.CancelledError | ApprovalNeeded | Sleeping):
+    if (
+        isinstance(raised, UserError | asyncio.CancelledError | ApprovalNeeded | Sleeping)
+        or PROBED in error.details
+    ):
         return None
     return raised if isinstance(raised, Exception) else error
 

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from ...errors import AIPError, Cancelled, DeadlineExceeded
-from ..agent_error import agent_error, log_exception
+from ..agent_error import log_exception
 from ..envelope import Envelope
 from ..terms import Approval, Function, Terms
 from ..turns.handling import perform
@@ -35,7 +35,7 @@ HELD_LOOK_S = 0.1  # A call that a kill order holds back is looked at as often a
 class OwnTurn(CellTurn):
     """The turn of an own call. With an `action` that runs in place of a capability, in the context of the caller."""
 
-    __slots__ = ("_action", "_caller", "_function", "_needs")
+    __slots__ = ("_action", "_caller", "_function", "_has_acted", "_needs")
 
     def __init__(
         self,
@@ -48,6 +48,7 @@ class OwnTurn(CellTurn):
         super().__init__(caller.cell, caller.activation, envelope)
         self._caller = caller
         self._action = action
+        self._has_acted = False
         self._needs = needs  # Before the action.
         self._function = function or Function()
         self.parts = caller.parts  # Settled when the caller's turn ends.
@@ -98,7 +99,7 @@ class OwnTurn(CellTurn):
         except BaseException as raised:
             if self.cell.tasks.ends(raised, self.task):
                 raise
-            error = self.stopped or agent_error(raised, self.activation.kind.code_root)
+            error = self.error_for(raised, is_unrecorded=self._has_acted)
             log_exception(self.envelope.capability, raised, error)
             return error
 
@@ -111,6 +112,7 @@ class OwnTurn(CellTurn):
         await check_first_attempt(self._caller, self.envelope.capability)
         functions = self._caller.keys.functions
         functions.append(self.envelope.capability)
+        self._has_acted = True
         try:
             return self.reply(await self._action())
         finally:

@@ -21,6 +21,7 @@ from ..guard import question
 from ..guard.credential import MAY, condition, end_after
 from ..guard.sessions import plan_setting
 from ..new_message import NewMessage, Timer
+from ..outages import note_callee
 from ..state.succession import MOVES_MAX
 from ..terms import Approval, Function
 from ..waits import WAITS
@@ -89,6 +90,7 @@ class Actions:
         try:
             return codec.decode(await turn.cell.follow(envelope) or b"\xc0")
         except AIPError as error:
+            note_callee(error, target, capability)
             if not falls_back or (fallback := turn.fallback(envelope, timeout_s)) is None:
                 raise
             return await fallback.call(error)
@@ -186,6 +188,7 @@ class Actions:
                     raise
                 target = moved.details["address"]
             except AIPError as error:
+                note_callee(error, target, capability)
                 if not falls_back or (fallback := turn.fallback(envelope, timeout_s)) is None:
                     raise
                 async with aclosing(fallback.stream(error)) as others:

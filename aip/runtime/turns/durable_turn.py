@@ -323,10 +323,14 @@ class DurableTurn:
         """`name` has its scope and its number."""
 
         async def make(_: str, __: str, function: Action) -> Any:
-            if inspect.iscoroutinefunction(function):
-                return await function()
-            result = await self.turn.in_thread(function)
-            return await result if inspect.isawaitable(result) else result
+            try:
+                if inspect.iscoroutinefunction(function):
+                    return await function()
+                result = await self.turn.in_thread(function)
+                return await result if inspect.isawaitable(result) else result
+            except (AIPError, ExceptionGroup) as raised:
+                self.turn.error_for(raised, is_unrecorded=True)
+                raise
 
         around, origin = Scope(name.rpartition("/")[0]), self._code.origin(action=action)
         asked = Asked("step", around, name, origin.arguments, is_exact=False, origin=origin)

@@ -18,6 +18,7 @@ from ..delivery.calls import receipt_check
 from ..delivery.frames import Outbox
 from ..envelope import Kind, Part, Taken
 from ..guard import approval
+from ..outages import PROBE
 from ..terms import Terms
 from ..waits import CANCEL, cancelled
 from .actions import Actions
@@ -70,13 +71,17 @@ async def _answer(turn: CellTurn) -> bytes:
     if envelope.capability == "aip.describe":
         described = instance.describe()
         return turn.reply(await described if inspect.isawaitable(described) else described)
+    if envelope.labels and envelope.labels[0][0] == PROBE and not hasattr(type(instance), "_passes_on"):
+        from .probe import check_cause
+
+        await check_cause(turn)
     spec = type(instance).capabilities.get(envelope.capability)
     if spec is None and not instance.open_ended:
         raise unknown_capability(type(instance), envelope.capability)
     if spec is None and (before := getattr(type(instance), "_before_terms", None)):
         await before(instance, context_of(turn))  # A tool server's terms may depend on the person.
     terms = instance.terms_of(envelope.capability) if spec is None else spec.terms
-    if envelope.labels and _cancels(turn) and not hasattr(type(instance), "_passes_cancel"):
+    if envelope.labels and _cancels(turn) and not hasattr(type(instance), "_passes_on"):
         return await _cancel(turn, instance, spec, terms)
     if instance.keeps_conversation:
         cell.services.restore_labels(turn.as_call(turn.agent, ""))
@@ -119,6 +124,7 @@ async def _handle(
     turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms, given: Any
 ) -> bytes:
     cell, envelope = turn.cell, turn.envelope
+    turn.runs_unrecorded = turn.recorder is None
     if spec is None:
         name = envelope.capability
         if terms.effect:

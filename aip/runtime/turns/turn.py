@@ -18,13 +18,14 @@ import msgspec
 from ...errors import AIPError, InputDeclined, UsageError
 from ...ids import WELL_KNOWN, is_well_known, project_of, well_known
 from .. import codec
-from ..agent_error import sendable
+from ..agent_error import agent_error, sendable
 from ..durable.turn_keys import TurnKeys
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Part
 from ..guard import question
 from ..guard.credential import person_of
 from ..guard.question import Question
 from ..guard.sessions import agent_session
+from ..outages import RESTARTS, outside_cause
 from ..ports import Audit
 from .activation import Activation
 from .frameworks import TURNS
@@ -118,6 +119,7 @@ class CellTurn:
         "questions",
         "recorder",
         "restored",
+        "runs_unrecorded",
         "started",
         "stopped",
         "task",
@@ -134,6 +136,7 @@ class CellTurn:
         self.started = self.waited_until = cell.clock()
         self.stopped: AIPError | None = None
         self.begun = False
+        self.runs_unrecorded = False  # Code has begun that is not durable.
         self.task: asyncio.Task[Any] | None = None
         self.credited = 0
         self.wake: asyncio.Event | None = None
@@ -249,6 +252,25 @@ class CellTurn:
             # A turn that has not begun ends when it begins. One that stops itself (it was fenced) raises its error next.
             if self.begun and self.task is not None and self.task is not asyncio.current_task():
                 self.task.cancel()
+
+    def error_for(self, raised: BaseException, *, is_unrecorded: bool = False) -> AIPError:
+        """The error for its caller. That of an outage says whether a retry starts the author's code anew (`probe.py`)."""
+        if self.stopped is not None:
+            return self.stopped
+        error = agent_error(raised, self.activation.kind.code_root)
+        if not outside_cause(error) or hasattr(type(self.instance), "_passes_on"):
+            return error
+        if is_unrecorded or RESTARTS in error.details or self._has_begun_authors_code():
+            error.details[RESTARTS] = self.activation.kind.name
+        return error
+
+    def _has_begun_authors_code(self) -> bool:
+        from ..durable.branches import is_authors_capability
+
+        agent, capability = self.activation.instance, self.envelope.capability
+        return self.runs_unrecorded and (
+            hasattr(agent, "_is_sandboxed") or is_authors_capability(agent, capability)
+        )
 
     def check_running(self) -> None:
         if self.stopped is not None:
