@@ -149,7 +149,7 @@ def install_tools(module: ModuleType) -> None:
             turn = None
         if turn is None:
             return run(self, tool_input, *given, **options)
-        call = _ToolCall(turn, self, tool_input, options.get("tool_call_id"))
+        call = ToolCall(turn, self, tool_input, options.get("tool_call_id"))
         if call.is_beside:
             turn.from_thread(call.admit())
             with call.ending(turn.from_thread):
@@ -160,7 +160,7 @@ def install_tools(module: ModuleType) -> None:
         turn = None if (self.metadata or {}).get(OF_AN_AGENT) else governed_turn()
         if turn is None:
             return await arun(self, tool_input, *given, **options)
-        call = _ToolCall(turn, self, tool_input, options.get("tool_call_id"))
+        call = ToolCall(turn, self, tool_input, options.get("tool_call_id"))
         if call.is_beside:
             await call.admit()
             ends: list[Any] = []
@@ -181,7 +181,7 @@ class _Bubbling:
     error: Exception
 
 
-class _ToolCall:
+class ToolCall:
     """One call of a tool. `input` has an approver's correction."""
 
     def __init__(self, turn: TurnLimits, tool: Any, given: Any, id: str | None) -> None:
@@ -213,7 +213,13 @@ class _ToolCall:
         shared = closure_of(tool)
         try:
             result = await self._turn.own_tool(
-                tool.name, self._arguments, finished, self._as_read, function=self._function, roots=shared
+                tool.name,
+                self._arguments,
+                finished,
+                self._as_read,
+                function=self._function,
+                roots=shared,
+                is_of_model=self._id is not None,
             )
         except NotRun as refused:
             if self._id is None or not isinstance(refused.error, Denied | ApprovalDenied | NotReplayed):
@@ -262,7 +268,12 @@ class _ToolCall:
 
         self._call = loop.create_task(
             self._turn.own_tool(
-                self._tool.name, self._arguments, run, lambda _: AGAIN, function=self._function
+                self._tool.name,
+                self._arguments,
+                run,
+                lambda _: AGAIN,
+                function=self._function,
+                is_of_model=False,
             )
         )
         await asyncio.wait([self._call, admitted], return_when=asyncio.FIRST_COMPLETED)

@@ -2,7 +2,8 @@
 
 The rules apply to such a call when its model answers (`TurnLimits.admit`), unless a `ToolNode` of the graph has that tool, whose
 model could read a denial. Then they apply before a node that cannot pass the call on to it, and in or before a node that reads
-calls and can reach the tool's bare function. A call that another node answers without the guard is ungoverned.
+calls and can reach the tool's bare function, or gets code that its own does not show. A call that another node answers
+without the guard is ungoverned.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from .reach import reach_of
+from .reach import REACHED_MAX, reach_of
 from .ungoverned import ungoverned
 
 if TYPE_CHECKING:
@@ -52,10 +53,11 @@ def bare_tools(graph: GraphRun, node: str) -> list[str]:
     """The tools of `ToolNode`s whose calls the code of this node could carry out past the guard."""
     if node not in graph.nodes or not graph.tools or graph.run.turn.is_older:
         return []
-    reach = reach_of(graph.nodes[node])
-    if reach.spreads_arguments:  # Its function may come from anywhere.
-        return list(graph.tools)
-    if reach.words.isdisjoint(_OF_A_CALL):
+    reach = reach_of(graph.nodes[node], *graph.given.get(node, ()))
+    reads_calls = not reach.words.isdisjoint(_OF_A_CALL)
+    if reach.spreads_arguments or reach.is_partial or (reads_calls and len(reach.objects) >= REACHED_MAX):
+        return list(graph.tools)  # Its function may come from anywhere.
+    if not reads_calls:
         return []
 
     def ways_in(tool: Any) -> list[Any]:
@@ -71,6 +73,7 @@ def bare_tools(graph: GraphRun, node: str) -> list[str]:
 def watched(graph: GraphRun, task: Any, calls: list[dict[str, Any]]) -> Iterator[None]:
     """Report the results that a node writes for the tools of a `ToolNode`, if no such call has passed the guard meanwhile."""
     turn, scratchpad = graph.run.turn, task.config["configurable"]["__pregel_scratchpad"]
+    graph.given[task.name] = task.input, *_settings(task.config["configurable"])
     guarded, runs = turn.guarded.copy(), turn.runs
     known = _answered(_values(task.input)) if graph.tools else set()  # A node may change its input in place.
     yield
@@ -84,6 +87,12 @@ def watched(graph: GraphRun, task: Any, calls: list[dict[str, Any]]) -> Iterator
         if turn.guarded[name] == guarded[name] and name not in turn.tools:
             why = f"node {task.name} has answered its call, and not the `ToolNode`"
             ungoverned(turn, f"tool {name}", why)
+
+
+def _settings(configurable: dict[str, Any]) -> list[Any]:
+    """The author's own values in a node's `config`, and its context."""
+    own = [value for name, value in configurable.items() if not name.startswith("__")]
+    return [*own, getattr(configurable.get("__pregel_runtime"), "context", None)]
 
 
 def _answered(values: list[Any]) -> set[str]:

@@ -56,6 +56,9 @@ class GraphRun:
     modes: Any
     is_checked: bool  # Its input has been compared with that on record.
     bubbling: set[str] = field(default_factory=set)  # The ids of interrupts that have left their nodes.
+    given: dict[str, tuple[Any, ...]] = field(
+        default_factory=dict
+    )  # The latest input and settings of each node.
 
     @property
     def tools(self) -> dict[str, Any]:

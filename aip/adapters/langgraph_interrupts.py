@@ -146,7 +146,7 @@ async def approve_breakpoints(graph: Any, now: StateSnapshot, turn: TurnLimits) 
             place = f"breakpoint.{checkpoint}" if turn.keeps_threads else turn.keys.numbered("breakpoint")
             with turn.keys.within(Scope(place)):
                 try:
-                    await turn.own_tool(name, shown, nothing, bool, needs_approval=True)
+                    await turn.own_tool(name, shown, nothing, bool, needs_approval=True, is_of_model=False)
                 except NotRun as refused:
                     raise refused.error from None
     for task in now.tasks:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import uuid
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterator
 from typing import TYPE_CHECKING, Any
 
 from langchain_core.messages import (
@@ -34,7 +34,10 @@ if TYPE_CHECKING:
 
 
 class Execution:
-    """`run` returns its record: `writes`, and any of `interrupt`, `parent`, `resumed`, `custom`."""
+    """`run` returns its record: `writes`, and any of `interrupt`, `parent`, `resumed`, `custom`, `converted`.
+
+    The last has the places of the writes that have become messages only here, and that LangGraph has therefore not streamed.
+    """
 
     def __init__(self, graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> None:
         self._graph, self._task, self._run = graph, task, run
@@ -54,6 +57,7 @@ class Execution:
             self._raised = raised
         self._graph.run.check()  # A node may have made a result of the error that has ended the turn.
         writes = self._task.writes
+        plain = [at for at, one in enumerate(writes) if not any(_streamed([one]))]
         for at, (channel, value) in enumerate(list(writes)):
             writes[at] = channel, _with_ids(self._graph.channels.get(channel), channel, value)
         record: dict[str, Any] = {"writes": [[channel, *_kept(value)] for channel, value in writes]}
@@ -63,6 +67,7 @@ class Execution:
             asked = self._raised.args[0][0]  # type: ignore[union-attr]
             record["interrupt"] = [_kept(asked.value), asked.response_schema]
         more = {"resumed": self._scratchpad.resume[answers:], "custom": [*map(_kept, custom)]}
+        more["converted"] = [at for at in plain if any(_streamed([writes[at]]))]
         return record | {name: one for name, one in more.items() if one}
 
     def as_read(self, record: dict[str, Any]) -> Any:
@@ -116,7 +121,7 @@ class Execution:
             for kept in record.get("custom", ()):
                 context.run(task.config[CONF][CONFIG_KEY_RUNTIME].stream_writer, _restored(*kept))
             if not self._graph.run.turn.is_adapted:
-                self._stream_messages()
+                self._stream_messages(record.get("converted", ()))
             if "parent" in record:
                 raise ParentCommand(dataclasses.replace(record["parent"], graph=_parent_of(task)))
             if "interrupt" in record:  # Its id follows from the task, which is another in each attempt.
@@ -125,7 +130,7 @@ class Execution:
                     scratchpad.interrupt_counter()
                 context.run(interrupt, _restored(*kept), response_schema=schema)
 
-    def _stream_messages(self) -> None:
+    def _stream_messages(self, converted: Container[int]) -> None:
         """Give the reader of `stream_mode="messages"` the node's messages, a model's text as one chunk."""
         task, run_id = self._task, uuid.uuid4()
         for handler in getattr(task.config.get("callbacks"), "handlers", ()):
@@ -136,7 +141,8 @@ class Execution:
                     "name": task.name,
                 }
                 handler.on_chain_start({}, task.input, run_id=run_id, **about)
-                handler.on_chain_end({"messages": list(_streamed(task.writes))}, run_id=run_id)
+                writes = [one for at, one in enumerate(task.writes) if at not in converted]
+                handler.on_chain_end({"messages": list(_streamed(writes))}, run_id=run_id)
 
     async def _stream_events(self, record: dict[str, Any]) -> None:
         """Give the reader of `astream_events` the node's start and end, its model's answers and its tools' results."""

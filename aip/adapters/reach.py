@@ -1,4 +1,4 @@
-"""Finds what an author's code can reach by its names: closures, global variables, and the functions and containers in those.
+"""Finds what an author's code can reach by its names: closures, global variables, imports, and the values within those.
 
 `shared_values.py` finds the values that records name by their order, and so follows only what is fixed. This search also follows
 what may differ between attempts. It ends at a tool, whose call passes the guard by itself, and leaves out the arguments of
@@ -10,9 +10,12 @@ from __future__ import annotations
 import ast
 import dis
 import functools
+import sys
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
+from importlib.util import find_spec, resolve_name
 from itertools import islice
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -25,6 +28,7 @@ from .shared_values import parts_with_code
 
 REACHED_MAX = 2_048  # Objects of one search, the nearest first.
 _LOADS = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_DEREF")
+_RUNS_TEXT = frozenset({"__import__", "eval", "exec"})
 _BY_NAME = frozenset({"getattr", "globals", "vars"})
 
 
@@ -33,6 +37,7 @@ class Reach:
     objects: dict[int, Any] = field(default_factory=dict)  # By id.
     words: set[str] = field(default_factory=set)  # The names and texts in the author's code.
     spreads_arguments: bool = False  # It calls some function with `**call["args"]`.
+    is_partial: bool = False  # It gets code in a way that this search cannot follow.
     # The global variables that this code names, each with the namespace of its module.
     variables: dict[tuple[int, str], dict[str, Any]] = field(default_factory=dict)
 
@@ -40,10 +45,12 @@ class Reach:
 class _Names(NamedTuple):
     variables: frozenset[str]
     words: frozenset[str]
+    imports: frozenset[str]  # Within the function. A relative one begins with its dots.
 
 
-def reach_of(holder: Any) -> Reach:
-    found, waiting = Reach({id(holder): holder}), deque([holder])
+def reach_of(holder: Any, *given: Any) -> Reach:
+    """`given` are the values that the code gets when it runs."""
+    found, waiting = Reach({id(one): one for one in (holder, *given)}), deque([holder, *given])
     while waiting and len(found.objects) < REACHED_MAX:
         if (one := waiting.popleft()) is holder or not is_tool(one):
             for part in _parts(one, found):
@@ -87,6 +94,10 @@ def _named(function: FunctionType, found: Reach) -> Iterator[Any]:
         (function.__globals__, names.variables.difference(code.co_freevars), "globals" in names.variables)
     ]
     seen = {id(function.__globals__)}
+    found.is_partial |= not _RUNS_TEXT.isdisjoint(names.variables) or _finds_modules(names.words)
+    for module in _imported(function, names):
+        found.is_partial |= module is None
+        spaces += [] if module is None else [(vars(module), names.words, is_dynamic)]
     while spaces:
         space, wanted, is_whole = spaces.pop()
         for name in list(space) if is_whole else wanted:
@@ -99,10 +110,31 @@ def _named(function: FunctionType, found: Reach) -> Iterator[Any]:
                 yield value
 
 
+def _finds_modules(words: frozenset[str]) -> bool:
+    return words >= {"sys", "modules"} or "import_module" in words
+
+
+def _imported(function: FunctionType, names: _Names) -> Iterator[ModuleType | None]:
+    """The author's modules that a function imports when it runs; None for one that is not loaded yet."""
+    for name in names.imports:
+        with suppress(ImportError, ValueError):  # The function's own import fails too.
+            top = (name := resolve_name(name, function.__globals__.get("__package__"))).partition(".")[0]
+            if top in sys.modules and is_authors(top):
+                yield from (sys.modules[top], sys.modules.get(name))
+            elif top not in sys.modules and top not in sys.stdlib_module_names and (spec := find_spec(top)):
+                yield from (
+                    () if "-packages/" in str(spec.origin or spec.submodule_search_locations) else (None,)
+                )
+
+
 @functools.lru_cache(CODES_MAX)
 def _names(code: CodeType) -> _Names:
     variables, words, is_binding = set[str](), set(code.co_names), False
+    imports, constants = set[str](), deque[Any](maxlen=2)  # An import follows its level and its names.
     for one in dis.get_instructions(code):
+        if one.opname == "IMPORT_NAME":
+            imports.add("." * constants[0] + one.argval)
+        constants.extend([one.argval] if one.opname == "LOAD_CONST" else ())
         if one.opname in _LOADS and not is_binding:
             variables.add(one.argval)
         is_binding = not one.opname.startswith("CALL") and (is_binding or one.argval == "bind_tools")
@@ -111,11 +143,12 @@ def _names(code: CodeType) -> _Names:
             inner = _names(constant)
             variables |= inner.variables
             words |= inner.words
+            imports |= inner.imports
         else:
             words.update(
                 one for one in (constant if type(constant) is tuple else [constant]) if type(one) is str
             )
-    return _Names(frozenset(variables), frozenset(words))
+    return _Names(frozenset(variables), frozenset(words), frozenset(imports))
 
 
 @functools.lru_cache(CODES_MAX)

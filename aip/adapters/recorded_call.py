@@ -64,7 +64,7 @@ class RecordedCall:
         self.results: list[Any] = []  # Its result, if it has run in this attempt.
         self.failure: Exception | None = None
         self.is_tool = is_tool
-        self._ctx, self._name, self._what = ctx, name, what
+        self._ctx, self._name, self.what = ctx, name, what
         self._roots = [one for one in roots if type(one) is not GlobalsOf]
         self._code = [one.code for one in roots if type(one) is GlobalsOf]
         self._variables: WatchedVariables | None = None
@@ -77,6 +77,11 @@ class RecordedCall:
         while call is not None:
             yield call
             call = call.parent
+
+    def refused(self) -> None:
+        """Let the calls around it count it among theirs, though it does not run."""
+        for outer in filter(None, (one._watched for one in self.lineage())):
+            outer.has_calls = True
 
     async def action(self) -> list[Any] | None:
         """Run the call, and return its record."""
@@ -116,7 +121,7 @@ class RecordedCall:
             raise typed_values.unpack_error(more["raised"])
         if "lost" in more:
             raise StepsDiverged(
-                f"{self._what} has run in an earlier attempt, and its result {more['lost']}",
+                f"{self.what} has run in an earlier attempt, and its result {more['lost']}",
                 hint=_RECORDABLE,
             )
         return value_of(more["value"])[0] if "value" in more else record[0]
@@ -128,11 +133,11 @@ class RecordedCall:
 
     def _restore(self, more: dict[str, Any], count: Callable[[dict[str, int]], None]) -> None:
         if "context" in more:
-            self.changes.restore(more["context"], self._roots, self._what)
+            self.changes.restore(more["context"], self._roots, self.what)
         if "sent" in more:
             if "lost" in more["sent"]:
                 raise StepsDiverged(
-                    f"{self._what} has written to the state of its graph, and the value {more['sent']['lost']}",
+                    f"{self.what} has written to the state of its graph, and the value {more['sent']['lost']}",
                     hint=_RECORDABLE,
                 )
             SEND.get()(value_of(more["sent"]["value"]))
@@ -149,7 +154,7 @@ class RecordedCall:
     def _more(self) -> dict[str, Any]:
         changed = self._watched and self.changes.end(self._watched)
         if self._variables is not None:
-            self._note_globals(dict.fromkeys(self._variables.changed(), self._what.rpartition(" ")[2]))
+            self._note_globals(dict.fromkeys(self._variables.changed(), self.what.rpartition(" ")[2]))
         more: dict[str, Any] = {
             "context": changed,
             "used": dict(self.used),

@@ -107,6 +107,7 @@ class Run:
     outer: Run | None
     roots: Sequence[Any]
     is_first: bool  # It is the agent that `agent_of` was given.
+    number: int
     ended: AIPError | None = None
 
     @contextmanager
@@ -236,7 +237,7 @@ class TurnLimits:
         """Begin a run of a framework with these objects of the application."""
         outer, self.runs = self._run(), self.runs + 1
         is_first, self._is_first_due = self._is_first_due, False
-        return Run(self, outer, [*(outer.roots if outer else ()), *contexts], is_first)
+        return Run(self, outer, [*(outer.roots if outer else ()), *contexts], is_first, self.runs)
 
     def expect_first_run(self) -> None:
         """Take the next run for that of the agent of `agent_of`."""
@@ -411,6 +412,7 @@ class TurnLimits:
         needs_approval: bool = False,
         function: Function | None = None,
         roots: Sequence[Any] = (),
+        is_of_model: bool = True,
     ) -> Any:
         """Run a tool of the author as a call of this agent, and return its result or raise its exception.
 
@@ -418,6 +420,8 @@ class TurnLimits:
         and the changes to `roots` and to the context. Raises `NotRun` if the guard or an approver refuses it.
         """
         given = _plain(arguments)
+        if is_of_model and (around := self._run()) is not None:
+            function = (function or Function())._replace(group=around.number)
         admitted = self._admitted.get(digest(name, given))
         scope = admitted.pop(0) if admitted else Scope(self.keys.numbered(digest(name, given)))
         call = self._call(scope, f"tool {name}", roots, run, as_read, is_tool=True)
@@ -454,6 +458,7 @@ class TurnLimits:
                 if not call.results and error.__cause__ is not None:  # Its exception in an earlier attempt.
                     call.replayed(error.__cause__, self._count)
                     raise error.__cause__ from None
+                call.refused()
                 raise NotRun(error) from None
             return call.outcome(recorded, self._count)
 

@@ -175,3 +175,4 @@ class Function(NamedTuple):
     schema: Any = None
     correction: str = ""  # The digest of the one with which it is going to run.
     problem: str = ""  # The framework's objection to that.
+    group: int = 0  # The run whose model has asked for it (`turns/call_order.py`).

@@ -87,7 +87,9 @@ from ..runtime.state.checkpoint import MemoryCheckpoints
 from ..runtime.state.doubt import Doubt
 from ..runtime.transcripts.step_log import MemorySteps
 from ..runtime.turns.agent_type import AgentType
-from ..runtime.turns.context_propagation import contain
+from ..runtime.turns.context_propagation import contain, inherit
+from ..runtime.turns.frameworks import watch_imports
+from ..runtime.turns.turn import CURRENT
 from ..settings import DEFAULT_LIMITS, Limits
 from .clock import SkippingClock
 from .folders import with_folder_agents
@@ -463,6 +465,9 @@ class LocalEffects:
         return await self._gateway.perform(signed(stamp, key_of_cell, body), body)
 
 
+watch_imports()  # As in a cell, the hooks are there before the author's code is imported.
+
+
 class TestPlatform:
     """A platform in this process. `call`, `tell` and `stream` send messages as a client.
 
@@ -491,6 +496,7 @@ class TestPlatform:
         policy: str | os.PathLike[str] | None = None,
         skip_time: bool = False,
     ) -> None:
+        inherit(CURRENT)  # As in a cell, whose hooks guard the threads that a turn starts.
         self.closing = ExitStack()
         self.cells: dict[str, Cell] = {}
         self.clock = SkippingClock(self.cells)

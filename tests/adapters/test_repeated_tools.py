@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import json
+import pkgutil
 import sys
 from collections import Counter
 from collections.abc import Iterator
@@ -300,6 +301,16 @@ def imported(message: Any) -> list[ToolMessage]:
     return sys.modules[__name__].carried_out(message)  # type: ignore[no-any-return]
 
 
+def imported_within(message: Any) -> list[ToolMessage]:
+    from test_repeated_tools import carried_out as found
+
+    return found(message)
+
+
+def by_a_library(message: Any) -> list[ToolMessage]:
+    return pkgutil.resolve_name(f"{__name__}:carried_out")(message)
+
+
 def beside(how: str, carry_out: Any = carried_out) -> Any:
     """The call of `pay` goes to a node of its own, stays in the model's node, or passes a review."""
     in_think = carry_out if how == "same node" else logged
@@ -349,7 +360,8 @@ async def test_a_rule_holds_for_a_node_that_cannot_pass_a_call_on(how: str, tmp_
 
 
 @pytest.mark.parametrize(
-    "carry_out", [carried_out, Desk().carry_out, functools.partial(carried_out), looked_up]
+    "carry_out",
+    [carried_out, Desk().carry_out, functools.partial(carried_out), looked_up, imported, imported_within],
 )
 @pytest.mark.parametrize("how", ["same node", "may pass on"])
 async def test_a_rule_holds_for_a_node_that_can_reach_the_bare_function(
@@ -385,12 +397,38 @@ async def test_an_allowed_call_passes_such_a_node(how: str, capability: str) -> 
 
 
 async def test_a_call_by_a_way_that_the_code_does_not_show_is_ungoverned() -> None:
-    async with shop(beside("same node", imported)) as p:
+    async with shop(beside("same node", by_a_library)) as p:
         await p.call("app/a", "durable")
         assert reported(p) == [("tool pay", "node think has answered its call, and not the `ToolNode`")]
-    async with shop(beside("same node", imported), ungoverned="refuse") as p:
+    async with shop(beside("same node", by_a_library), ungoverned="refuse") as p:
         with pytest.raises(UngovernedRefused):
             await p.call("app/a", "durable")
+
+
+@pytest.mark.parametrize("way", ["state", "config", "context"])
+async def test_a_rule_holds_for_a_node_that_is_given_the_bare_function(way: str, tmp_path: Path) -> None:
+    class State(MessagesState):
+        act: Any
+
+    async def think(state, config, runtime):
+        answer = await ChatOpenAI(model="gpt-4o").bind_tools([pay]).ainvoke(state["messages"])
+        act = state.get("act") or config["configurable"].get("act") or runtime.context["act"]
+        act(answer.tool_calls[0]["args"]["order"])
+
+    graph: Any = (
+        StateGraph(State).add_node(think).add_node("tools", ToolNode([pay])).add_edge("__start__", "think")
+    )
+    given = {one: {"act": pay} if one == way else {} for one in ("state", "config", "context")}
+
+    def program(_: aip.Context) -> Any:
+        config = {"configurable": given["config"]}
+        return graph.compile().ainvoke(graph_input(ONE) | given["state"], config, context=given["context"])
+
+    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
+    async with shop(program, policy=tmp_path) as p:
+        with pytest.raises(Denied):
+            await p.call("app/a", "durable")
+    assert ledger == []
 
 
 async def test_a_node_that_returns_all_messages_answers_no_call_anew(tmp_path: Path) -> None:
@@ -417,3 +455,53 @@ async def test_a_node_that_returns_all_messages_answers_no_call_anew(tmp_path: P
         assert (await p.call("app/a", "durable")).startswith("Done")
         assert len(p.approvals) == 2
     assert Counter(ledger) == expected(TWO)
+
+
+async def test_the_repeat_of_a_tool_with_steps_of_its_own_is_in_the_audit_log() -> None:
+    async def program(_: aip.Context) -> str:
+        async def slow(order: str, why: str) -> str:
+            """Pay for an order."""
+            pay(order)
+            return (await pydantic_ai.Agent("openai:gpt-4o").run("[]")).output
+
+        return (
+            await pydantic_ai.Agent("openai:gpt-4o", tools=[pydantic_ai.Tool(slow, name="pay")]).run(ONE)
+        ).output
+
+    repeats = 0
+    for writes in range(1_000):
+        ledger.clear()
+        async with shop(program) as p:
+            crash, _ = await crashed(p, writes)
+            repeats += len(ledger) > 1
+            assert len(ledger) == 1 or p.audit.of("tool.repeated"), writes
+        if not crash.before:
+            break
+    assert repeats > 1
+
+
+async def test_a_replay_streams_no_message_that_a_node_has_written_as_a_map(tmp_path: Path) -> None:
+    async def think(state: MessagesState) -> Any:
+        return {"messages": [await ChatOpenAI(model="gpt-4o").ainvoke(state["messages"])]}
+
+    def note(_: MessagesState) -> Any:
+        return {"messages": [{"role": "user", "content": "internal"}]}
+
+    async def act(_: MessagesState) -> None:
+        await current_context().effect("pay", pay, "A")
+
+    async def program(_: aip.Context) -> str:
+        graph = (
+            StateGraph(MessagesState)
+            .add_sequence([think, note, act])
+            .add_edge("__start__", "think")
+            .compile()
+        )
+        return "".join(
+            [one.text async for one, _ in graph.astream(graph_input("[]"), stream_mode="messages")]
+        )
+
+    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: approval}]")
+    async with shop(program, policy=tmp_path, approver=lambda _: True) as p:
+        text = await p.call("app/a", "durable")
+        assert (text[:4], "internal" in text, len(p.approvals)) == ("Done", False, 1)

@@ -36,7 +36,6 @@ class Repeat:
     key: str  # As an effect.
     has_happened: bool  # The code has gone on to ask its model.
     was_asked_about: bool  # The last attempt has ended in doubt about them.
-    has_steps: bool
 
 
 @dataclass(slots=True)

@@ -156,6 +156,7 @@ class TurnKeys:
         "made",
         "refusal",
         "task",
+        "undecided",
     )
 
     def __init__(self, idempotency_key: str, task: asyncio.Task[Any] | None = None) -> None:
@@ -167,6 +168,7 @@ class TurnKeys:
         self._effects: dict[tuple[str, str], _Effects] = {}  # By scope and name.
         self._counts: Counter[str] = Counter()
         self.functions: list[str] = []  # Tools of another framework that run now, in this turn's context.
+        self.undecided: dict[int, asyncio.Future[Any]] = {}  # For `turns/call_order.py`.
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None  # In an earlier attempt.
         self._lent: Counter[tuple[str, bytes]] = Counter()  # Effects whose results others have got.
         self.made: set[str | None] = set()  # The keys that were numbered here.

@@ -68,7 +68,7 @@ class UnrecordedCalls:
         else:
             return None
         key = f"{tools[0]}:{record.begun.key}"
-        return Repeat(tuple(tools), key, has_happened, key in self._asked_about, bool(record.inner))
+        return Repeat(tuple(tools), key, has_happened, key in self._asked_about)
 
     def note(self, lane: Lane, asked: Asked) -> None:
         """Follow the steps of this attempt, for `cannot_wait`."""

@@ -27,6 +27,7 @@ from ..terms import Approval, Function
 from ..waits import WAITS
 from . import own_effect
 from .audit_note import PREFIX, audit_note
+from .call_order import in_order
 from .rules import judge_tell, label_untrusted
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
 
@@ -107,7 +108,15 @@ class Actions:
         turn = self.turn
         timeout_s = WAITED_S_MAX + turn.remaining_s() if turn.envelope.deadline else OWN_CALL_S_MAX
         envelope = turn.new_envelope(Kind.CALL, turn.agent, capability, arguments, timeout_s, key)
-        return codec.decode(await turn.cell.dispatch_own(turn, envelope, action, needs, function))
+
+        def call(act: Callable[[], Awaitable[Any]] | None) -> Awaitable[bytes]:
+            return turn.cell.dispatch_own(turn, envelope, act, needs, function)
+
+        if action and function and function.group:
+            return codec.decode(
+                await in_order(turn, function.group, action, call, holds_others=needs is None)
+            )
+        return codec.decode(await call(action))
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
         turn = self.turn

@@ -9,7 +9,7 @@ hands it on to tasks, and to nothing else:
     programs                                    inherit the descriptors of the cell, which are one log for all runs
 
 `inherit` gives threads the turn that started them, to their end and in `threading.excepthook`, and pools the turn that submitted
-the piece of work. Only this one variable goes along: authors may count on the others being as Python leaves them.
+the piece of work. Only variables of AIP go along: authors may count on the others being as Python leaves them.
 `catch_programs` gives a program that would inherit stdout or stderr a pipe, and prints in its turn what comes out. `contain`
 keeps a task that calls `sys.exit` from ending the loop of all agents of the cell.
 """
@@ -27,13 +27,14 @@ import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from contextvars import ContextVar
-from dataclasses import dataclass
+from contextvars import ContextVar, Token
+from dataclasses import dataclass, field
 from threading import Thread
 from typing import Any, TextIO
 
 from ..agent_error import agent_error
 from ..guard.credential import person_of
+from .frameworks import place_in_framework
 from .turn import CURRENT
 
 CHUNK_BYTES = 64 * 2**10  # As much as a pipe holds.
@@ -42,6 +43,7 @@ CHUNK_BYTES = 64 * 2**10  # As much as a pipe holds.
 # Threads and pools
 
 
+@functools.cache
 def inherit(variable: ContextVar[Any], *, processes: bool = True) -> None:
     """Have all threads and pools of this process inherit `variable`; without `processes` only pools of threads."""
     setattr(Thread, "start", _starting(Thread.start, variable))  # noqa: B010 - mypy takes no assignment to a method
@@ -63,11 +65,11 @@ def _with_processes() -> tuple[tuple[type, str, int], ...]:
 def _starting(start: Callable[[Thread], None], variable: ContextVar[Any]) -> Callable[[Thread], None]:
     @functools.wraps(start)
     def started(thread: Thread) -> None:
-        value, run = variable.get(), thread.run
+        value, place, run = variable.get(), place_in_framework(), thread.run
 
         def inheriting() -> None:
             del thread.run  # It refers to itself through this function.
-            variable.set(value)  # For good: `excepthook` is called after `run`.
+            _set({**place, variable: value})  # For good: `excepthook` is called after `run`.
             run()
 
         if value is not None and thread.ident is None:
@@ -82,7 +84,7 @@ def _submitting(submit: Callable[..., Any], place: int, variable: ContextVar[Any
     def submitted(*arguments: Any, **named: Any) -> Any:
         given = list(arguments)
         if len(given) > place:
-            given[place] = _PooledWork(variable, variable.get(), given[place])
+            given[place] = _PooledWork(variable, variable.get(), given[place], place_in_framework())
         token = variable.set(None)  # A worker that is started for this piece of work serves others later.
         try:
             return submit(*given, **named)
@@ -92,6 +94,10 @@ def _submitting(submit: Callable[..., Any], place: int, variable: ContextVar[Any
     return submitted
 
 
+def _set(values: Mapping[ContextVar[Any], Any]) -> list[Token[Any]]:
+    return [one.set(value) for one, value in values.items()]
+
+
 @dataclass(eq=False, repr=False)
 class _PooledWork:
     """A function to be called under a value of a context variable. In another process a turn is its names."""
@@ -99,13 +105,15 @@ class _PooledWork:
     variable: ContextVar[Any]
     value: Any
     function: Callable[..., Any]
+    place: Mapping[ContextVar[Any], Any] = field(default_factory=dict)
 
     def __call__(self, *arguments: Any, **named: Any) -> Any:
-        token = self.variable.set(self.value)
+        tokens = _set({**self.place, self.variable: self.value})
         try:
             return self.function(*arguments, **named)
         finally:
-            self.variable.reset(token)
+            for token in tokens:
+                token.var.reset(token)
 
     def __reduce__(self) -> tuple[Any, ...]:
         turn = self.value

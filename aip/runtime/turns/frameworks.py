@@ -10,7 +10,7 @@ import importlib
 import os
 import sys
 from collections.abc import Sequence
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -33,6 +33,8 @@ HOOKS = {
     "pydantic_ai._output": "pydantic_ai_hooks:install_validators",
     "langchain_core.language_models.chat_models": "langchain_hooks:install_models",
     "langchain_core.tools.base": "langchain_hooks:install_tools",
+    "langchain_core.tools.simple": "langchain_functions:install",
+    "langchain_core.tools.structured": "langchain_functions:install",
     "langgraph.pregel._loop": "langgraph_hooks:install_loops",
     "langgraph.pregel._runner": "langgraph_hooks:install_nodes",
     "langgraph.pregel.main": "langgraph_rewind:install",
@@ -47,6 +49,14 @@ def current_turn() -> Any:
     found = next((turn for variable in TURNS if (turn := variable.get()) is not None), None)
     # A process that a turn has started has its names, or a copy of it without a running loop.
     return found if hasattr(found, "keys") and found not in _COPIES else None
+
+
+def place_in_framework() -> dict[ContextVar[Any], Any]:
+    """AIP's context variables, if a framework works in this turn. By them a thread's calls belong to its node or tool."""
+    turn = current_turn() if "aip.adapters.turn_limits" in sys.modules else None
+    if turn is None or turn.keys.adapter is None or turn.keys.adapter.is_older:
+        return {}
+    return {one: value for one, value in copy_context().items() if one.name.startswith("aip_")}
 
 
 _COPIES: list[Any] = []

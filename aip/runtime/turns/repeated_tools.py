@@ -36,10 +36,9 @@ async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str 
     """The result that a person has given for the call; None if it is to be made. Raises `EffectInDoubt` until then."""
     cell, held = turn.cell, unlisted(repeat.tools, turn.repeated_tools)
     if not held:
-        if not repeat.has_steps:  # Else it is a replay, as that of a sub-agent is.
-            detail = {"tools": list(repeat.tools), "id": turn.envelope.id, "run": turn.run}
-            tenant = {"tenant": turn.envelope.tenant} if turn.envelope.tenant else {}
-            cell.audit.note(REPEATED, turn.agent, {**detail, **tenant, **person_detail(turn.envelope)})
+        detail = {"tools": list(repeat.tools), "id": turn.envelope.id, "run": turn.run}
+        tenant = {"tenant": turn.envelope.tenant} if turn.envelope.tenant else {}
+        cell.audit.note(REPEATED, turn.agent, {**detail, **tenant, **person_detail(turn.envelope)})
         return None
     if repeat.has_happened:
         raise _would_repeat(held)
