@@ -115,7 +115,7 @@ def roles_of(
     `of_call` are the approvers of a capability's own `approval=`, which needs no policy. In the home's own project the owner
     stands in for each of these roles that no person has, at the command line or with an admin's key, as the console has.
     """
-    is_owner = not project and person == owner and role != str(Role.USER)
+    is_owner = not project and person == owner and role not in (str(Role.USER), str(Role.APPROVER))
     found = {*_in_project(_members_of(book, project), person, role), *members.get(person, ())}
     if is_owner:
         found.add(OWNER_ROLE)

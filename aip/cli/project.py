@@ -228,9 +228,10 @@ def _unit(name: str) -> str:
 def grant(session: Session, name: str, what: str, role: str | None, take_back: bool) -> None:
     """Make a person a member of a project, offer an agent to its end users, or let its plans use a resource.
 
-    WHAT is user:NAME with a ROLE (user, viewer, operator, admin), for people who log in with a token; chat:SERVICE.AGENT, an
-    agent with which the role user may chat; rehearse:PLAN, whose turns of all people a deploy key may rehearse without
-    reading them; or secret:NAME, cloud:NAME, connector:NAME, origin:URL, agent:module:Name or image:NAME@sha256:DIGEST.
+    WHAT is user:NAME with a ROLE (user, approver, viewer, operator, admin), for people who log in with a token;
+    chat:SERVICE.AGENT, an agent with which the role user may chat; rehearse:PLAN, whose turns of all people a deploy key may
+    rehearse without reading them; or secret:NAME, cloud:NAME, connector:NAME, origin:URL, agent:module:Name or
+    image:NAME@sha256:DIGEST.
     """
     from ..projects import Role
     from ..projects.project import check_member, check_use
@@ -262,6 +263,7 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     examples="""
     aip project key acme --role operator --for user:ada --expires 720h
     aip project key acme --role user --for user:bob
+    aip project key acme --role approver --for user:maria
     aip project key acme --role viewer --scope runs
     aip project key acme --may historian.ask --may 'tools.git.*'
     aip project key acme --for user:ada --budget usd=50
@@ -272,10 +274,10 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
 @click.argument("name")
 @click.option(
     "--role",
-    type=click.Choice(["user", "viewer", "operator", "admin"]),
+    type=click.Choice(["user", "approver", "viewer", "operator", "admin"]),
     default="operator",
     show_default=True,
-    help="The role of its owner; a user may only chat.",
+    help="The role of its owner; a user may only chat, an approver only approve.",
 )
 @click.option("--for", "whom", default="", metavar="PERSON", help="The key's owner (default: you).")
 @click.option("--expires", type=DURATION, help="The key expires after this long (default: 90 days).")
@@ -333,6 +335,10 @@ def key(
         raise UsageError(
             "an end user's key needs a person, or it would open your own conversations",
             hint="add --for user:NAME",
+        )
+    if role == "approver" and not whom:
+        raise UsageError(
+            "an approver's key needs a person, whom the receipts name", hint="add --for user:NAME"
         )
     whom = check_member(whom or person())
     if may:

@@ -45,6 +45,8 @@ async def approvals(request: Request) -> Response:
     scope = "agents" if "agents" in request.state.caller.scopes else "runs"
     if request.state.caller.role is Role.USER:
         found = await _of_end_user(request)
+    elif request.state.caller.role is Role.APPROVER:
+        found = await _of_approver(request)
     else:
         failed = bool_parameter(request, "failed")
         found = await service_of(request).approvals(caller_of(request, scope, Role.VIEWER), failed)
@@ -60,7 +62,10 @@ async def approvals(request: Request) -> Response:
 async def decide(request: Request) -> Response:
     service, id = service_of(request), "{work}/{approval}".format(**request.path_params)
     caller = request.state.caller
-    if caller.role is not Role.USER:
+    if caller.role is Role.APPROVER:
+        if not any(row["id"] == id for row in await _of_approver(request)):
+            raise not_waiting(id)
+    elif caller.role is not Role.USER:
         caller.may("agents" if is_of_message(id) else "runs", Role.OPERATOR)
     elif not any(row["id"] == id for row in await _of_end_user(request)):
         raise not_waiting(id)
@@ -84,6 +89,18 @@ async def _of_end_user(request: Request) -> Sequence[Mapping[str, Any]]:
     who = caller.person, str(caller.role)
     held = await asyncio.to_thread(service.platform.waiting_messages, *who, caller.project.tenant)
     return waiting(service.home, (), [one for one in held if is_of(one["recipient"], caller.person)], *who)
+
+
+async def _of_approver(request: Request) -> Sequence[Mapping[str, Any]]:
+    """The approvals that name the caller or one of their roles. One that names no approver is for operators."""
+    service, scopes = service_of(request), request.state.caller.scopes or ("runs", "agents")
+    caller = caller_of(request, "agents" if "agents" in scopes else "runs", Role.APPROVER)
+    who, held = (caller.person, str(caller.role)), []
+    runs = await service.unfinished_runs(caller) if "runs" in scopes else []
+    if "agents" in scopes:
+        held = await asyncio.to_thread(service.platform.waiting_messages, *who, caller.project.tenant)
+    found = await asyncio.to_thread(waiting, service.home, runs, held, *who)
+    return [row for row in found if row["mine"] and row["approvers"]]
 
 
 APPROVAL_ROUTES = [

@@ -19,8 +19,8 @@ While the keys cannot be read, a token that needs them gets 503 and not 401, on 
 **Certificates** were verified by the TLS handshake before a request is read. The first of these names counts: the subject's
 common name, an email address, a URI or a DNS name of its alternative names (RFC 5280, 4.1.2.6 and 4.2.1.6).
 
-**End users** reach only the paths that `end_users.py` lists. An issuer with `role: user` makes an end user of each person who is
-no member.
+**End users** and approvers reach only the paths that `end_users.py` lists. An issuer with `role: user` makes an end user of each
+person who is no member.
 
 **Rates** are counted here (`rate_limits.py`). **Refusals** go to the audit log, summed up so that a client that tries on and on
 does not fill it: refusals of the same kind to the same client become one entry every `TELL_EVERY_S`, with their number; of more
@@ -115,7 +115,7 @@ class Caller:
         if self.scopes and scope not in self.scopes:
             raise NotAllowed(f"this key is limited to {', '.join(self.scopes)}, and does not cover {scope}")
         if not self.role.covers(role):
-            needed = "user or operator" if role is Role.USER else role
+            needed = f"{role} or operator" if role < Role.VIEWER else role
             raise NotAllowed(
                 f"this needs the role {needed} in the project {self.project.name}; yours is {self.role}",
                 hint="ask the platform's owner: `aip project grant` or `aip project key`",
@@ -184,10 +184,15 @@ class AuthMiddleware:
         await self._app(scope, receive, send)
 
     def _check_path(self, scope: Scope, caller: Caller) -> None:
-        """Raises `NotAllowed` for an end user's request that is not for a chat."""
-        if caller.role is Role.USER and not end_users.is_allowed(scope.get("method", ""), scope["path"]):
+        """Raises `NotAllowed` for an end user's request that is not for a chat, and an approver's that is not for approvals."""
+        if not end_users.is_allowed(scope.get("method", ""), scope["path"], caller.role):
             who = caller.name, caller.project.name, caller.person
             self._refusals.add(Refusal(NotAllowed.code, client_address(scope), *who))
+            if caller.role is Role.APPROVER:
+                raise NotAllowed(
+                    "the role approver may only list and decide the approvals that wait for it",
+                    hint="`aip approve` lists them; for more, ask the platform's owner for another role",
+                )
             raise NotAllowed(
                 f"the role user may only chat with the agents that the project {caller.project.name} offers",
                 hint="`aip chat` lists them; for more, ask the platform's owner for another role",

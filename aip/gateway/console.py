@@ -112,7 +112,7 @@ async def static(request: Request) -> Response:
 
 async def code(request: Request) -> Response:
     service, caller = service_of(request), request.state.caller
-    caller.may(*(("agents", Role.USER) if caller.role is Role.USER else ("runs", Role.VIEWER)))
+    caller.may("agents" if caller.role is Role.USER else "runs", min(caller.role, Role.VIEWER))
 
     def enter() -> str:
         with service.projects.changed(service.record) as page:

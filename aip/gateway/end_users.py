@@ -5,6 +5,8 @@
 
 `AuthMiddleware` refuses them every request that `ALLOWED` does not list, so a new route or mount is closed until it is entered
 here. The routes in it know only the caller's own conversations, and the agents for which `is_offered` holds.
+
+The role `approver` is confined in the same way, to `ALLOWED_TO_APPROVERS`.
 """
 
 from __future__ import annotations
@@ -22,6 +24,13 @@ if TYPE_CHECKING:
 
 Shown = TypeVar("Shown", bound=Mapping[str, Any])
 
+ALLOWED_TO_APPROVERS = (
+    ("GET", "/v1/about"),
+    ("GET", "/v1/approvals"),
+    ("POST", "/v1/approvals/{work}/{approval}"),
+    ("POST", "/v1/console/codes"),
+    ("DELETE", "/v1/console/session"),
+)
 ALLOWED = (
     ("GET", "/v1/about"),
     ("GET", "/v1/approvals"),
@@ -49,11 +58,17 @@ ALLOWED = (
 )
 # The beginnings of the results of failed tools: AIP's, LangGraph's, and those of the Agents SDK.
 _FAILED = ("error: ", "Error: ", "Error executing tool", "An error occurred while running the tool")
-_PATTERNS = [(method, compile_path(path)[0]) for method, path in ALLOWED]
+_PATTERNS = {
+    role: [(method, compile_path(path)[0]) for method, path in allowed]
+    for role, allowed in ((Role.USER, ALLOWED), (Role.APPROVER, ALLOWED_TO_APPROVERS))
+}
 
 
-def is_allowed(method: str, path: str) -> bool:
-    return any(method == known and pattern.fullmatch(path.rstrip("/")) for known, pattern in _PATTERNS)
+def is_allowed(method: str, path: str, role: Role = Role.USER) -> bool:
+    """Whether a role reaches a route at all. The routes check the other roles themselves."""
+    if role not in _PATTERNS:
+        return True
+    return any(method == known and pattern.fullmatch(path.rstrip("/")) for known, pattern in _PATTERNS[role])
 
 
 def shown(caller: Caller, value: Shown) -> Shown:

@@ -70,7 +70,7 @@ class ConsoleClient(_Section):
     scopes: Scopes | None = None  # Beside openid. None: profile, email, and groups if the issuer has it.
     # By group: ROLE in the issuer's project, or PROJECT/ROLE.
     groups: dict[
-        str, Annotated[str, Field(pattern=r"^([a-z][a-z0-9-]*/)?(user|viewer|operator|admin)$")]
+        str, Annotated[str, Field(pattern=r"^([a-z][a-z0-9-]*/)?(user|approver|viewer|operator|admin)$")]
     ] = {}
     groups_claim: str = "groups"
     session_s: Annotated[float, Field(ge=60, le=30 * 86_400)] = 12 * 3_600.0

@@ -40,6 +40,13 @@ from .settings import ConsoleClient, Issuer
 PATH = "/console/sign-on"
 PUBLIC = dict.fromkeys((f"/v1{PATH}", f"/v1{PATH}/keys"), 5.0)  # A second: an office has one address.
 AGAIN = "sign in again"
+PRECEDENCE = (
+    Role.USER,
+    Role.VIEWER,
+    Role.APPROVER,
+    Role.OPERATOR,
+    Role.ADMIN,
+)  # Of several roles, the last counts.
 
 
 class SignOnStart(RequestBody):
@@ -176,7 +183,7 @@ def role_of(
             f": the issuer sent no claim `{client.groups_claim}`" if client.groups and groups is None else ""
         )
         raise NotAllowed(f"{person} is in no group that has a role here{why}", hint=cure)
-    return max(roles, key=lambda one: (one[0] == wanted, one[1], one[0] == usual))
+    return max(roles, key=lambda one: (one[0] == wanted, PRECEDENCE.index(one[1]), one[0] == usual))
 
 
 SIGN_ON_ROUTES = [

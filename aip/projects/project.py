@@ -7,7 +7,8 @@ Each role has the rights of those before it:
     admin      also sees the platform's own parts, where the project is `default`
 
 The role `user` stands apart: an end user chats with the agents that are offered, and does nothing else
-(`aip/gateway/end_users.py`). Operators and admins chat too, viewers do not.
+(`aip/gateway/end_users.py`). Operators and admins chat too, viewers do not. So does the role `approver`: it lists and decides
+the approvals that name its person or one of their roles, and does nothing else.
 
 `default` is the home's own project and always there. Runs that are submitted on the control node without a project belong to it.
 
@@ -62,6 +63,7 @@ USE = re.compile(
 class Role(IntEnum):
     """A member's role. From the viewer on, each has the rights of those before it. The numbers are stored."""
 
+    APPROVER = -1  # Below the others, so that no comparison gives it their rights.
     USER = 0
     VIEWER = 1
     OPERATOR = 2
@@ -73,7 +75,7 @@ class Role(IntEnum):
             return cls[name.upper()]
         except KeyError:
             raise UsageError(
-                f"there is no role {name!r}", hint="it is user, viewer, operator or admin"
+                f"there is no role {name!r}", hint="it is user, approver, viewer, operator or admin"
             ) from None
 
     def __str__(self) -> str:
@@ -86,11 +88,14 @@ class Role(IntEnum):
 
     def covers(self, needed: Role) -> bool:
         """Whether this role may do what another one may."""
-        return self is not Role.VIEWER if needed is Role.USER else self >= needed
+        if needed in (Role.USER, Role.APPROVER):
+            return self is needed or self >= Role.OPERATOR
+        return self >= needed
 
 
-# No other role includes `user`: a policy or an approval may have had a role of that name before.
+# No other role includes `user` or `approver`: a policy or an approval may have had a role of that name before.
 _INCLUDED = {
+    Role.APPROVER: ("approver",),
     Role.USER: ("user",),
     Role.VIEWER: ("viewer",),
     Role.OPERATOR: ("operator", "viewer"),

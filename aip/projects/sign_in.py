@@ -40,7 +40,7 @@ def new_code(
     attributes: Mapping[str, Any] = MappingProxyType({}),
 ) -> str:
     _forget_ended(page, now)
-    if role is Role.USER:
+    if role < Role.VIEWER:
         own = [
             key.id
             for key in page.keys.values()

@@ -78,18 +78,23 @@ def paths(routes: Any, prefix: str = "") -> Iterator[str]:
             yield prefix + route.path
 
 
-async def test_every_route_and_mount_refuses_an_end_user_unless_it_is_listed(
-    app: FastAPI, home: Home, http: httpx2.AsyncClient
+@pytest.mark.parametrize(
+    ("role", "allowed"), [(Role.USER, end_users.ALLOWED), (Role.APPROVER, end_users.ALLOWED_TO_APPROVERS)]
+)
+async def test_every_route_and_mount_refuses_a_confined_role_unless_it_is_listed(
+    app: FastAPI, home: Home, http: httpx2.AsyncClient, role: Role, allowed: Any
 ) -> None:
-    headers, refused = key(home), set()
+    headers, refused = key(home, role), set()
+    assert (await http.get("/v1/about", headers=headers)).json()["role"] == str(role)
+    assert (await http.post("/v1/console/codes", headers=headers)).status_code == 201
     for template in {*paths(app.routes), "/v1/a-later-route", "/a-later-mount"}:
         path = re.sub(r"\{[^}]*\}", "x", template)
         for method in METHODS:
-            if (method, template) in end_users.ALLOWED:
+            if (method, template) in allowed:
                 continue
             answer = await http.request(method, path, headers=headers)
             if answer.status_code == 403:
-                assert "may only chat" in answer.text, (method, path)
+                assert f"the role {role} may only" in answer.text, (method, path)
                 refused.add(template)
             else:  # Only a path that needs no key answers, and it does so to anybody.
                 assert "authentication required" not in (await http.request(method, path)).text, (
@@ -145,6 +150,7 @@ async def test_an_end_user_sees_and_decides_approvals_of_their_own_conversations
 def test_an_end_user_has_no_role_of_an_approver_even_under_the_name_of_the_owner(home: Home) -> None:
     for person in ("user:bob", "user:owner"):
         assert roles_of(ProjectStore(home), "", "user:owner", {}, person, "user", ["role:editor"]) == {"user"}
+        assert roles_of(ProjectStore(home), "", "user:owner", {}, person, "approver") == {"approver"}
 
 
 def test_an_agent_is_offered_by_a_grant() -> None:

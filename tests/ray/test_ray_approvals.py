@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import signal
@@ -167,6 +168,32 @@ def test_a_gate_of_a_run_is_listed_for_its_role(
     until(lambda: running.run(run)["state"] == "succeeded")
     with pytest.raises(UsageError):
         admin.sdk.decide_approval(row["id"])
+
+
+def test_the_role_approver_decides_only_what_names_it(
+    people: People, running: Platform, folder: Path
+) -> None:
+    gates = {
+        "named": {"approvers": ["role:approver"]},
+        "anybodys": {},
+        "operators": {"approvers": ["role:operator"]},
+    }
+    tasks = {name: {"gate": {"question": name, **whom}} for name, whom in gates.items()}
+    plan = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": "gates"}, "tasks": tasks}
+    (folder / "gates.yaml").write_text(json.dumps(plan))
+    run, ada, bob = running.submit(folder / "gates.yaml", {}), people("ada"), people("bob", Role.APPROVER)
+    message = ada.sdk.send("till/managers", "pay M1")
+    payment = bob.waits_for("M1")
+    until(lambda: len(running.run(run)["gates"]) == len(gates))
+    assert {row["id"] for row in bob.sdk.approvals(all=True)} == {payment, f"{run}/named"}
+    maria = people("maria", Role.APPROVER)
+    for id in (payment, f"{run}/anybodys", f"{run}/operators"):
+        with pytest.raises(NotFound):
+            maria.sdk.decide_approval(id)
+    maria.sdk.decide_approval(f"{run}/named")
+    bob.sdk.decide_approval(payment)
+    assert until(lambda: ada.http.get(f"/v1/messages/{message}").json()["answer"]) == "paid M1"
+    running.cancel(run)
 
 
 def test_the_sender_answers_the_question_of_a_message(people: People) -> None:
