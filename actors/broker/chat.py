@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from aip.errors import AIPError, ApprovalDenied, NotFound, UsageError
-from aip.ids import new_id, unversioned
+from aip.ids import name_of_key, new_id, unversioned
 from aip.llm.chat_history import Exchange, exchanges
 from aip.messaging import Messages, NewMessage, QueueFull, State, chat_branches, chat_views, chats
 from aip.messaging.chat_branches import Place
@@ -320,6 +320,12 @@ class BrokerChat:
         heads = project.messages.chats.of(sender, self._find(who, before)[1] if before else None)
         found = (one for one in heads if agent in ("", one.agent))
         return list(map(chat_views.conversation, islice(found, max(0, min(limit, LISTED_MAX)))))
+
+    @handles(BrokerClient.chat_people)
+    async def _people(self, tenant: str, before_s: float) -> list[str]:
+        only_clients("list the people who have conversations")
+        senders = self._store.project(tenant).messages.chats.senders(before_s)
+        return sorted(name_of_key(one.partition("/")[2]) for one in senders)
 
     @handles(BrokerClient.chat_turns)
     async def _turns(self, who: Who, conversation: str) -> list[str]:

@@ -367,6 +367,10 @@ class BrokerClient(OnDemandClient):
     async def chat_stop(self, who: Who, conversation: str, turn: str) -> ConversationRow: ...
 
     @idempotent
+    async def chat_people(self, tenant: str, before_s: float) -> list[str]:
+        """The people who have a conversation that began before this time."""
+
+    @idempotent
     async def chat_list(self, who: Who, agent: str, limit: int, before: str) -> list[ConversationRow]: ...
 
     @idempotent

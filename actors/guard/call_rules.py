@@ -27,6 +27,7 @@ from aip.governance.policy.decision import Decision, Reason, is_fault
 from aip.governance.policy.enforcement import denied
 from aip.governance.policy.rules import WRITE_RULE, Concern, RuleBook, config_of
 from aip.ids import base_type, plain_type
+from aip.principals import folded, issuer_of, kind_of, spelled_in
 from aip.runtime import codec
 from aip.runtime.delivery.placement import AgentFacts
 from aip.runtime.envelope import OWN, Envelope, Kind
@@ -213,11 +214,17 @@ class CallRules:
 
     def _person(self, envelope: Envelope) -> dict[str, Any]:
         claims = self._policy.credentials.of(envelope).claims
-        roles = [
-            *(claims.roles if self._trusts_roles else ()),
-            *self._policy.members().get(claims.person, ()),
-        ]
-        return {"id": claims.person, "roles": roles, "attributes": codec.as_json(dict(claims.attributes))}
+        id, members = claims.person, self._policy.members()
+        return {
+            "id": id,
+            "kind": kind_of(id),
+            "issuer": issuer_of(id),
+            "roles": [
+                *(claims.roles if self._trusts_roles else ()),
+                *members.get(spelled_in(members, id), ()),
+            ],
+            "attributes": codec.as_json(dict(claims.attributes)),
+        }
 
     def on_channel(self, envelope: Envelope, leaves: bool) -> AIPError | None:
         """The refusal of a message that no agent's turn will judge. `leaves`: its readers are outside."""
@@ -234,6 +241,8 @@ def is_of_rule(duty: Mapping[str, Any]) -> bool:
 
 
 def is_met(duty: Mapping[str, Any], approved: Sequence[str], excluded: str = "") -> bool:
-    if excluded and {one for one in approved if not one.startswith(approval.ROLE)} == {excluded}:
+    if excluded and {folded(one) for one in approved if not one.startswith(approval.ROLE)} == {
+        folded(excluded)
+    }:
         return False
     return is_of_rule(duty) and not set(approved).isdisjoint(duty["approvers"])

@@ -66,6 +66,7 @@ from aip.governance.policy.load_gate import Prepared, Trial, prepare
 from aip.governance.policy.own_calls import PolicyWithOwnCalls
 from aip.governance.session_labels import LABELS_MAX, SessionLabels
 from aip.ids import base_type, owner_of_memory, person_name
+from aip.principals import spelled_in
 from aip.runtime import codec
 from aip.runtime.delivery.placement import NO_FACTS, AgentFacts
 from aip.runtime.envelope import OWN, Envelope
@@ -349,7 +350,9 @@ class LocalPolicy:
         """The person behind a message. Their roles count for their own requests only: agents have the rights of their type."""
         claims = self.credentials.of(envelope).claims
         return Principal(
-            id=claims.person, roles=claims.roles if spoken else (), attributes=dict(claims.attributes)
+            id=spelled_in(self.members(), claims.person),
+            roles=claims.roles if spoken else (),
+            attributes=dict(claims.attributes),
         )
 
     def input(self, envelope: Envelope, facts: tuple[Any, ...]) -> Input:

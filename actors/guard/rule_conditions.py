@@ -11,8 +11,10 @@ from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.rules import Rule, RuleBook
 
 ROOTS = ("args", "person")
-PERSON = ("id", "roles", "attributes")
-HINT = "a condition reads args.NAME, person.id, person.roles and person.attributes"
+PERSON = ("id", "kind", "issuer", "roles", "attributes")
+HINT = (
+    "a condition reads args.NAME, person.id, person.kind, person.issuer, person.roles and person.attributes"
+)
 
 
 def check_conditions(bundle: Bundle) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from aip.governance.policy.approval import ROLE
+from aip.principals import spelled_in
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.runtime.guard.credential import (
     CALL,
@@ -116,7 +117,10 @@ def roles_of(
     stands in for each of these roles that no person has, at the command line or with an admin's key, as the console has.
     """
     is_owner = not project and person == owner and role not in (str(Role.USER), str(Role.APPROVER))
-    found = {*_in_project(_members_of(book, project), person, role), *members.get(person, ())}
+    found = {
+        *_in_project(_members_of(book, project), person, role),
+        *members.get(spelled_in(members, person), ()),
+    }
     if is_owner:
         found.add(OWNER_ROLE)
     if is_owner and of_call and role in ("", str(Role.ADMIN)):
@@ -133,7 +137,7 @@ def _held_roles(book: ProjectStore, project: str, members: Mapping[str, Sequence
 
 
 def _in_project(members: Mapping[str, Role], person: str, role: str) -> tuple[str, ...]:
-    held = Role.named(role) if role else members.get(person)
+    held = Role.named(role) if role else members.get(spelled_in(members, person))
     return held.included if held is not None else ()
 
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 from ..errors import InvalidPayload, UsageError
 from ..ids import memory_address, type_name
 from ..message import MESSAGE_FIELD, Message, text_message
+from ..principals import issuer_of, kind_of
 from ..runtime.codec import validated
 from ..runtime.terms import Approval, Function, seconds_of, timer_of
 
@@ -133,6 +134,16 @@ class Principal:
     id: str  # Such as user:ada; "" where nobody is known.
     roles: tuple[str, ...] = ()
     attributes: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def kind(self) -> str:
+        """`person`, `trigger`, or `agent` for one that came in under its DID; "" where nobody is known."""
+        return kind_of(self.id)
+
+    @property
+    def issuer(self) -> str:
+        """The name of a further issuer of tokens, `app/NAME` of an application, or `webhook` or `cron`; else ""."""
+        return issuer_of(self.id)
 
 
 class Context:

@@ -178,10 +178,13 @@ def logins(session: Session, name: str, revoke: str | None) -> None:
     """List a person's logins at servers with `login: personal`; by default yours."""
     import asyncio
 
+    from ..projects.names import names_file
     from ..protocols.mcp.personal_login import logins_of
     from .audit.log import recorder
 
-    whom = f"user:{name.removeprefix('user:')}" if name else person()
+    whom = (
+        names_file(session.home).current().spelled(f"user:{name.removeprefix('user:')}") if name else person()
+    )
     found = {one.id: one for one in logins_of(session.home, whom)}
     if revoke is not None and revoke not in found:
         raise NotFound(f"{whom} has no login {revoke!r}", hint="leave out --revoke to list them")

@@ -215,6 +215,7 @@ def _unit(name: str) -> str:
     "grant",
     examples="""
     aip project grant acme user:ada operator
+    aip project grant acme user:partners/bob viewer
     aip project grant acme chat:desk.support
     aip project grant acme secret:EXAMPLE_KEY
     aip project grant acme origin:https://api.example.com
@@ -233,6 +234,7 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     rehearse without reading them; or secret:NAME, cloud:NAME, connector:NAME, origin:URL, agent:module:Name or
     image:NAME@sha256:DIGEST.
     """
+    from ..principals import is_same
     from ..projects import Role
     from ..projects.project import check_member, check_use
 
@@ -245,7 +247,7 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     with _store(session).changed(recorder(session)) as page:
         found = page.project(name)
         if is_person:
-            members = {who: has for who, has in found.members.items() if who != check_member(what)}
+            members = {who: has for who, has in found.members.items() if not is_same(who, check_member(what))}
             if not take_back:
                 members[what] = Role.named(role or "")
             made = msgspec.structs.replace(found, members=members)

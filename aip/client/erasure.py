@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import product
 from typing import TYPE_CHECKING
 
 from aip.actors.base.run_log import erase_lines
@@ -26,8 +27,10 @@ from ..ids import ANY, person_name, well_known
 from ..memory.store import folders
 from ..orchestration.artifact import ArtifactStore
 from ..orchestration.run_lifecycle import ENDED
+from ..principals import is_same
 from ..projects import ProjectStore
-from .conversations import erase_conversations
+from ..projects.names import names_file
+from .conversations import erase_under, spellings_of
 
 if TYPE_CHECKING:
     from .local import Platform
@@ -47,6 +50,7 @@ class Erasure:
     def __init__(self, platform: Platform, person: str, by: str) -> None:
         self._platform, self._person, self._by = platform, person, by
         self._page = ProjectStore(platform.home).page()
+        self._spellings = spellings_of(platform, person)
         self.erased = Counter[str]()
         self.kept: list[dict[str, str]] = []
         self.runs: dict[str, float] = {}  # Their workflows that have ended, and when.
@@ -76,25 +80,25 @@ class Erasure:
             with self._trying(f"run {run}"):
                 if is_service := bool(ownership(platform.home, run).serves):
                     self._services.append(run)
-                if row["submitted_by"] == person and is_over and not is_service:
+                if is_same(row["submitted_by"], person) and is_over and not is_service:
                     self.runs[run] = row["finished_at_s"] or 0.0
-                elif row["submitted_by"] == person:
+                elif is_same(row["submitted_by"], person):
                     what = f"their {'service' if is_service else 'run'} {run}, which is {row['state']}"
                     self._keep(what, f"aip run rm {run}" if is_over else f"aip cancel {run}")
         for schedule in platform.schedules():
-            if schedule["created_by"] == person:
+            if is_same(schedule["created_by"], person):
                 self._keep(f"their schedule {schedule['name']}", f"aip schedule rm {schedule['name']}")
         for project in page.projects.values():
-            if person in project.members:
+            if project.role_of(person) is not None:
                 self._keep(
                     f"their role in {project.name}",
                     f"aip project grant {project.name} {shlex.quote(person)} --take-back",
                 )
         for key in page.keys.values():
-            if key.person == person and key.state(time.time()) == "good" and not key.code:
+            if is_same(key.person, person) and key.state(time.time()) == "good" and not key.code:
                 self._keep(f"their key {key.id}", f"aip project key {key.project} --revoke {key.id}")
         for name in sorted(names - {person}):
-            if person_name(name) == person_name(person):
+            if person_name(name) == person_name(person) and not is_same(name, person):
                 self._keep(
                     f"the conversations and runs of {name}",
                     f"if that is the same person: aip erase {shlex.quote(name)}",
@@ -103,10 +107,10 @@ class Erasure:
     def perform(self, vault: Vault, reason: str) -> None:
         platform, person, by, home = self._platform, self._person, self._by, self._platform.home
         tenants = sorted({"", *(one.tenant for one in self._page.projects.values())})
-        for tenant in tenants:
+        for tenant, name in product(tenants, self._spellings):
             with self._trying("messages"):
                 self.erased["messages"] += platform.get(
-                    platform.broker.erase_messages(person, tenant, [*self.runs])
+                    platform.broker.erase_messages(name, tenant, [*self.runs])
                 )
         store = ArtifactStore(home.artifacts)
         for run, ended_s in self.runs.items():
@@ -114,32 +118,39 @@ class Erasure:
                 if store.held_by(run) | store.dropped_by(run):  # Younger artifacts would outlast their run.
                     time.sleep(min(GRACE_S, max(0.0, ended_s + GRACE_S - time.time())))
                 self.erased["runs"] += len(platform.get(platform.orchestrator.remove_run(run, by)))
-        for tenant in tenants:
+        for tenant, name in product(tenants, self._spellings):
             with self._trying("conversations"):  # It also compacts the journals in which the runs were.
-                done = erase_conversations(platform, person, tenant, by)
+                done = erase_under(platform, name, tenant, by)
                 self.erased.update({kind: done[kind] for kind in ("messages", "agents", "transcripts")})
+        for tenant in tenants:
             with self._trying("memories"):
                 self._erase_memories(tenant)
-        with self._trying("transcripts and spending"):
-            self.erased["transcripts"] += platform.get(platform.shard.erase_transcripts(person, None, by))
-            platform.get(platform.orchestrator.erase_spender(person, None))
-        with self._trying("logins"):
-            self._erase_logins()
+        for name in self._spellings:
+            with self._trying("transcripts and spending"):
+                self.erased["transcripts"] += platform.get(platform.shard.erase_transcripts(name, None, by))
+                platform.get(platform.orchestrator.erase_spender(name, None))
+            with self._trying("logins"):
+                self._erase_logins(name)
         with self._trying("effects in doubt"):
             for doubt in platform.get(platform.shard.doubts()):
-                if doubt.person == person:
+                if is_same(doubt.person, person):
                     self._keep(f"the effect in doubt {doubt.id}", f"aip effects resolve {doubt.id}")
         time.sleep(3 * FLUSH_EVERY_S)  # For the last lines and entries of the work that was stopped.
-        for run in self._services:
+        for run, name in product(self._services, self._spellings):
             with self._trying(f"the log of {run}"):
-                self.erased["log_lines"] += erase_lines(home.runs, run, person)
+                self.erased["log_lines"] += erase_lines(home.runs, run, name)
         with self._trying("the audit log"):
             self._erase_audit(vault, reason)
+        if (
+            not self.kept and names_file(home).current().began_at
+        ):  # What is kept, such as a role, stays theirs.
+            with self._trying("their name"), names_file(home).changed() as names:
+                names.forget(person)
 
-    def _erase_logins(self) -> None:
+    def _erase_logins(self, person: str) -> None:
         from ..protocols.mcp.personal_login import erase_logins  # With the protocol's SDK.
 
-        for url, is_confirmed in self._platform.get(erase_logins(self._platform.home, self._person)):
+        for url, is_confirmed in self._platform.get(erase_logins(self._platform.home, person)):
             self.erased["logins"] += 1
             if not is_confirmed:
                 self._keep(f"their consent at {url}, whose tokens are deleted here", "revoke it there")

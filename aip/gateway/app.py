@@ -34,6 +34,7 @@ from .login_routes import LOGIN_ROUTES
 from .mount import Mount, Mounted
 from .openapi import PAGE_HEADERS, document, page
 from .paid_calls import is_for_sale
+from .people import People
 from .problem import WrongMethod, problem_response, shown_error
 from .resource_metadata import ResourceMetadata
 from .routes import IDENTITY_PATHS, ROUTES, identity_routes
@@ -88,7 +89,8 @@ def application(
     that are public beside those of gateway.yaml. `is_watched`: the node agent ends this process if it freezes."""
     chosen = settings.load(home).with_public(public)
     url = chosen.url or (places[0].url if places else "")
-    service, tokens = Service(home, chosen, url), Tokens(chosen.issuers)
+    service = Service(home, chosen, url)
+    tokens = Tokens(chosen.issuers, People(home, chosen.issuers, lambda: service.cell.broker))
     mounted = [Mounted(mount, service, chosen.url, chosen.origins) for mount in mounts]
     public_paths = [(mount, mount.public_paths(chosen.public)) for mount in mounts]
     metadata = ResourceMetadata(mounts, chosen)

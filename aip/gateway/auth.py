@@ -49,10 +49,12 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from aip.actors.records.run_spec import Submitter
 
 from ..errors import AIPError, Denied, PlatformUnavailable, UsageError
+from ..principals import folded, person_of_issuer
 from ..projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
 from ..projects.project import MEMBER, id_of, is_key, proven
 from . import end_users
 from .listen import CLIENT_CERTIFICATE
+from .people import People
 from .problem import problem_response
 from .rate_limits import CallerLimits, PublicLimits, UnauthenticatedLimits, client_address
 from .settings import SECURE_URL, Issuer, Limits
@@ -239,16 +241,14 @@ class AuthMiddleware:
         """
         credential = bearer_of(headers)
         if not credential and certified:
-            return self._member(certified, headers, {})
+            return self._member(await self._tokens.spelled(certified), headers, {})
         if not credential:
             raise KeyRefused("authentication required", hint="send Authorization: Bearer KEY")
         page = self._projects.page()
         if is_key(credential):
             key = proven(credential, page.keys, self._clock())
-            project = page.project(key.project)
-            return Caller(
-                key.person, project, key.role, key.scopes, key.id, key.attributes, key.may, key.deploys
-            )
+            project, person = page.project(key.project), await self._tokens.spelled(key.person)
+            return Caller(person, project, key.role, key.scopes, key.id, key.attributes, key.may, key.deploys)
         person = await self._tokens.person(credential)
         self._remember(credential)
         return self._member(
@@ -259,7 +259,7 @@ class AuthMiddleware:
         self, person: str, headers: Headers, attributes: Mapping[str, Any], open_project: str = ""
     ) -> Caller:
         """A person as a member of the request's project, or of the only one; else an end user of `open_project`."""
-        found = [one for one in self._projects.page().all() if person in one.members]
+        found = [one for one in self._projects.page().all() if one.role_of(person) is not None]
         wanted = headers.get("aip-project")
         if wanted:
             found = [one for one in found if one.name == wanted]
@@ -277,7 +277,8 @@ class AuthMiddleware:
                 hint=f"send AIP-Project: {found[0].name}",
                 person=person,
             )
-        return Caller(person, found[0], found[0].members.get(person, Role.USER), attributes=attributes)
+        role = found[0].role_of(person)
+        return Caller(person, found[0], Role.USER if role is None else role, attributes=attributes)
 
     def _accepted_before(self, token: str) -> str:
         """The signature of a token that was accepted before; "" of any other."""
@@ -302,7 +303,7 @@ def bearer_of(headers: Headers) -> str:
 def certified_person(scope: Scope) -> str:
     """`user:NAME` of the client's certificate; "" without one, or where it has no name."""
     name = name_in(scope.get("state", {}).get(CLIENT_CERTIFICATE) or {})
-    return f"user:{name}" if name else ""
+    return person_of_issuer("", name) if name else ""
 
 
 def name_in(certificate: Mapping[str, Any]) -> str:
@@ -321,7 +322,11 @@ def name_in(certificate: Mapping[str, Any]) -> str:
 class Tokens:
     """Verifies tokens of the issuers that gateway.yaml names."""
 
-    def __init__(self, issuers: Sequence[Issuer]) -> None:
+    def __init__(self, issuers: Sequence[Issuer], people: People | None = None) -> None:
+        """Without `people`, which records names, there can be one issuer only."""
+        if people is None and len(issuers) > 1:
+            raise UsageError("the people of several issuers need recorded names")
+        self._people = people
         self._issuers = {one.issuer: KeySet(one) for one in issuers}
         self.of_console = {name: keys for name, keys in self._issuers.items() if keys.issuer.console}
 
@@ -334,7 +339,18 @@ class Tokens:
         keys = self._issuers.get(issuer) if isinstance(issuer, str) else None
         if keys is None or not keys.issuer.audience:
             raise KeyRefused("the token's issuer is not trusted here")
-        return person_in(await keys.verified(text, keys.issuer.audience), keys.issuer)
+        return await self.person_in(await keys.verified(text, keys.issuer.audience), keys.issuer)
+
+    async def person_in(self, claims: Mapping[str, Any], issuer: Issuer) -> str:
+        """The person of verified claims. Raises `KeyRefused`."""
+        subject = subject_in(claims, issuer)
+        if self._people is None:
+            return folded(person_of_issuer("", subject))
+        return await self._people.of_issuer(issuer.issuer, subject)
+
+    async def spelled(self, person: str) -> str:
+        """The person of a key or a certificate, whatever capitals their address has there."""
+        return folded(person) if self._people is None else await self._people.spelled(person)
 
     def attributes(self, text: str) -> dict[str, Any]:
         """The person's attributes: the claims that gateway.yaml names for the issuer. Call it after `person`, which verifies."""
@@ -347,21 +363,33 @@ class Tokens:
         return (issuer.project or DEFAULT) if issuer.role else ""
 
 
-def person_in(claims: Mapping[str, Any], issuer: Issuer) -> str:
-    """`user:NAME` of verified claims. Raises `KeyRefused`."""
-    if not isinstance(name := claims.get(issuer.person), str) or not name:
+def claim_in(claims: Mapping[str, Any], name: str) -> Any:
+    """A claim by its name, else by its path: Keycloak has `realm_access.roles`, and Auth0's names are URLs, with dots."""
+    if name in claims:
+        return claims[name]
+    found = (
+        claim_in(inner, name[len(outer) + 1 :])
+        for outer, inner in claims.items()
+        if isinstance(inner, dict) and name.startswith(f"{outer}.")
+    )
+    return next((one for one in found if one is not None), None)
+
+
+def subject_in(claims: Mapping[str, Any], issuer: Issuer) -> str:
+    """The claim that names the person. Raises `KeyRefused`."""
+    if not isinstance(name := claim_in(claims, issuer.person), str) or not name:
         raise KeyRefused(
             f"the token has no claim `{issuer.person}` that names a person",
             hint="have the issuer add it, or change `person` of the issuer in gateway.yaml",
         )
     if issuer.person == "email" and claims.get("email_verified") in (False, "false"):
         raise KeyRefused("the token's issuer has not verified its email address", hint="verify it there")
-    return f"user:{name}"
+    return name
 
 
 def plain_claims(claims: Mapping[str, Any], named: Mapping[str, str]) -> dict[str, Any]:
     """The attributes that a person has by these claims, by the attributes' names."""
-    return {name: claims[claim] for name, claim in named.items() if _is_plain(claims.get(claim))}
+    return {name: found for name, claim in named.items() if _is_plain(found := claim_in(claims, claim))}
 
 
 def _is_plain(value: object) -> bool:
@@ -487,7 +515,7 @@ async def fetch_json(method: str, url: str, **request: Any) -> dict[str, Any]:
             error.response.status_code if isinstance(error, httpx2.HTTPStatusError) else type(error).__name__
         )
         hint = "try again; the platform's owner can check `issuer` in gateway.yaml"
-        raise PlatformUnavailable(f"{url} cannot be read: {why}", hint=hint) from None
+        raise PlatformUnavailable(f"{url} cannot be read: {why}", hint=hint, status=why) from None
 
 
 class _PublishedKeys(msgspec.Struct):

@@ -140,7 +140,7 @@ def document(operations: Iterable[Operation], prefix: str) -> Json:
     for one in operations:
         # Starlette adds HEAD to every GET.
         (method,) = (one.methods or set()) - {"HEAD"}
-        paths.setdefault(prefix + one.path, {})[method.lower()] = one.entry()
+        paths.setdefault(prefix + one.path_format, {})[method.lower()] = one.entry()
         if isinstance(one.body, type):
             bodies.append(one.body)
     _, schemas = models_json_schema(

@@ -24,6 +24,7 @@ from ..governance.effects.identity import discovery, key_set
 from ..identity.did import DOCUMENT_PATH, ProofRefused, did_document, web_did
 from ..identity.outside_agents import CARD_BYTES_MAX
 from ..identity.proof import DOCUMENT_BYTES_MAX
+from ..principals import is_same
 from ..projects import Role
 from ..projects.project import check_member
 from ..settings import Home
@@ -151,7 +152,9 @@ async def card(request: Request) -> Response:
 
 async def erase_conversations(request: Request) -> Response:
     person = check_member(request.path_params["person"])
-    caller = caller_of(request, "agents", Role.USER if person == request.state.caller.person else Role.ADMIN)
+    caller = caller_of(
+        request, "agents", Role.USER if is_same(person, request.state.caller.person) else Role.ADMIN
+    )
     return json_response(await service_of(request).erase_conversations(caller, person))
 
 
@@ -368,7 +371,7 @@ ROUTES = [
     Operation("/agents/{type}/{key}", agent, "One agent"),
     Operation("/agents/{type}/{key}/card", card, "The signed card of an agent"),
     Operation(
-        "/conversations/{person}",
+        "/conversations/{person:path}",
         erase_conversations,
         "Erase your conversations, or as an admin those of another person",
         methods=["DELETE"],

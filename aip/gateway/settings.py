@@ -13,6 +13,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
+from ..principals import ISSUER, RESERVED
 from ..protocols.x402.payment import ADDRESS, NETWORK, Terms
 from ..secret import is_reference
 from ..settings import Home
@@ -48,6 +49,12 @@ def _secret(text: str) -> str:
     return text
 
 
+def _issuer_name(text: str) -> str:
+    if text in RESERVED:
+        raise ValueError(f"{text} is in the names of triggers or of applications' users: choose another name")
+    return text
+
+
 def _origin(text: str) -> str:
     """An origin as browsers send it (RFC 6454, 6.2)."""
     found = _ORIGIN.fullmatch(text.lower())
@@ -80,6 +87,8 @@ class Issuer(_Section):
     """A trusted issuer of tokens. Its keys are read from a file or a URL (RFC 7517), which discovery may name."""
 
     issuer: Annotated[str, Field(min_length=1)]
+    # In the names of its people, `user:NAME/SUBJECT`; "" for `user:SUBJECT`. Issuers with one name have the same people.
+    name: Annotated[str, Field(pattern=f"^{ISSUER}$"), AfterValidator(_issuer_name)] | None = None
     # A token has to be for one of these. Clients that log in by themselves ask for the URL of their protocol.
     audience: Annotated[
         tuple[Annotated[str, Field(min_length=1)], ...],
@@ -99,6 +108,12 @@ class Issuer(_Section):
     role: Literal["user"] | None = None
     project: Annotated[str, Field(min_length=1)] | None = None
     console: ConsoleClient | None = None
+
+    @property
+    def has_staff(self) -> bool:
+        """False if it admits everybody as an end user, and no group of it has another role."""
+        grants = self.console.groups.values() if self.console else ()
+        return not self.role or any(one.rpartition("/")[2] != "user" for one in grants)
 
     @model_validator(mode="after")
     def _project_with_role(self) -> Issuer:

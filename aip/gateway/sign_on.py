@@ -30,7 +30,7 @@ from ..projects.project import check_member
 from ..projects.project_store import Page
 from ..projects.sign_in import exchange, new_code
 from ..secret import resolve
-from .auth import KeySet, NotAllowed, Refusal, fetch_json, person_in, plain_claims
+from .auth import KeySet, NotAllowed, Refusal, claim_in, fetch_json, plain_claims
 from .console import CALLBACK_BYTES_MAX, Callback, callback_url, guarded
 from .openapi import Operation
 from .rate_limits import client_address
@@ -89,7 +89,7 @@ async def finish(request: Request) -> Response:
     (keys, client), person = _client(request, body.issuer), ""
     try:
         claims = await _claims(request, keys, client, body)
-        person = check_member(person_in(claims, keys.issuer))
+        person = check_member(await request.app.state.tokens.person_in(claims, keys.issuer))
         project, role = role_of(person, claims, keys.issuer, service.projects.page(), body.project)
     except Refused as error:
         service.refusals.add(Refusal(error.code, client_address(request.scope), person=person))
@@ -146,11 +146,19 @@ async def _claims(request: Request, keys: KeySet, client: ConsoleClient, body: S
     if claims.get("nonce") != _hash(f"nonce {body.verifier}") or party != client.client_id:
         raise KeyRefused("the ID token is that of another sign-on")
     wanted = {issuer.person, *issuer.attributes.values(), *([client.groups_claim] if client.groups else [])}
-    if issuer.person == "email":
-        wanted.add("email_verified")
-    if wanted - claims.keys() and provider.userinfo_endpoint:  # The code flow may leave them there (5.4).
+    lacks_claims = any(claim_in(claims, name) is None for name in wanted)
+    lacks_proof = issuer.person == "email" and "email_verified" not in claims
+    if (
+        lacks_claims or lacks_proof
+    ) and provider.userinfo_endpoint:  # The code flow may leave them there (5.4).
         bearer = {"Authorization": f"Bearer {tokens.get('access_token')}"}
-        more = await fetch_json("GET", provider.userinfo_endpoint, headers=bearer)
+        try:
+            more = await fetch_json("GET", provider.userinfo_endpoint, headers=bearer)
+        except PlatformUnavailable as error:
+            # AD FS refuses a token that is not for this endpoint, and has no claims there. An outage proves nothing.
+            if error.details.get("status") != 401 or claim_in(claims, issuer.person) is None:
+                raise
+            return claims
         if more.get("sub") != claims["sub"]:
             raise KeyRefused(f"the UserInfo endpoint of {issuer.issuer} does not confirm this person")
         claims = more | claims
@@ -163,8 +171,8 @@ def role_of(
     """The project, `wanted` if possible, and the person's highest role by groups and membership. Raises `NotAllowed`."""
     client, usual = issuer.console, issuer.project or DEFAULT
     assert client is not None
-    roles = [(one.name, one.members[person]) for one in page.all() if person in one.members]
-    groups = claims.get(client.groups_claim)
+    roles = [(one.name, held) for one in page.all() if (held := one.role_of(person)) is not None]
+    groups = claim_in(claims, client.groups_claim)
     for group, grant in client.groups.items():
         if group in (groups if isinstance(groups, list) else [groups]):
             project, _, role = grant.rpartition("/")

@@ -173,6 +173,16 @@ class Chats:
         """Those of all conversations."""
         return (value.decode() for _, value in self.map.scan(b"e"))
 
+    def senders(self, before_s: float) -> set[str]:
+        """The people who began one of the conversations before a time."""
+        found: dict[bytes, str] = {}
+        for key, _ in self.map.scan(b"e"):
+            if (person := key[10:27]) not in found:
+                head = _head(self.map.get(person + b"c" + key[27:] + b"\0") or b"")
+                if head.created_at < before_s:
+                    found[person] = head.sender
+        return set(found.values())
+
     def tagged(self, sender: str, tag: bytes) -> list[str]:
         """The ids of a person's conversations with this tag, the newest first."""
         prefix = _person(sender) + b"t" + tag

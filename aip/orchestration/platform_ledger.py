@@ -24,6 +24,7 @@ import msgspec
 
 from ..errors import BudgetExceeded, BulkheadFull
 from ..formats.amounts import PER_DAY, PER_MONTH, PER_PERSON, figure, unit_name
+from ..principals import folded
 from ..results.approvals import BudgetStatus
 from ..runtime.journal.records import Form, Record
 from ..runtime.spending import DAY_S, Charge, Days, Spending
@@ -136,7 +137,7 @@ _snapshot = msgspec.msgpack.Decoder(
 
 def pseudonym(person: str) -> str:
     """A person in the sums of budgets. These outlast an erasure until their period ends, or it would renew the budget."""
-    return hashlib.sha256(person.encode(errors="surrogatepass")).hexdigest()[:24]
+    return hashlib.sha256(folded(person).encode(errors="surrogatepass")).hexdigest()[:24]
 
 
 def plan_account(tenant: str, plan: str, run: str, limits: Mapping[str, int]) -> Account:

@@ -46,6 +46,7 @@ import msgspec
 
 from ..errors import Refused, UsageError
 from ..ids import PROJECT
+from ..principals import ISSUER, TRIGGERS, spelled_in
 from .quota import Quota
 
 DEFAULT = "default"
@@ -54,7 +55,7 @@ MEMBERS_MAX = 10_000
 USES_MAX = 1_000
 OFFERS_MAX = 1_000
 PENALTY_TIMES = 10  # The price, for a broken promise of an offer with a stake.
-MEMBER = re.compile(r"user:[^\s/]{1,128}\Z")
+MEMBER = re.compile(rf"user:([^\s/]{{1,128}}|(?!({'|'.join(TRIGGERS)})/){ISSUER}/\S{{1,128}})\Z")
 USE = re.compile(
     r"((secret|connector|origin|agent|image):\S{1,300}|cloud:(azure|vertex|bedrock)|(chat|rehearse):[a-z0-9_.-]{1,200})\Z"
 )
@@ -136,6 +137,10 @@ class Project(msgspec.Struct, frozen=True):
     def allows(self, use: str) -> bool:
         return use in self.uses
 
+    def role_of(self, person: str) -> Role | None:
+        """The role of a member; None for anybody else."""
+        return self.members.get(spelled_in(self.members, person))
+
 
 def check_name(name: str) -> str:
     if not PROJECT.match(name):
@@ -148,7 +153,10 @@ def check_name(name: str) -> str:
 
 def check_member(member: str) -> str:
     if not MEMBER.match(member):
-        raise UsageError(f"not a member: {member!r}", hint="write user:NAME, as tokens name the person")
+        raise UsageError(
+            f"not a member: {member!r}",
+            hint="write user:NAME, or user:ISSUER/NAME for a further issuer",
+        )
     return member
 
 

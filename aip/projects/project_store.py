@@ -1,9 +1,7 @@
 """`ProjectStore`: the file of projects and access keys, and the audit entries for its changes.
 
-The file is small. Every process reads it, and one at a time changes it. A change is written whole or not at all, and is on the
-disk when it returns: a new file replaces the old one. Readers check the file each time (a `stat`, about a microsecond) and read
-it again when it was replaced. So a revoked key is refused from the next request on, in every process of this machine, without a
-message.
+Readers see each change of the file at once (`shared_file.py`). So a revoked key is refused from the next request on, in every
+process of this machine, without a message.
 
 Changes are recorded in the audit log before they are written, so the file never has a change that the log does not. A crash in
 between leaves a recorded change that was not made; making it again makes it. The entries follow from a comparison of the file
@@ -22,18 +20,16 @@ The subject is the project, the person who has the role, or the person for whom 
 
 from __future__ import annotations
 
-import fcntl
-import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import msgspec
 
-from ..errors import Corrupt, NotFound, UsageError
+from ..errors import NotFound, UsageError
 from ..settings import Home
-from ..system.private_file import write_private
 from .project import ANYONE, DEFAULT, MEMBERS_MAX, OFFERS_MAX, USES_MAX, AccessKey, Offer, Project, check_name
+from .shared_file import SharedFile
 
 FILE_NAME = "projects.json"
 PROJECTS_MAX = 1_000
@@ -44,9 +40,14 @@ Record = Callable[["Sequence[ProjectChange]"], None]  # Returns when the entries
 class Page(msgspec.Struct):
     """The content of the file. Changed only within `ProjectStore.changed`."""
 
-    format: int = 1
+    format: int = 2
     projects: dict[str, Project] = {}
     keys: dict[str, AccessKey] = {}
+
+    @property
+    def is_earlier(self) -> bool:
+        """Whether the file was begun by a version in which people had no issuer (`names.py`)."""
+        return self.format == 1
 
     def project(self, name: str) -> Project:
         found = self.projects.get(name)
@@ -109,53 +110,25 @@ _decode_page = msgspec.json.Decoder(Page).decode
 
 class ProjectStore:
     def __init__(self, home: Home) -> None:
-        self._path = home.state / FILE_NAME
-        self._seen: tuple[int, int, int] | None = None
-        self._page = Page()
+        self._file = SharedFile(home.state / FILE_NAME, _decode_page, Page)
 
     def page(self) -> Page:
         """The current content, read-only."""
-        try:
-            found = os.stat(self._path)
-        except FileNotFoundError:
-            self._seen, self._page = None, Page()
-            return self._page
-        seen = (found.st_ino, found.st_mtime_ns, found.st_size)
-        if seen != self._seen:
-            self._page, self._seen = self._read(), seen
-        return self._page
+        return self._file.current()
 
     def weight(self, name: str) -> int:
         """A project's share of scarce slots; 1 if there is no such project."""
         page = self.page()
         return page.project(name).weight if name in page.projects else 1
 
-    def _read(self) -> Page:
-        try:
-            return _decode_page(self._path.read_bytes())
-        except FileNotFoundError:
-            return Page()
-        except msgspec.DecodeError as error:
-            raise Corrupt(f"{self._path} is not a file of projects: {error}", hint="restore it") from None
-
     @contextmanager
     def changed(self, record: Record) -> Iterator[Page]:
         """The content, to be changed by this block alone. When it ends well its changes are recorded, then written."""
-        with self._locked():
-            page = self._read()
+        with self._file.changed() as page:
             before = Page(projects=dict(page.projects), keys=dict(page.keys))
             yield page
             if found := list(changes(before, page)):
                 record(found)
-            write_private(self._path, msgspec.json.format(msgspec.json.encode(page), indent=1), replace=True)
-
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        """Keep other processes from changing the file until the block ends."""
-        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with self._path.with_suffix(".lock").open("ab") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            yield
 
 
 # Audit entries ----------------------------------------------------------------------------------------------------------

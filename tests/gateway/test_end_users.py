@@ -210,7 +210,8 @@ async def test_an_issuer_can_make_end_users_of_all_its_people_who_are_no_members
         page.create("acme", 0.0)
         page.put(Project(DEFAULT, members={"user:ada": Role.OPERATOR, "user:cy": Role.USER}))
     assert await role("customers", "bob") == "user"
-    assert await role("customers", "ada") == "operator"
+    assert await role("staff", "ada") == "operator"
+    assert await role("customers", "ada") == "user"
     assert await role("customers", "bob", **{"AIP-Project": "acme"}) == 403
     assert await role("staff", "bob") == 403
     assert await role("staff", "cy") == "user"

@@ -21,6 +21,7 @@ from httpx2 import AsyncClient, Response
 from pydantic import ValidationError
 
 from aip.gateway.app import application
+from aip.gateway.auth import claim_in
 from aip.gateway.settings import Issuer
 from aip.projects import KeyRefused, Project, ProjectStore, Role
 from aip.projects.project import proven
@@ -29,7 +30,7 @@ from aip.settings import Home
 
 ISSUER, GATEWAY = "https://id.example", "https://agents.example"
 SIGNER = ed25519.Ed25519PrivateKey.generate()
-GROUPS = {"staff": "viewer", "it": "admin", "sales": "acme/operator"}
+GROUPS = {"staff": "viewer", "it": "admin", "sales": "acme/operator", "managers": "approver"}
 CLIENT = {"client_id": "aip", "client_secret": "secret:SIGN_ON", "groups": GROUPS, "session_s": 600}
 
 
@@ -39,6 +40,7 @@ class Company:
     def __init__(self, home: Home) -> None:
         self.home, self.signer = home, SIGNER
         self.claims: dict[str, Any] = {}
+        self.info_status = 200
         self.info: dict[str, Any] = {"sub": "7", "email": "ada@example.org", "groups": ["staff"]}
         self.metadata = {"issuer": ISSUER, "jwks_uri": f"{ISSUER}/keys"}
         self.metadata |= {
@@ -61,7 +63,8 @@ class Company:
                 "/userinfo": self.info,
                 "/.well-known/openid-configuration": self.metadata,
             }
-            return Response(200, json=pages[request.url.path])
+            is_info = request.url.path == "/userinfo"
+            return Response(self.info_status if is_info else 200, json=pages[request.url.path])
         form = dict(parse_qsl(request.content.decode()))
         asked = self.codes.pop(form["code"], {})
         digest = base64.urlsafe_b64encode(hashlib.sha256(form["code_verifier"].encode()).digest())
@@ -106,7 +109,8 @@ def company(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Company:
         ({"groups": ["staff", {}, "it", "sales"]}, "", "default/admin"),
         ({"groups": ["it", "sales"]}, "acme", "acme/operator"),
         ({"groups": "staff"}, "acme", "default/viewer"),
-        ({"groups": [], "email": "bob@example.org"}, "", "acme/admin"),
+        ({"groups": [], "email": "Bob@Example.org"}, "", "acme/admin"),
+        ({"groups": ["staff", "managers"]}, "", "default/approver"),
     ],
 )
 async def test_groups_and_membership_give_the_role(
@@ -139,6 +143,23 @@ async def test_a_refusal_says_why_and_makes_no_key(company: Company, claims: Any
     company.claims = claims
     assert said in (await company.sign_on())["detail"]
     assert not ProjectStore(company.home).page().keys
+
+
+@pytest.mark.parametrize(
+    ("status", "email", "is_let_in"), [(401, "a@b.org", True), (401, None, False), (503, "a@b.org", False)]
+)
+async def test_an_endpoint_that_refuses_the_access_token_adds_no_claims(
+    company: Company, status: int, email: str | None, is_let_in: bool
+) -> None:
+    company.info_status, company.claims = status, {"email": email, "groups": "staff"}
+    assert ("key" in await company.sign_on()) is is_let_in
+
+
+def test_a_claim_is_found_by_its_name_or_its_path() -> None:
+    claims = {"https://a.example/roles": ["x"], "resource_access": {"my.app": {"roles": ["y"]}, "my": {}}}
+    assert claim_in(claims, "https://a.example/roles") == ["x"]
+    assert claim_in(claims, "resource_access.my.app.roles") == ["y"]
+    assert claim_in(claims, "resource_access.other.roles") is None
 
 
 async def test_a_code_counts_once_in_its_own_tab_and_from_its_issuer(company: Company) -> None:

@@ -8,6 +8,7 @@ against expiry and cancellation. A common store would need a commit across two p
 from collections.abc import Collection, Sequence
 
 from ...errors import Denied, UsageError
+from ...principals import is_same, spelled_in
 
 PENDING_HINT = "`aip approve` lists your pending approvals"
 
@@ -15,10 +16,13 @@ PENDING_HINT = "`aip approve` lists your pending approvals"
 def approving_role(approvers: Sequence[str], by: str, roles: Collection[str]) -> str | None:
     """The first `role:NAME` among the approvers that a person has; "" if they need none, None if they may not decide.
 
-    One approver is enough. Where none is named, anybody is one.
+    One approver is enough. Where none is named, anybody is one. An approver who is this person, with other capitals in their
+    address, is returned as a role is: the guard compares grants letter by letter.
     """
     if not approvers or by in approvers:
         return ""
+    if (spelled := spelled_in(approvers, by)) != by:
+        return spelled
     held = {f"role:{name}" for name in roles}
     return next((one for one in approvers if one in held), None)
 
@@ -29,7 +33,7 @@ def not_an_approver(approvers: Sequence[str], by: str, what: str, **details: str
 
 
 def check_not_excluded(excluded: str, by: str) -> None:
-    if excluded and by == excluded:
+    if excluded and is_same(by, excluded):
         raise Denied(f"{by} requested this, and may not decide it", hint="ask another of its approvers")
 
 

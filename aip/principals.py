@@ -1,0 +1,71 @@
+"""The ids of principals: those on whose behalf work is done. An id tells its kind and its issuer.
+
+    id                            kind      issuer
+    user:ada                      person               keys, certificates, and the first issuer of tokens (`projects/names.py`)
+    user:customers/7              person    customers  each further issuer
+    user:/q83v/Ej+R               person               a subject of the first issuer that has a slash, or that another has taken
+    user:app/shop/7               person    app/shop   an application that may name its users
+    user:did:wba:example.com      agent                it has signed with the key of its DID
+    user:webhook/desk.orders      trigger   webhook    and `cron`
+
+All begin with `user:`, which stored keys, addresses and policies have. Capitals in an e-mail address make no other person.
+"""
+
+from __future__ import annotations
+
+import re
+import string
+from collections.abc import Collection
+from typing import Literal
+
+Kind = Literal["person", "trigger", "agent", ""]
+
+TRIGGERS = ("webhook", "cron")
+APP = "app"
+RESERVED = (*TRIGGERS, APP)  # No issuer has these names.
+ISSUER_CHARS_MAX = 40
+ISSUER = rf"[a-z0-9.-]{{0,{ISSUER_CHARS_MAX}}}"
+
+_ADDRESS = re.compile(r"user:[^@\s]+@[^@\s.]+\.[^@\s]+")  # Not `CLIENT@clients`, as Auth0 calls programs.
+# Only ASCII: Unicode's lower case of the Kelvin sign is `k`, which would make one person of two mailboxes.
+_LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
+
+
+def kind_of(id: str) -> Kind:
+    if not id:
+        return ""
+    return "trigger" if issuer_of(id) in TRIGGERS else "agent" if id.startswith("user:did:") else "person"
+
+
+def issuer_of(id: str) -> str:
+    parts = id.removeprefix("user:").split("/")
+    return "/".join(parts[: min(len(parts) - 1, 2 if parts[0] == APP else 1)])
+
+
+def person_of_issuer(issuer: str, subject: str) -> str:
+    """The id of a subject. A slash in it must not be read as the end of an issuer's name."""
+    return f"user:{issuer}/{subject}" if issuer or "/" in subject else f"user:{subject}"
+
+
+def is_address(id: str) -> bool:
+    return "@" in id and _ADDRESS.fullmatch(id) is not None
+
+
+def folded(id: str) -> str:
+    """An id in the form in which it is compared. Other subjects than addresses keep their case, which tells them apart."""
+    if not is_address(id):
+        return id
+    before, slash, address = id.rpartition("/")
+    return before + slash + address.translate(_LOWER)
+
+
+def is_same(one: str, other: str) -> bool:
+    return one == other or (len(one) == len(other) and folded(one) == folded(other))
+
+
+def spelled_in(ids: Collection[str], id: str) -> str:
+    """The id as a list of people spells it; unchanged if the list lacks it."""
+    if id in ids or not is_address(id):
+        return id
+    wanted = folded(id)
+    return next((one for one in ids if len(one) == len(id) and folded(one) == wanted), id)

@@ -1,0 +1,187 @@
+"""Names of people: equal subjects of two issuers are two people, capitals in an address are not, and upgrades move nothing."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import httpx2
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ed25519
+
+from aip.actors.runs.people import roles_of
+from aip.agent.context import Principal
+from aip.errors import Denied, UsageError
+from aip.gateway.app import application
+from aip.messaging.messages import folder
+from aip.orchestration.platform_ledger import pseudonym
+from aip.principals import is_same
+from aip.projects import DEFAULT, Project, ProjectStore, Role
+from aip.projects.project import check_member, mint
+from aip.runtime.guard.approvers import approving_role, check_not_excluded
+from aip.settings import Home
+from aip.settings.file import SettingsInvalid
+
+SIGNER = ed25519.Ed25519PrivateKey.generate()
+STAFF, PARTNERS = {"issuer": "https://id.example/staff"}, {"issuer": "https://id.example/partners"}
+CUSTOMERS = {"issuer": "https://shop.example", "role": "user"}
+
+
+class Gateway:
+    def __init__(self, home: Home, *issuers: dict[str, str], chatted: tuple[str, ...] = ()) -> None:
+        """`chatted`: the people of whom the broker has conversations."""
+        keys = home.root / "keys.json"
+        keys.write_text(
+            json.dumps({"keys": [jwt.algorithms.OKPAlgorithm.to_jwk(SIGNER.public_key(), as_dict=True)]})
+        )
+        trusted = [{**one, "audience": "aip", "jwks_file": str(keys)} for one in issuers]
+        (home.root / "gateway.yaml").write_text(json.dumps({"issuers": trusted}))
+        app = application(home, mounts=())
+
+        async def chat_people(tenant: str, before_s: float) -> tuple[str, ...]:
+            return chatted
+
+        if chatted:
+            folder(home, "").mkdir(parents=True, exist_ok=True)
+        app.state.service.platform = SimpleNamespace(record=SimpleNamespace(platform_id="p"))
+        app.state.service.cell = SimpleNamespace(broker=SimpleNamespace(chat_people=chat_people))
+        self.http = httpx2.AsyncClient(transport=httpx2.ASGITransport(app=app), base_url="http://127.0.0.1")
+
+    async def who(self, credential: str, **headers: str) -> str:
+        found = (
+            await self.http.get("/v1/about", headers={"Authorization": f"Bearer {credential}", **headers})
+        ).json()
+        return f"{found['person']} {found['role']}" if "role" in found else str(found["detail"])
+
+    async def of(self, issuer: dict[str, str], subject: str) -> str:
+        claims = {"iss": issuer["issuer"], "aud": "aip", "sub": subject, "exp": time.time() + 600}
+        return await self.who(jwt.encode(claims, SIGNER, "EdDSA"))
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Home:
+    (home := Home(tmp_path)).make()
+    return home
+
+
+def grant(home: Home, members: dict[str, Role], *, is_earlier: bool = False) -> None:
+    with ProjectStore(home).changed(lambda changes: None) as page:
+        page.format = 1 if is_earlier else page.format
+        page.put(Project(DEFAULT, members=members))
+
+
+def key(home: Home, person: str, role: Role = Role.USER, **more: Any) -> str:
+    record, shown = mint(DEFAULT, role, person, time.time(), **more)
+    with ProjectStore(home).changed(lambda changes: None) as page:
+        page.add_key(record)
+    return shown
+
+
+async def test_equal_subjects_of_two_issuers_are_two_people_however_the_issuers_change(home: Home) -> None:
+    grant(home, {"user:7": Role.ADMIN, "user:id.example/8": Role.VIEWER})
+    for issuers in ([CUSTOMERS, STAFF], [PARTNERS, STAFF, CUSTOMERS]):
+        gateway = Gateway(home, *issuers)
+        assert await gateway.of(CUSTOMERS, "7") == "user:shop.example/7 user"
+        assert await gateway.of(STAFF, "7") == "user:7 admin"
+    assert await gateway.of(PARTNERS, "8") == "user:id.example/8 viewer"
+    assert await gateway.of(STAFF, "id.example/8") == "user:/id.example/8 is not a member of any project"
+    assert await Gateway(home, CUSTOMERS).of(CUSTOMERS, "7") == "user:shop.example/7 user"
+    other = {"issuer": "https://id.example/other"}
+    assert (await Gateway(home, CUSTOMERS, other).of(other, "7")).startswith("user:id.example-")
+
+
+async def test_one_issuer_keeps_the_plain_names_when_it_moves_and_may_share_them(home: Home) -> None:
+    grant(home, {"user:7": Role.ADMIN})
+    assert await Gateway(home, CUSTOMERS).of(CUSTOMERS, "7") == "user:7 admin"
+    assert await Gateway(home, STAFF).of(STAFF, "7") == "user:7 admin"
+    assert await Gateway(home, STAFF, CUSTOMERS).of(CUSTOMERS, "7") == "user:shop.example/7 user"
+    with pytest.raises(UsageError, match="/staff has"):
+        Gateway(home, STAFF, {**PARTNERS, "name": ""})
+    both = Gateway(home, {**STAFF, "name": ""}, {**PARTNERS, "name": ""})
+    assert await both.of(STAFF, "7") == await both.of(PARTNERS, "7") == "user:7 admin"
+    with pytest.raises(SettingsInvalid, match="choose another name"):
+        Gateway(home, {**STAFF, "name": "webhook"})
+
+
+async def test_the_people_of_an_earlier_home_keep_their_names_and_no_other_issuer_gets_them(
+    home: Home,
+) -> None:
+    grant(home, {"user:1": Role.ADMIN, "user:2": Role.OPERATOR}, is_earlier=True)
+    gateway = Gateway(home, STAFF, PARTNERS, CUSTOMERS, chatted=("user:1", "user:3"))
+    assert await gateway.of(CUSTOMERS, "1") == "user:shop.example/1 user"
+    assert await gateway.of(STAFF, "1") == "user:1 admin"
+    assert await gateway.of(PARTNERS, "2") == "user:2 operator"
+    assert await gateway.of(CUSTOMERS, "3") == "user:3 user"
+    assert await gateway.of(CUSTOMERS, "4") == "user:shop.example/4 user"
+    gateway = Gateway(home, {**CUSTOMERS, "name": "customers"}, PARTNERS, STAFF)
+    assert await gateway.of(CUSTOMERS, "3") == "user:3 user"
+    for issuer, subject, name in ((PARTNERS, "1", "id.example/1"), (STAFF, "2", "/2"), (STAFF, "3", "/3")):
+        assert await gateway.of(issuer, subject) == f"user:{name} is not a member of any project"
+
+
+async def test_an_issuer_that_is_added_after_the_upgrade_gets_no_earlier_name(home: Home) -> None:
+    grant(home, {"user:1": Role.ADMIN}, is_earlier=True)
+    Gateway(home, STAFF)
+    assert "not a member" in await Gateway(home, PARTNERS, STAFF).of(PARTNERS, "1")
+
+
+@pytest.mark.parametrize(
+    ("chatted", "name"), [((), "user:ada@example.org"), (("user:ADA@example.org",), "user:ADA@example.org")]
+)
+async def test_capitals_in_an_address_make_no_other_person(
+    home: Home, chatted: tuple[str, ...], name: str
+) -> None:
+    grant(home, {}, is_earlier=True)
+    gateway = Gateway(home, STAFF, chatted=chatted)
+    grant(home, {"user:Ada@Example.org": Role.OPERATOR})
+    assert await gateway.who(key(home, "user:ada@EXAMPLE.org")) == f"{name} user"
+    for subject in ("ada@example.org", "ADA@example.org"):
+        assert await gateway.of(STAFF, subject) == f"{name} operator"
+
+
+def test_approvers_exclusion_roles_and_budgets_ignore_capitals_in_an_address(home: Home) -> None:
+    ada, written = "user:ada@example.org", "user:Ada@Example.org"
+    assert approving_role([written], ada, ()) == written
+    assert roles_of(ProjectStore(home), "", "user:owner", {written: ["editor"]}, ada) == {"editor"}
+    assert pseudonym(ada) == pseudonym(written)
+    with pytest.raises(Denied):
+        check_not_excluded(written, ada)
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ("qRs", "qrs"),
+        ("qRs@clients", "qrs@clients"),
+        ("\u212aim@example.org", "kim@example.org"),
+        ("a/x@y.org", "x@y.org"),
+    ],
+)
+def test_other_subjects_stay_apart(one: str, other: str) -> None:
+    assert not is_same(f"user:{one}", f"user:{other}")
+
+
+@pytest.mark.parametrize(
+    ("id", "kind", "issuer"),
+    [
+        ("user:ada", "person", ""),
+        ("user:cron", "person", ""),
+        ("user:/webhook/x", "person", ""),
+        ("user:customers/a/b", "person", "customers"),
+        ("user:app/shop/a/b", "person", "app/shop"),
+        ("user:did:wba:example.com", "agent", ""),
+        ("user:webhook/desk.orders", "trigger", "webhook"),
+        ("", "", ""),
+    ],
+)
+def test_an_id_tells_kind_and_issuer(id: str, kind: str, issuer: str) -> None:
+    assert (Principal(id).kind, Principal(id).issuer) == (kind, issuer)
+
+
+def test_a_trigger_gets_no_key_and_no_membership() -> None:
+    with pytest.raises(UsageError):
+        check_member("user:webhook/desk.orders")
