@@ -74,6 +74,7 @@ class KnownCapability(BaseModel):
     effect: bool = False
     approval: dict[str, Any] | None = None
     input: Any = None
+    doc: str = ""
 
 
 class KnownManifest(BaseModel):
@@ -176,7 +177,7 @@ class Sandboxed(Agent):
         if known is None:
             return PLAIN
         approval = None if known.approval is None else Approval.from_json(known.approval)
-        return Terms(known.durable, known.effect, approval, known.input)
+        return Terms(known.durable, known.effect, approval, known.input, known.doc)
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         known = await self._admit(capability, ctx)

@@ -25,7 +25,7 @@ FILES_MAX = 20  # Of one message.
 NAME_BYTES_MAX = 200
 TEXT_CHARS_MAX = 8_000_000  # Two million tokens.
 
-_LINK = re.compile(rf"{SCHEME}([0-9a-f]{{64}})(?:/([\w.~%-]{{0,{3 * NAME_BYTES_MAX}}}[\w~-]))?", re.ASCII)
+LINK = re.compile(rf"{SCHEME}([0-9a-f]{{64}})(?:/([\w.~%-]{{0,{3 * NAME_BYTES_MAX}}}[\w~-]))?", re.ASCII)
 
 
 class File:
@@ -149,7 +149,7 @@ def from_base64(name: str, data: str) -> File:
 def links_in(text: str) -> list[File]:
     """The files that a text links to, each once. They are not loaded."""
     found: dict[str, File] = {}
-    for sha256, name in _LINK.findall(text) if SCHEME in text else ():
+    for sha256, name in LINK.findall(text) if SCHEME in text else ():
         file = found.setdefault(sha256, File.__new__(File))
         file.name, file.sha256 = _plain_name(unquote(name)), sha256
     return list(found.values())

@@ -164,7 +164,13 @@ class Scene:
     def _doubts(self, project: str | None = None) -> list[Any]:
         return []
 
-    def waiting_messages(self, by: str = "", role: str = "", project: str | None = None) -> list[Json]:
+    def _waits(self, reader: Any, query: Any) -> Json:
+        return {"rows": [], "total": 0, "next": ""}
+
+    def _budgets(self, project: str | None = None) -> list[Any]:
+        return []
+
+    def _failures(self, chosen: Any, project: str | None = None) -> list[Any]:
         return []
 
     def ask(self, name: str, method: str, /, **arguments: Any) -> Any:

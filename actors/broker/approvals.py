@@ -8,25 +8,30 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Any
 
 from aip.errors import AIPError, ErrorRecord, from_record
 from aip.messaging import Message, NewMessage, State, approvals, views
 from aip.messaging.messages import Progress
+from aip.messaging.wait_index import Audience
 from aip.projects import ProjectStore
+from aip.results.approvals import ApprovalRow, WaitPage
 from aip.results.messages import MessageDecision, MessageView, WaitingMessage
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX, Asked
-from aip.runtime.guard.approvers import PENDING_HINT
+from aip.runtime.guard.approvers import PENDING_HINT, approving_role
 from aip.runtime.guard.correction import correct
 from aip.runtime.guard.credential import end_after, person_of
 from aip.runtime.guard.question import decode_answers, encode_answers
 from aip.runtime.guard.restore_note import warned
+from aip.runtime.guard.waiting import Reader, WaitQuery, cursor, page
 
 from ..base.process import Process, only_clients
 from ..clients.broker import BrokerClient
 from ..clients.client_cell import sender_of
 from ..ipc.request import handles
 from ..runs.people import roles_of
+from .project import ProjectMessages
 from .store import MessageStore
 
 
@@ -67,6 +72,31 @@ class BrokerApprovals:
             for id in project.messages.pending:
                 found += self.waits(*project.messages.get(id), by, role)
         return sorted(found, key=lambda one: one["asked_at"])
+
+    @handles(BrokerClient.waits)
+    async def _page(self, reader: Reader, query: WaitQuery) -> WaitPage:
+        pages = [self._page_of(project, reader, query) for project in self._store.projects_of(reader.project)]
+        return page(query, (), *pages)
+
+    def _page_of(self, project: ProjectMessages, reader: Reader, query: WaitQuery) -> WaitPage:
+        by, sender, rows = reader.person, sender_of(reader.person), list[ApprovalRow]()
+
+        def decides(audience: Audience) -> bool:
+            if audience.is_question:
+                return audience.names == (sender,) and reader.sees != "none"
+            roles = self._roles_in(
+                project.tenant, by, reader.role, audience.names if audience.is_of_call else ()
+            )
+            return approving_role(audience.names, by, roles) is not None
+
+        found = project.waits.find(reader, query, sender, decides)
+        for id, is_mine in found.rows[: query.limit]:
+            message, progress = project.messages.get(id.partition("/")[0])
+            rows.append(row := views.row(message, progress, id, is_mine))
+            if row["kind"] == "approval":
+                row["question"] = warned(self._broker.site.home, message.accepted_at, row["question"])
+        has_more = bool(rows) and len(found.rows) > len(rows)
+        return {"rows": rows, "total": found.total, "next": cursor(rows[-1]) if has_more else ""}
 
     def waits(self, message: Message, progress: Progress, by: str, role: str) -> list[WaitingMessage]:
         """The waits of a message. `mine`: this person may decide the approval, or answer the questions."""
@@ -137,7 +167,8 @@ class BrokerApprovals:
         return [grant.by for one in at_work for grant in one.approved if grant.digest == digest]
 
     def _roles(self, message: Message, asked: Asked, by: str, role: str) -> frozenset[str]:
-        policy, of_call = self._store.guard.policy, asked.approvers if asked.agent else ()
-        return roles_of(
-            self._book, message.tenant, policy.credentials.owner, policy.members(), by, role, of_call
-        )
+        return self._roles_in(message.tenant, by, role, asked.approvers if asked.agent else ())
+
+    def _roles_in(self, tenant: str, by: str, role: str, of_call: Sequence[str]) -> frozenset[str]:
+        policy = self._store.guard.policy
+        return roles_of(self._book, tenant, policy.credentials.owner, policy.members(), by, role, of_call)

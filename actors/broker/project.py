@@ -23,6 +23,7 @@ from aip.messaging import (
     views,
 )
 from aip.messaging.messages import FORM, Line, Written, progress_then
+from aip.messaging.wait_index import WaitIndex
 from aip.messaging.webhooks import Webhooks
 from aip.projects import DEFAULT
 from aip.runtime.journal.disk import DiskStorage
@@ -56,6 +57,7 @@ class ProjectMessages:
         self._clock, self._sender = broker.clock, sender
         self.tenant = "" if path.name == DEFAULT else path.name
         self.messages = Messages()
+        self.waits = WaitIndex(self.messages)
         self.updates = Updates(self.messages, broker.clock)
         self._changed: asyncio.Event | None = None  # For those who wait.
         storage = DiskStorage(path, holder=f"{broker.name}#{broker.generation}")

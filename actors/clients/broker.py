@@ -16,12 +16,14 @@ from aip.errors import AIPError, ErrorRecord, from_record
 from aip.runtime.batcher import Batcher
 from aip.runtime.envelope import Envelope
 from aip.runtime.failure_selection import Selection
+from aip.runtime.guard.waiting import Reader, WaitQuery
 from aip.runtime.new_message import NewMessage
 
 from ..ipc.request import idempotent
 from .orchestrator import OnDemandClient, OrchestratorClient
 
 if TYPE_CHECKING:
+    from aip.results.approvals import WaitPage
     from aip.results.chat import ConversationRow, ConversationView, TurnEvent, TurnView
     from aip.results.messages import (
         FailureRow,
@@ -288,6 +290,10 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def waiting(self, by: str, role: str = ..., tenant: str | None = ...) -> list[WaitingMessage]:
         """The approvals and questions that wait, the oldest first. `mine`: the person `by` is asked."""
+
+    @idempotent
+    async def waits(self, reader: Reader, query: WaitQuery) -> WaitPage:
+        """A page of the waits of messages, which costs the same however many there are."""
 
     @idempotent
     async def decide(

@@ -206,11 +206,11 @@ class KillSwitch(Process):
             group.create_task(delivery.run())
             while True:
                 began = time.monotonic()
-                found, problem = await work.read()
+                found, is_whole, problem = await work.read(lambda one: announcer.is_due(one, chosen))
                 if problem and not known:
                     self.feed.note("notify.not_read", self.name, {"error": problem[:300]})
                 known = problem
-                announcer.update(found, chosen, time.time(), is_whole=not problem)
+                announcer.update(found, chosen, time.time(), is_whole=is_whole)
                 delivery.wake()
                 pause_s = 0.0 if problem else 10 * (time.monotonic() - began)
                 await asyncio.sleep(min(max(pause_s, ANNOUNCE_EVERY_S), ANNOUNCE_EVERY_S_MAX))

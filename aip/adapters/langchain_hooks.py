@@ -195,7 +195,9 @@ class ToolCall:
         if correction and shown is not None:
             self.input = {**{k: v for k, v in given.items() if k not in shown}, **correction.applied(shown)}
         self._function = Function(
-            None if shown is None else _schema(tool), correction.digest if correction else ""
+            None if shown is None else _schema(tool),
+            correction.digest if correction else "",
+            doc=tool.description,
         )
 
     async def guarded(self, run: Callable[[], Awaitable[Any]]) -> Any:

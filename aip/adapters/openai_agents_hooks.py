@@ -401,7 +401,7 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
         if correction:
             arguments = context.tool_arguments = json.dumps(correction.applied(shown))
         schema = None if given is None else tool.params_json_schema
-        function = Function(schema, correction.digest if correction else "")
+        function = Function(schema, correction.digest if correction else "", doc=tool.description or "")
         try:
             result = await turn.own_tool(
                 tool.name, shown, lambda: invoke(context, arguments), _as_read, needs, function, shared

@@ -348,6 +348,7 @@ def guard_class() -> Any:
             function, final = Function(tool_def.parameters_json_schema), args
             if not args.keys() <= function.schema.get("properties", args).keys():
                 function = Function({})  # The schema is that of its only parameter, a model.
+            function = function._replace(doc=tool_def.description or "")
             correction, note = turn.correction(call.tool_name, args)
             if correction:
                 final, problem = await _validated(ctx, call.tool_name, correction.applied(args))

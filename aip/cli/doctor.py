@@ -34,7 +34,7 @@ from aip.actors.retention import growth
 from aip.at_rest import NODES, seal_of, sealing_of
 from aip.at_rest.conversion import lying_open
 from aip.at_rest.settings import key_name
-from aip.client.approvals import budget_warning, how_to_raise
+from aip.client.approvals import how_to_raise
 from aip.compute.sandbox import DEFAULT, Demand, HostFeature, HostFeatures, Podman, podman_here, probe
 from aip.errors import AIPError
 from aip.governance.audit import log_path
@@ -48,6 +48,7 @@ from aip.memory import reranker
 from aip.memory import settings as memory_settings
 from aip.memory.embedding import load
 from aip.results.approvals import BudgetStatus
+from aip.runtime.guard.waiting import budget_warning
 from aip.runtime.journal.disk import open_journals
 from aip.runtime.transcripts.index import agent_name
 from aip.runtime.turns.ungoverned import PASSED, cure

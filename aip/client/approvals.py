@@ -1,14 +1,4 @@
-"""One list of what waits for people, and their decisions: gates of runs, and messages and calls that the broker holds.
-
-    kind       id                     decided by
-    approval   RUN/TASK               the run
-               MESSAGE/DIGEST         the broker
-    question   RUN/TASK               the run
-               MESSAGE/QUESTION       the broker
-    budget     RUN                    `resume`, with a larger budget
-    doubt      e-…                    `resolve`, at the checkpoint shard
-    failed     failed:CAUSE:AGENT     a retry or a dismissal, at the broker
-    stalled    stalled:CAUSE:AGENT    the end of its cause
+"""The list of all that waits (`aip/runtime/guard/waiting.py`), from runs, broker, shard and ledger; and people's decisions.
 
 An id names one approval, never the next of the same work, so a late or repeated decision changes nothing. The run and the broker
 check the person's role when they decide; `mine` in the list follows the same rule.
@@ -16,224 +6,109 @@ check the person's role when they decide; `mine` in the list follows the same ru
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from ..errors import AIPError, Denied, NotFound, UsageError
-from ..ids import name_in_plan, name_of_key, plain_type
-from ..runtime.failure_selection import failure_id
+from ..runtime.failure_selection import Selection
 from ..runtime.guard.approvers import PENDING_HINT, approving_role, check_answer
 from ..runtime.guard.restore_note import warned
-from ..runtime.waits import DOUBT, not_a_decision
+from ..runtime.guard.waiting import IsApprover, Reader, WaitQuery, of_doubt, of_failure, of_run, page
+from ..runtime.waits import DOUBT, not_a_decision, not_delivered
 from ..settings import Home
 
 if TYPE_CHECKING:
     from ..results.approvals import (
         ApprovalRow,
-        Asked,
-        BudgetRow,
-        BudgetStatus,
         Decided,
-        DoubtRow,
-        FailedRow,
         Resolved,
+        WaitPage,
     )
-    from ..results.messages import FailureRow, WaitingMessage
-    from ..results.runs import RunRow
     from ..runtime.state.doubt import Doubt
     from .local import Platform
 
 Members = Mapping[str, Sequence[str]]
-
-CLIENT = "client/"
 
 
 def is_of_message(id: str) -> bool:
     return id.startswith("m-")
 
 
-def waiting(
-    home: Home,
-    runs: Sequence[RunRow],
-    messages: Sequence[WaitingMessage],
-    by: str,
-    role: str = "",
-    doubts: Sequence[Doubt] = (),
-    budgets: Sequence[BudgetStatus] = (),
+def waiting(platform: Platform, reader: Reader, query: WaitQuery) -> WaitPage:
+    """A page of what waits, as far as the reader may see it."""
+    is_member, kinds = reader.sees in ("all", "shared"), set(query.kinds)
+    is_approver = _approver_check(platform.home, reader.person, reader.role)
+    of_messages, rows, pages = "agents" in reader.scopes, list["ApprovalRow"](), list["WaitPage"]()
+    has_doubts = of_messages and is_member and reader.may_decide and "doubt" in kinds
+    doubts = platform._doubts(reader.project) if has_doubts else []
+    if "runs" in reader.scopes and reader.sees != "conversations" and (doubts or not is_of_message(query.id)):
+        rows = _of_runs(platform, reader, is_approver, has_budgets=is_member and "budget" in kinds)
+    if of_messages and (in_messages := kinds & {"approval", "question", "login", "event"}):
+        pages.append(platform._waits(reader, msgspec.structs.replace(query, kinds=tuple(in_messages))))
+    work = {row["id"]: row for row in rows if row["kind"] == "doubt"}
+    rows = [
+        row for row in rows if row["kind"] != "doubt" and (is_member or (row["mine"] and row["approvers"]))
+    ]
+    if doubts:
+        work |= {row["id"].rpartition("/")[2]: row for row in _in_doubt(platform, reader.project)}
+        rows += (
+            of_doubt(one, work.get(one.id, {}), _may_resolve(one, reader.role, is_approver)) for one in doubts
+        )
+    if of_messages and is_member and kinds & {"failed", "stalled"}:
+        own = (
+            Selection()
+            if reader.sees == "all"
+            else Selection(person=reader.person, is_admin=reader.role == "admin")
+        )
+        rows += map(of_failure, platform._failures(own, reader.project))
+    return page(query, rows if reader.may_decide else ({**row, "mine": False} for row in rows), *pages)
+
+
+def _of_runs(
+    platform: Platform, reader: Reader, is_approver: IsApprover, *, has_budgets: bool
 ) -> list[ApprovalRow]:
-    """The open approvals and questions of these runs and messages: the person's own first, and of those the oldest."""
-    is_approver = _approver_check(home, by, role)
-    found = [row for run in runs for row in _of_run(run, by, is_approver, budgets)]
-    for row in found:
+    from ..stored_runs.listing import run_list
+
+    runs = run_list(platform).unfinished(reader.project)
+    budgets = platform._budgets(reader.project) if runs and has_budgets else []
+    rows = [row for run in runs for row in of_run(run, reader.person, is_approver, budgets)]
+    for row in rows:
         if row["kind"] == "approval":
-            row["question"] = warned(home, row["since_s"], row["question"])
-    found += (row for one in messages for row in _of_message(one))
-    work = {row["id"].rpartition("/")[2]: row for row in found if row["kind"] == "doubt"}
-    found = [row for row in found if row["kind"] != "doubt"]
-    found += (_of_doubt(one, work.get(one.id, {}), _may_resolve(one, role, is_approver)) for one in doubts)
-    return sorted(found, key=lambda row: (not row["mine"], row["since_s"] or 0.0))
+            row["question"] = warned(platform.home, row["since_s"], row["question"])
+    return rows
 
 
-def _may_resolve(doubt: Doubt, role: str, is_approver: Callable[[str, Sequence[str], bool], bool]) -> bool:
+def _in_doubt(platform: Platform, project: str | None) -> list[ApprovalRow]:
+    """The rows of the messages that wait for the outcome of an effect."""
+    return platform._waits(Reader("aip", project=project), WaitQuery(all=True, kinds=("doubt",)))["rows"]
+
+
+def all_pages(read: Callable[[str], WaitPage], limit: int | None = None) -> list[ApprovalRow]:
+    """The rows of a list, up to a limit. `read` takes a cursor."""
+    rows = (found := read(""))["rows"]
+    while found["next"] and (limit is None or len(rows) < limit):
+        rows += (found := read(found["next"]))["rows"]
+    return rows[:limit]
+
+
+def _may_resolve(doubt: Doubt, role: str, is_approver: IsApprover) -> bool:
     """The owner and admins may. An operator must be among its approvers, if any: "it did not happen" has it done again."""
     return role in ("", "admin") or (role == "operator" and is_approver(doubt.project, doubt.approvers, True))
-
-
-def _of_doubt(doubt: Doubt, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
-    """`work` is the row of a run or message that waits for it."""
-    arguments: Any = doubt.says or None
-    with suppress(ValueError, RecursionError):  # Else it is a connector's description, or was cut.
-        arguments = json.loads(doubt.says)
-    question = f"Did {doubt.effect} happen? Its outcome is not known: {doubt.why}"
-    return {
-        **_asked(doubt.id, "doubt", {**work, "question": question}),
-        "agent": name_in_plan(doubt.agent) or f"{plain_type(doubt.agent)}/{doubt.agent.partition('/')[2]}",
-        "capability": doubt.effect,
-        "arguments": arguments,
-        "schema": doubt.gives,
-        "approvers": list(doubt.approvers),
-        "run": work.get("run") or doubt.run,
-        "expires_at_s": None,
-        "project": doubt.project,
-        "requested_by": doubt.person or work.get("requested_by", ""),
-        "since_s": doubt.at,
-        "mine": is_mine,
-        "key": doubt.key,
-    }
-
-
-def _of_run(
-    run: RunRow,
-    by: str,
-    is_approver: Callable[[str, Sequence[str], bool], bool],
-    budgets: Sequence[BudgetStatus],
-) -> Iterator[ApprovalRow]:
-    def row(asked: Asked, is_mine: bool) -> ApprovalRow:
-        return {
-            **asked,
-            "run": run["run"],
-            "plan": run["plan"],
-            "project": project,
-            "requested_by": run["submitted_by"],
-            "since_s": run["accepted_at_s"],
-            "mine": is_mine,
-        }
-
-    project = run["project"] or ""
-    for gate in run["gates"]:
-        is_mine = is_approver(project, tuple(gate["approvers"]), bool(gate.get("agent")))
-        yield row(of_gate(run["run"], gate), is_mine and gate.get("excluded") != by)
-
-    def budget_row(question: str, status: BudgetStatus | None = None) -> BudgetRow:
-        asked = row(_asked(run["run"], "budget", {"question": question}), True)
-        return {
-            **asked,
-            "usd_micro": run["usd_micro"],
-            "usd_micro_max": run["usd_micro_max"],
-            "status": status,
-        }
-
-    shown = ("spent",) if run["out_of_budget"] else () if run["tasks"] else ("spent", "low")
-    low = [one for one in budgets if one["run"] == run["run"] and one["state"] in shown]
-    for one in low:
-        yield budget_row(run["reason"] if run["out_of_budget"] else budget_warning(one), one)
-    if run["out_of_budget"] and not low:
-        yield budget_row(run["reason"])
-
-
-def budget_warning(status: BudgetStatus) -> str:
-    from ..formats.amounts import dollars, figure, unit_name
-
-    def shown(amount: int) -> str:
-        return dollars(round(amount, -4) or amount) if name.endswith("usd_micro") else figure(name, amount)
-
-    name, people, is_spent = status["budget"], status["people"], status["state"] == "spent"
-    limit, budget = shown(status["limit"]), f"The budget {unit_name(name)} of {status['plan']}"
-    if people is not None:
-        whom = "1 person" if people == 1 else f"{people:,} people"
-        return f"{budget} ({limit}) {'refuses the calls of' if is_spent else 'is nearly spent for'} {whom}."
-    state = "has too little left, and refuses calls" if is_spent else "is nearly spent"
-    return f"{budget} {state}: {shown(status['spent'] or 0)} of {limit}."
 
 
 def how_to_raise(run: str, status: Mapping[str, Any] | None) -> str:
     return f"aip resume {run} --budget {status['budget'].removesuffix('_micro') if status else 'UNIT'}=AMOUNT"
 
 
-def of_failure(failure: FailureRow) -> FailedRow:
-    kind, count = failure["kind"], failure["count"]
-    some = "1 message" if count == 1 else f"{count:,} messages"
-    told = f"{some} to {failure['agent']} {kind} ({failure['cause']}). {failure['error']}"
-    return {
-        **_asked(
-            failure_id(failure), kind, {"question": told.strip(), "expires_at_s": failure["expires_at"]}
-        ),
-        "project": failure["project"],
-        "requested_by": "",
-        "since_s": failure["first_at"],
-        "mine": True,
-        "failure": failure,
-    }
-
-
 def how_to_retry(failure: Mapping[str, Any]) -> str:
     return f"aip messages retry --cause {failure['cause']} --agent {failure['agent']}"
 
 
-def of_gate(run: str, gate: Mapping[str, Any]) -> Asked:
-    """The part of a row that a gate of a run's view has."""
-    if "doubt" in gate:
-        return _asked(gate["doubt"], "doubt", {**gate, "run": run})
-    return _asked(
-        f"{run}/{gate['task']}", "question" if "schema" in gate else "approval", {**gate, "run": run}
-    )
-
-
-def _of_message(held: WaitingMessage) -> Iterator[ApprovalRow]:
-    is_question, sender = held["kind"] == "question", held["sender"]
-    for one in held.get("questions") or [{}]:
-        known = {**held, "question": one.get("text", held["question"])}
-        yield {
-            **_asked(f"{held['message']}/{one.get('id', held['approval'])}", held["kind"], known),
-            "schema": (one.get("schema") or {}) if is_question else None,
-            "expires_at_s": held["expires_at"],
-            "project": held["project"],
-            "requested_by": name_of_key(sender.removeprefix(CLIENT)) if sender.startswith(CLIENT) else "",
-            "since_s": held["asked_at"],
-            "mine": held["mine"],
-        }
-
-
-def _asked(id: str, kind: str, known: Mapping[str, Any]) -> Asked:
-    return {
-        "id": id,
-        "kind": kind,
-        "question": _without_call(known),
-        "approvers": known.get("approvers", []),
-        "agent": known.get("agent", ""),
-        "capability": known.get("capability", ""),
-        "arguments": known.get("arguments"),
-        "schema": known.get("schema"),
-        "run": known.get("run", ""),
-        "plan": known.get("plan", ""),
-        "task": known.get("task", ""),
-        "message": known.get("message", ""),
-        "expires_at_s": known.get("expires_at_s"),
-    }
-
-
-def _without_call(asked: Mapping[str, Any]) -> str:
-    """The question without the beginning of the arguments, where the row has them all."""
-    question: str = asked["question"]
-    if not asked.get("agent"):
-        return question
-    return question.partition(f" {asked['agent'].partition('/')[0]}.{asked['capability']} with ")[0]
-
-
-def _approver_check(home: Home, by: str, role: str) -> Callable[[str, Sequence[str], bool], bool]:
+def _approver_check(home: Home, by: str, role: str) -> IsApprover:
     """Whether the person is among the approvers of a gate in a project. Roles are read only if a gate names one."""
 
     @cache
@@ -294,10 +169,12 @@ def decide(
             of, "decide", by, task=name, approve=approve, comment=comment, role=role, answer=answer, **more
         )
         return _decided(id, approve, answer)
-    held = (one for one in platform.waiting_messages(by, role, project) if one["message"] == of)
-    row = next((one for wait in held for one in _of_message(wait) if one["id"] == id), None)
+    query = WaitQuery(all=True, kinds=("approval", "question", "login", "event"), id=id)
+    row = next(iter(platform._waits(Reader(by, role, project), query)["rows"]), None)
     if row is None:
         raise not_waiting(id)
+    if row["kind"] == "event":
+        raise not_delivered(id, row["name"])
     check_answer(id, answer, is_wanted=approve and row["kind"] == "question")
     if row["kind"] == "approval":
         platform.decide_message(of, name, approve, comment=comment, by=by, role=role, **more)
@@ -336,9 +213,7 @@ def resolve(
     if not _may_resolve(found[0], role, _approver_check(platform.home, by, role)):
         whom = ", ".join(found[0].approvers) or "an operator"
         raise Denied(f"{by} may not resolve {id}", hint=f"ask an admin, or {whom}")
-    messages = [
-        one["message"] for one in platform.waiting_messages(by, role, project) if one["approval"] == id
-    ]
+    messages = [one["message"] for one in _in_doubt(platform, project) if one["id"].endswith(f"/{id}")]
     runs = platform._run_list.unfinished()
     gates = [(run["run"], gate["task"]) for run in runs for gate in run["gates"] if gate.get("doubt") == id]
     platform.get(platform.shard.resolve(id, happened, result, by, comment))

@@ -14,7 +14,7 @@ The command line and the gateway are written against these interfaces. `AsyncPla
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import wraps
@@ -298,10 +298,24 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     ) -> None:
         """Decide a gate, or give the `answer` to a question of an agent."""
 
-    def approvals(self, *, all: bool = False, failed: bool = False) -> list[ApprovalRow]:
+    def approvals(
+        self,
+        *,
+        all: bool = False,
+        failed: bool = False,
+        kinds: Sequence[str] = (),
+        agent: str = "",
+        id: str = "",
+        limit: int | None = None,
+    ) -> list[ApprovalRow]:
         """This person's open approvals and questions, and with `all` those of others (docs/guides/approvals.md).
 
-        With `failed`, a row follows for each of `failed_messages`.
+        Args:
+            failed: Whether a row follows for each of `failed_messages`.
+            kinds: Only rows of these kinds, such as `approval`, `login` or `event`. Waits for events are listed only so.
+            agent: Only the rows of this agent.
+            id: Only the row with this id, or the rows of this message.
+            limit: Only the first so many.
         """
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:

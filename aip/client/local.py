@@ -17,7 +17,16 @@ import contextlib
 import getpass
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
+from collections.abc import (
+    AsyncGenerator,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from concurrent.futures import Future
 from functools import cached_property
 from pathlib import Path
@@ -51,7 +60,7 @@ if TYPE_CHECKING:
     from ..orchestration.plan import Isolation
     from ..orchestration.schedules import Schedule
     from ..results.agents import AgentView, BreakerView
-    from ..results.approvals import ApprovalRow, BudgetStatus, Decided, Resolved
+    from ..results.approvals import ApprovalRow, BudgetStatus, Decided, Resolved, WaitPage
     from ..results.bank import Receipt, Statement
     from ..results.deployment import PublishedRow, UpgradeRow
     from ..results.identity import CouncilRow, SignedCard
@@ -71,6 +80,7 @@ if TYPE_CHECKING:
     from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TrialView, TypeRow
     from ..results.rehearsals import RehearsalCase
     from ..results.runs import RunRow, RunView
+    from ..runtime.guard.waiting import Reader, WaitQuery
     from ..runtime.state.doubt import Doubt
     from ..stored_runs.listing import RunList
     from ..telemetry.metrics import Measure
@@ -465,15 +475,30 @@ class Platform(PlatformAPI):
         """Decide a gate, or give the `answer` to a question. `role`, the person's in the project, is by default looked up."""
         self._act(run_id, "decide", by, task=task, approve=approve, comment=comment, role=role, answer=answer)
 
-    def approvals(self, *, all: bool = False, failed: bool = False) -> list[ApprovalRow]:
+    def approvals(
+        self,
+        *,
+        all: bool = False,
+        failed: bool = False,
+        kinds: Sequence[str] = (),
+        agent: str = "",
+        id: str = "",
+        limit: int | None = None,
+    ) -> list[ApprovalRow]:
+        from ..runtime.guard.waiting import PAGE_MAX, Reader, WaitQuery
         from . import approvals
 
-        runs, doubts = self._run_list.unfinished(), self._doubts()
-        found = approvals.waiting(
-            self.home, runs, self.waiting_messages(), whoami(), "", doubts, self._budgets()
-        )
-        found += map(approvals.of_failure, self.failed_messages() if failed else ())
-        return [row for row in found if all or row["mine"]]
+        def read(after: str) -> WaitPage:
+            most = PAGE_MAX if limit is None else min(limit, PAGE_MAX)
+            query = WaitQuery.of(kinds, failed=failed, all=all, agent=agent, id=id, after=after, limit=most)
+            return approvals.waiting(self, Reader(whoami()), query)
+
+        return approvals.all_pages(read, limit)
+
+    def _waits(self, reader: Reader, query: WaitQuery) -> WaitPage:
+        if not (self.home.state / "broker").exists():
+            return {"rows": [], "total": 0, "next": ""}
+        return self.get(self.broker.waits(reader, query))
 
     def _budgets(self, project: str | None = None) -> list[BudgetStatus]:
         return self.get(self.orchestrator.budgets(project))

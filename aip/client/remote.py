@@ -38,7 +38,7 @@ from .remote_chat import RemoteChat
 
 if TYPE_CHECKING:
     from ..results.agents import AgentView
-    from ..results.approvals import ApprovalRow, Decided, Resolved
+    from ..results.approvals import ApprovalRow, Decided, Resolved, WaitPage
     from ..results.bank import Statement
     from ..results.identity import CouncilRow, IssuedKey, SignedCard
     from ..results.kill import KillReport, KillStatus, OrderView, ResetView
@@ -460,8 +460,34 @@ class RemotePlatform(PlatformAPI):
         given = {} if answer is None else {"answer": answer}
         self._act(run_id, "approve", by, task=task, approve=approve, comment=comment, **given)
 
-    def approvals(self, *, all: bool = False, failed: bool = False) -> list[ApprovalRow]:
-        return self._get("/approvals", all=all, failed="true" if failed else "false")
+    def approvals(
+        self,
+        *,
+        all: bool = False,
+        failed: bool = False,
+        kinds: Sequence[str] = (),
+        agent: str = "",
+        id: str = "",
+        limit: int | None = None,
+    ) -> list[ApprovalRow]:
+        from ..runtime.guard.waiting import PAGE_MAX, WaitQuery, cursor
+        from .approvals import all_pages
+
+        query = WaitQuery.of(kinds, failed=failed, limit=PAGE_MAX if limit is None else min(limit, PAGE_MAX))
+        wanted = {
+            "all": all,
+            "failed": str(failed).lower(),
+            "agent": agent,
+            "id": id,
+            "limit": str(query.limit),
+        }
+
+        def read(after: str) -> WaitPage:
+            rows = self._get("/approvals", **wanted, kind=",".join(query.kinds) if kinds else "", after=after)
+            is_full = rows and len(rows) == query.limit
+            return {"rows": rows, "total": 0, "next": cursor(rows[-1]) if is_full else ""}
+
+        return all_pages(read, limit)
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         return self._post(

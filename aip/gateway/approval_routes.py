@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
 from pydantic import Field, StrictBool
 from starlette.requests import Request
 from starlette.responses import Response
 
-from ..client.approvals import is_of_message, not_waiting, resolve, waiting
+from ..client.approvals import is_of_message, not_waiting, resolve
 from ..projects import Role
-from ..runtime.guard.conversations import is_of
+from ..runtime.guard.waiting import WaitQuery
+from .auth import Caller
 from .openapi import Operation, Parameter
 from .requests import (
     LIMIT,
@@ -41,33 +41,35 @@ class Resolution(RequestBody):
 
 
 async def approvals(request: Request) -> Response:
-    """`AIP-Total` counts all that fit."""
-    scope = "agents" if "agents" in request.state.caller.scopes else "runs"
-    if request.state.caller.role is Role.USER:
-        found = await _of_end_user(request)
-    elif request.state.caller.role is Role.APPROVER:
-        found = await _of_approver(request)
-    else:
-        failed = bool_parameter(request, "failed")
-        found = await service_of(request).approvals(caller_of(request, scope, Role.VIEWER), failed)
-    if not bool_parameter(request, "all"):
-        found = [row for row in found if row["mine"]]
-    if id := request.query_params.get("id"):
-        found = [row for row in found if row["id"] == id]
-    response = json_response(found[: int_parameter(request, "limit", LISTED_MAX)])
-    response.headers["AIP-Total"] = str(len(found))
+    """`AIP-Total` counts all that fit, and `AIP-Next` is the `after` of the next page."""
+    given = request.query_params
+    query = WaitQuery.of(
+        filter(None, given.get("kind", "").split(",")),
+        failed=bool_parameter(request, "failed"),
+        all=bool_parameter(request, "all"),
+        limit=min(int_parameter(request, "limit", LISTED_MAX), LISTED_MAX),
+        **{name: given.get(name, "") for name in ("agent", "id", "after")},
+    )
+    found = await service_of(request).waits(_reader(request), query)
+    response = json_response(found["rows"])
+    response.headers["AIP-Total"] = str(found["total"])
+    if found["next"]:
+        response.headers["AIP-Next"] = found["next"]
     return response
+
+
+def _reader(request: Request) -> Caller:
+    caller = request.state.caller
+    scope = "agents" if "agents" in caller.scopes or caller.role is Role.USER else "runs"
+    return caller_of(request, scope, min(caller.role, Role.VIEWER))
 
 
 async def decide(request: Request) -> Response:
     service, id = service_of(request), "{work}/{approval}".format(**request.path_params)
     caller = request.state.caller
-    if caller.role is Role.APPROVER:
-        if not any(row["id"] == id for row in await _of_approver(request)):
-            raise not_waiting(id)
-    elif caller.role is not Role.USER:
+    if caller.role >= Role.VIEWER:
         caller.may("agents" if is_of_message(id) else "runs", Role.OPERATOR)
-    elif not any(row["id"] == id for row in await _of_end_user(request)):
+    elif not await service.approvals(_reader(request), id=id):
         raise not_waiting(id)
     body = await read_body(request, Decision)
     return json_response(
@@ -83,26 +85,6 @@ async def resolve_effect(request: Request) -> Response:
     return json_response(done)
 
 
-async def _of_end_user(request: Request) -> Sequence[Mapping[str, Any]]:
-    """The approvals and questions that wait in the caller's own conversations."""
-    service, caller = service_of(request), caller_of(request, "agents", Role.USER)
-    who = caller.person, str(caller.role)
-    held = await asyncio.to_thread(service.platform.waiting_messages, *who, caller.project.tenant)
-    return waiting(service.home, (), [one for one in held if is_of(one["recipient"], caller.person)], *who)
-
-
-async def _of_approver(request: Request) -> Sequence[Mapping[str, Any]]:
-    """The approvals that name the caller or one of their roles. One that names no approver is for operators."""
-    service, scopes = service_of(request), request.state.caller.scopes or ("runs", "agents")
-    caller = caller_of(request, "agents" if "agents" in scopes else "runs", Role.APPROVER)
-    who, held = (caller.person, str(caller.role)), []
-    runs = await service.unfinished_runs(caller) if "runs" in scopes else []
-    if "agents" in scopes:
-        held = await asyncio.to_thread(service.platform.waiting_messages, *who, caller.project.tenant)
-    found = await asyncio.to_thread(waiting, service.home, runs, held, *who)
-    return [row for row in found if row["mine"] and row["approvers"]]
-
-
 APPROVAL_ROUTES = [
     Operation(
         "/approvals",
@@ -115,7 +97,13 @@ APPROVAL_ROUTES = [
                 "boolean",
             ),
             Parameter("all", "`true`: after them those of others that you may read", "boolean"),
-            Parameter("id", "Only the one with this id"),
+            Parameter("id", "Only the one with this id, or those of this message"),
+            Parameter(
+                "kind",
+                "Only these, between commas: approval, question, login, event, doubt, budget, failed, stalled",
+            ),
+            Parameter("agent", "Only those of this agent"),
+            Parameter("after", "The header `AIP-Next` of the page before"),
             LIMIT,
         ],
     ),

@@ -50,7 +50,7 @@ async def _resume(request: Request, storage: PersonalStorage) -> bool:
     service, caller = service_of(request), request.state.caller
     asked = [
         row["id"]
-        for row in await service.approvals(caller)
+        for row in await service.approvals(caller, kinds=["login"])
         if (row["kind"], row["requested_by"]) == ("question", caller.person)
         and row["schema"].get(LOGIN_FIELD) == storage.id
     ]

@@ -55,14 +55,14 @@ from ..projects.project import AccessKey
 from ..projects.quota import check_stored
 from ..protocols.x402.payment import Payment
 from ..results.agents import AgentView
+from ..results.approvals import ApprovalRow, WaitPage
 from ..results.bank import Sold, Statement
-from ..results.messages import WaitingMessage
 from ..results.registry import Announced, ReputationRow, ReputationView, TypeRow
 from ..results.runs import LogLine, RunRow, RunView
 from ..runtime.delivery.calls import Listener
-from ..runtime.failure_selection import Selection
 from ..runtime.guard.conversations import conversation_key
 from ..runtime.guard.credential import Claims, Credential, attributes_of
+from ..runtime.guard.waiting import Reader, WaitQuery
 from ..runtime.turns.caller_log import LogReader
 from ..settings import VERSION, Home
 from ..stored_runs import last_logs
@@ -445,30 +445,16 @@ class Service:
         await self._in_thread(action, self.platform)
         return await self._in_thread(self.platform.run, run)
 
-    async def approvals(self, caller: Caller, failed: bool = False) -> Sequence[Mapping[str, Any]]:
-        """The open approvals and questions in the caller's project that the caller may decide or read."""
-        tenant, role, may_decide = caller.project.tenant, str(caller.role), caller.role >= Role.OPERATOR
-        scopes = caller.scopes or ("runs", "agents")
-        runs = await self.unfinished_runs(caller) if "runs" in scopes else []
-        held: list[WaitingMessage] = []
-        if "agents" in scopes:
-            held = await self._in_thread(self.platform.waiting_messages, caller.person, role, tenant)
-        seen = [
-            one
-            for one in held
-            if (may_decide and (one["mine"] or one["kind"] == "doubt")) or privacy.reads_message(caller, one)
-        ]
-        doubts = []
-        if may_decide and "agents" in scopes:
-            doubts = await self._in_thread(self.platform._doubts, tenant)
-        budgets = await self._in_thread(self.platform._budgets, tenant) if runs else []
-        found = await self._in_thread(
-            approvals.waiting, self.home, runs, seen, caller.person, role, doubts, budgets
-        )
-        if failed and "agents" in scopes:
-            own = privacy.own_failures(caller, Selection())
-            found += map(approvals.of_failure, await self._in_thread(self.platform._failures, own, tenant))
-        return found if may_decide else [{**row, "mine": False} for row in found]
+    async def waits(self, caller: Caller, query: WaitQuery) -> WaitPage:
+        """A page of what waits in the caller's project, as far as the caller may decide or read it."""
+        sees: Any = {Role.USER: "conversations", Role.APPROVER: "none"}.get(caller.role, "shared")
+        scopes, may_decide = tuple(caller.scopes or ("runs", "agents")), caller.role is not Role.VIEWER
+        reader = Reader(caller.person, str(caller.role), caller.project.tenant, sees, may_decide, scopes)
+        return await self._in_thread(approvals.waiting, self.platform, reader, query)
+
+    async def approvals(self, caller: Caller, **wanted: Any) -> Sequence[ApprovalRow]:
+        """The rows for these arguments of `WaitQuery.of`, also those that wait for others."""
+        return (await self.waits(caller, WaitQuery.of(all=True, **wanted)))["rows"]
 
     async def decide(
         self, caller: Caller, id: str, approve: bool, comment: str, answer: Any, arguments: Any = None

@@ -34,7 +34,7 @@ from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, Asked, Grant,
 from ..runtime.guard.approvers import PENDING_HINT, approving_role, check_not_excluded, not_an_approver
 from ..runtime.guard.correction import Correction
 from ..runtime.guard.question import decode_answers, encode_answers
-from ..runtime.waits import doubt_in, records
+from ..runtime.waits import doubt_in, event_in, records
 from .messages import (
     KEPT_S,
     RETRY_AFTER_S,
@@ -50,7 +50,8 @@ from .messages import (
 )
 from .timers import AHEAD_S_MAX, wakes_at
 
-HELD_MAX = 1_000  # Of one project. Each may show 128 KiB of arguments, which are in memory.
+HELD_MAX = 200_000  # Of one project.
+HELD_BYTES_MAX = 2**30  # Of all that wait in it. Each may show 128 KiB of arguments, which are in memory.
 APPROVALS_MAX = 100  # Of one message: all of them travel with each call that its work makes.
 WAITS_BYTES_MAX = 2 * 2**20  # Of one message at a time. Further approvals are asked for as these are decided.
 
@@ -95,10 +96,17 @@ def awaited(message: Message, progress: Progress) -> dict[str, Asked]:
 
 def check_room(messages: Messages) -> None:
     """Raises `TooManyApprovals`."""
-    if len(messages.held) >= HELD_MAX:
-        raise TooManyApprovals(
-            f"limit of {HELD_MAX} pending approvals reached in this project", retry_after_s=RETRY_AFTER_S
+    if _is_full(messages):
+        limit = (
+            f"{HELD_MAX} pending approvals"
+            if len(messages.held) >= HELD_MAX
+            else f"{HELD_BYTES_MAX >> 20} MiB of pending approvals"
         )
+        raise TooManyApprovals(f"limit of {limit} reached in this project", retry_after_s=RETRY_AFTER_S)
+
+
+def _is_full(messages: Messages) -> bool:
+    return len(messages.held) >= HELD_MAX or messages.pending_bytes >= HELD_BYTES_MAX
 
 
 def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: float) -> Written | None:
@@ -112,7 +120,7 @@ def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: 
         return None
     answers, before = decode_answers(progress.answers), {one.name: one for one in progress.waits if one.name}
     room = APPROVALS_MAX - len({grant.digest for grant in progress.approved})
-    waits, size_bytes, has_news = dict[tuple[str, str], Wait](), 0, False
+    waits, size_bytes, has_news = dict[tuple[str, object], Wait](), 0, False
     for wait in found:
         if wait.name and _is_decided(wait, progress):
             _check_decided(wait, progress, began)
@@ -132,12 +140,12 @@ def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: 
             if room <= 0 or size_bytes > WAITS_BYTES_MAX:
                 continue
             room, size_bytes = room - 1, size_bytes + len(msgspec.msgpack.encode(wait))
-        waits.setdefault((wait.kind, wait.name), before.get(wait.name, wait))
+        waits.setdefault((wait.kind, event_in(wait.error) or wait.name), before.get(wait.name, wait))
     kept = tuple(waits.values())
     if has_news:
         return messages.move(id, State.ACCEPTED, now, error=None, due_at=0.0, waits=kept)
     is_held = any(one.name for one in kept)
-    if is_held and not before and len(messages.held) >= HELD_MAX:
+    if is_held and not before and _is_full(messages):
         if doubt_in(error):
             return None  # It fails with its own error, which no retry follows.
         check_room(messages)

@@ -148,7 +148,9 @@ class Delivery:
 
     def doubts(self) -> list[tuple[str, str]]:
         """The messages that wait for the outcome of an effect, each with the id of that doubt."""
-        waits = ((id, one) for id in self._messages.pending for one in self._messages.get(id)[1].waits)
+        waits = (
+            (id, one) for id in self._messages.by_wait["doubt"] for one in self._messages.get(id)[1].waits
+        )
         return [(id, one.name) for id, one in waits if one.kind == "doubt"]
 
     def resolved(self, doubts: Container[str]) -> None:

@@ -318,7 +318,12 @@ class Messages:
         self.taken: dict[str, None] = {}  # By consumers of queues.
         self.held: dict[str, None] = {}
         self.asking: dict[str, None] = {}
-        self.pending: dict[str, None] = {}  # Those that wait for people, also while they are at work.
+        self.pending: dict[
+            str, int
+        ] = {}  # Those that wait for people, also while they are at work; their sizes.
+        self.pending_bytes = 0  # They have room of their own (`approvals.py`).
+        self.by_wait: dict[str, dict[str, None]] = {"doubt": {}, "sleep": {}}  # Some of them, by kind.
+        self.on_wait: Callable[[str], None] = lambda id: None  # Its waits may have changed.
         self.scheduled: dict[str, None] = {}
         self.stalled = Stalls()
         # A heap of those that wait until a time, with outdated entries.
@@ -405,8 +410,7 @@ class Messages:
 
     def has_sleepers(self) -> bool:
         """Whether a message goes on by itself at some time."""
-        waits = (one for id in self.pending for one in self._progress[id].waits)
-        return bool(self.scheduled) or any(one.kind == "sleep" for one in waits)
+        return bool(self.scheduled or self.by_wait["sleep"])
 
     def is_set(self, id: str) -> bool:
         """Whether a message is a timer that is not yet due, or repeats."""
@@ -478,7 +482,7 @@ class Messages:
             raise QueueFull(
                 f"{waiting_max} messages wait for {recipient}, the limit", retry_after_s=RETRY_AFTER_S
             )
-        room_bytes = SIZE_BYTES_MAX - self.events.size_bytes
+        room_bytes = SIZE_BYTES_MAX + self.pending_bytes - self.events.size_bytes
         excess = self.size_bytes + ahead.size_bytes + sum(map(_size, alike)) - room_bytes
         if excess > 0:
             forgotten = []
@@ -705,7 +709,8 @@ class Messages:
             self._place(self._messages[id], self._progress[id])
         for message, progress in found.kept:
             if progress.state is State.ASKING:  # Up to version 2, `order` does not have them.
-                self.asking[message.id] = self.pending[message.id] = None
+                self.asking[message.id] = None
+                self._place_pending(message, progress)
         self.webhooks.restore(found.webhooks)
         for subscription in found.subscriptions:
             self.topics.add(subscription)
@@ -817,12 +822,11 @@ class Messages:
             self.taken[id] = None
         else:
             self.taken.pop(id, None)
-        if progress.waits or progress.state in (State.HELD, State.ASKING):
-            self.pending[id] = None
-        else:
-            self.pending.pop(id, None)
+        if progress.waits or progress.state in (State.HELD, State.ASKING) or id in self.pending:
+            self._place_pending(message, progress)
         if progress.state in _WAITS or id in self.held or id in self.asking or id in self.scheduled:
             self._place_waiting(message, progress)
+            self.on_wait(id)
         if progress.state in (State.ACCEPTED, State.WORKING) or keeps_place(message, progress):
             if id not in self._lines.get(line, ()):
                 self._join([message])
@@ -839,6 +843,19 @@ class Messages:
         if progress.state is State.DONE and id in self.chats:
             self._answered[id] = _size(message, progress)
             self._answered_bytes += self._answered[id]
+
+    def _place_pending(self, message: Message, progress: Progress) -> None:
+        id = message.id
+        self.pending_bytes -= self.pending.pop(id, 0)
+        if progress.waits or progress.state in (State.HELD, State.ASKING):
+            self.pending[id] = _size(message, progress)
+            self.pending_bytes += self.pending[id]
+        for kind, ids in self.by_wait.items():
+            if any(one.kind == kind for one in progress.waits):
+                ids[id] = None
+            else:
+                ids.pop(id, None)
+        self.on_wait(id)
 
     def _place_ended(self, message: Message, progress: Progress) -> None:
         id = message.id

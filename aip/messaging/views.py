@@ -9,6 +9,8 @@ from typing import Any
 import msgspec
 
 from ..errors import from_record, to_record
+from ..ids import name_in_plan, name_of_key, plain_type
+from ..results.approvals import ApprovalRow
 from ..results.messages import (
     FailureRow,
     MessageRow,
@@ -21,12 +23,16 @@ from ..results.messages import (
 from ..runtime import codec
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.approval import Asked, audit_name
+from ..runtime.guard.conversations import conversation_owner
 from ..runtime.guard.question import questions_in
+from ..runtime.guard.waiting import row_of
+from ..runtime.guard.waiting import shown as shown_of
 from ..runtime.waits import combined
 from .approvals import asked_in, waits_of
 from .failures import FAILED_KEPT_S, STALLED_AFTER_S, is_chosen
 from .messages import ENDED, KEPT_S, Message, Messages, Progress, State, Wait, age_from
 from .topics import Subscription
+from .wait_index import asks, open_waits
 from .webhooks import Webhook
 
 IDS_MAX = 20  # Of a row of failures.
@@ -122,6 +128,34 @@ def _failure(
         "messages": latest,
         "error": progress.error.message[:ERROR_CHARS_MAX] if progress.error else "",
     }
+
+
+def row(message: Message, progress: Progress, id: str, is_mine: bool) -> ApprovalRow:
+    """The row with this id in the list of all that waits."""
+    found = (
+        (wait, asked)
+        for wait in open_waits(message, progress)
+        for one, asked in asks(message, wait)
+        if one == id
+    )
+    (wait, asked), sender = next(found), message.sender
+    known = {
+        **shown_of(asked),
+        "question": asked.question,
+        "approvers": asked.approvers,
+        "schema": asked.schema,
+        "run": asked.run or message.run,
+        "message": message.id,
+        "expires_at_s": wait.due_at,
+        "project": message.tenant,
+        "requested_by": name_of_key(sender.removeprefix("client/")) if sender.startswith("client/") else "",
+        "since_s": wait.asked_at,
+        "mine": is_mine,
+        "sender": "" if sender.startswith("client/") else name_in_plan(sender) or plain_type(sender),
+        "is_private": bool(conversation_owner(sender) or conversation_owner(message.recipient)),
+        "worker": plain_type(message.recipient),
+    }
+    return row_of(id, "event" if asked.event else wait.kind, known)
 
 
 def waiting(message: Message, progress: Progress) -> list[WaitingMessage]:

@@ -5,8 +5,9 @@
                                            with the denial (`Asked.goes_on`)
     the question of an agent               the unit that asked continues, with the answer or with its refusal
     an effect in doubt                     the unit continues once the effect is resolved, which no decision here does
+    an outside event                       the unit continues once the event is there, or at its deadline, as after a sleep
 
-The last three are gates that join the run (`run_state.Run.approvals`). One that ends without a decision denies. A unit may wait
+The last four are gates that join the run (`run_state.Run.approvals`). One that ends without a decision denies. A unit may wait
 for several, and continues after the first. The others stay open, and are withdrawn if its next attempt no longer asks for them.
 """
 
@@ -21,21 +22,35 @@ from ..errors import AIPError, Denied, ErrorRecord, InvalidPayload, Refused, Usa
 from ..formats.json_schema import UntrustedSchema
 from ..ids import council_of
 from ..runtime import codec
-from ..runtime.guard.approval import COMMENT_CHARS_MAX, Asked, asked, audit_name
+from ..runtime.guard.approval import COMMENT_CHARS_MAX, Asked, audit_name
 from ..runtime.guard.approvers import approving_role, check_answer, check_not_excluded, not_an_approver
 from ..runtime.guard.correction import correct
-from ..runtime.guard.question import asked_by_agent
-from ..runtime.waits import doubt_in, records
+from ..runtime.guard.waiting import asked_in
 from . import run_messages as msg
 from .plan import Role
 from .run_lifecycle import TaskState
 from .run_state import BY_EXPIRY, Run, correction_of
-from .run_tasks import APPROVAL_SUFFIX, DONE, DOUBT_SUFFIX, FAILED, QUESTION_SUFFIX, Attempt, TaskRun
+from .run_tasks import (
+    APPROVAL_SUFFIX,
+    CALLS_CHARS_MAX,
+    DONE,
+    DOUBT_SUFFIX,
+    EVENT_SUFFIX,
+    FAILED,
+    QUESTION_SUFFIX,
+    Attempt,
+    TaskRun,
+)
 
-APPROVALS_MAX = 256  # In one run: no person answers more, and every attempt may have to carry them.
-# Of the arguments of all calls that wait at one time: each view of the run has them.
-CALLS_CHARS_MAX = 2 * 2**20
+APPROVALS_MAX = 256  # Of one unit: each of its attempts carries them.
 ANSWER_BYTES_MAX = 64 * 2**10  # To one question: the journal and every message of the attempt carry it.
+_SUFFIXES = {
+    "approval": APPROVAL_SUFFIX,
+    "question": QUESTION_SUFFIX,
+    "login": QUESTION_SUFFIX,
+    "doubt": DOUBT_SUFFIX,
+    "event": EVENT_SUFFIX,
+}
 
 
 class GateDenied(Refused):
@@ -45,10 +60,10 @@ class GateDenied(Refused):
 
 
 class TooManyGates(Refused):
-    """The run has reached its limit of 256 approvals and questions, or of 2 Mi characters of arguments that await approval."""
+    """A task, or an item of one, has reached its limit of 256 approvals and questions."""
 
     code = "gate.limit"
-    default_hint = "ask less often (`when` of the approval), or divide the work among several runs"
+    default_hint = "ask less often (`when` of the approval), or divide the work among several items"
 
 
 def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, Asked]:
@@ -60,22 +75,22 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
     may_wait = run.phase is Role.WORK or attempt.task.cleans is not None
     if run.ending is not None or not may_wait or attempt.task.is_lost:
         return {}
-    needed, count, limit = dict[str, Asked](), len(run.approvals), ""
-    waiting = [one.asked for number, one in run.approvals.items() if not run.order[number].state.terminal]
+    needed, limit, before = dict[str, Asked](), "", run.gates_of(attempt.task, attempt.unit)
+    waiting = [run.approvals[one.number].asked for one in before if not one.state.terminal]
+    count, new = sum(not run.approvals[one.number].asked.event for one in before), 0
     for found in _asked_in(error, run.id):
-        gate = _last_gate(run, attempt, found)
+        gate = _last_gate(run, before, found)
         if gate and (not gate.state.terminal or (gate.gate and gate.gate.lease_last >= attempt.lease)):
             needed[gate.name] = found
         elif found.is_doubt and (attempt.task.spec.plan or (gate and gate.state is TaskState.SUCCEEDED)):
             continue  # Another attempt would end in the same way.
-        elif count >= APPROVALS_MAX:
-            limit = f"the run has asked people {APPROVALS_MAX} times, the limit"
-        elif sum(len(piece) for one in (found, *waiting) for piece in one.pieces) > CALLS_CHARS_MAX:
-            limit = f"the arguments of the calls that wait would exceed {CALLS_CHARS_MAX} characters"
+        elif count >= APPROVALS_MAX and not found.event:
+            limit = f"this work has asked people {APPROVALS_MAX} times, the limit"
+        elif needed and sum(one.size_chars for one in (found, *waiting)) > CALLS_CHARS_MAX:
+            continue
         else:
-            count += 1
-            suffix = DOUBT_SUFFIX if found.is_doubt else QUESTION_SUFFIX if found.schema else APPROVAL_SUFFIX
-            needed[f"{attempt.task.name}{suffix}-{count}"] = found
+            count, new = count + (not found.event), new + 1
+            needed[f"{attempt.task.name}{_SUFFIXES[found.kind]}-{len(run.approvals) + new}"] = found
             waiting.append(found)
     if limit and not needed:
         raise TooManyGates(f"{error.message}, but {limit}")
@@ -83,21 +98,15 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
 
 
 def _asked_in(error: ErrorRecord, run: str) -> Iterator[Asked]:
-    for one in records(error):
-        if doubt := doubt_in(one):
-            yield Asked(run=run, digest=doubt, question=one.message, approvers=(), goes_on=True)
-        elif (found := asked(one, run)) and _can_be_shown(found):
-            yield found
-        else:
-            yield from asked_by_agent(one, run)
+    """A run declines a request for a sample or for folders, which has an empty schema."""
+    return (one for one in asked_in(error, run) if one.schema != {} and _can_be_shown(one))
 
 
-def _last_gate(run: Run, attempt: Attempt, found: Asked) -> TaskRun | None:
-    """The last gate by which the attempt's unit has asked the same."""
-    wanted = attempt.unit, found.digest, found.approvers
-    for gate in reversed(attempt.task.added):
-        one = run.approvals.get(gate.number)
-        if one is not None and (one.unit, one.asked.digest, one.asked.approvers) == wanted:
+def _last_gate(run: Run, gates: list[TaskRun], found: Asked) -> TaskRun | None:
+    """The last of a unit's gates that has asked the same."""
+    for gate in reversed(gates):
+        one = run.approvals[gate.number].asked
+        if (one.digest, one.approvers) == (found.digest, found.approvers):
             return gate
     return None
 
@@ -158,9 +167,9 @@ def _denial(run: Run, task: TaskRun, name: str) -> GateDenied | None:
 
 def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
     """The open gates of the task's units that have ended, or wait for other things."""
-    for gate in task.added:
-        one = run.approvals.get(gate.number)
-        if one is None or task.units is None or gate.state.terminal or (gate.gate and gate.gate.decision):
+    for number in list(run.open_gates.get(task.number, ())):
+        gate, one = run.order[number], run.approvals[number]
+        if task.units is None or gate.state.terminal or (gate.gate and gate.gate.decision):
             continue
         repeat = run.repeats.get((task.number, one.unit))
         is_left_out = repeat and (repeat.gates or repeat.is_asleep) and gate.name not in repeat.gates

@@ -75,6 +75,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 from math import inf
 from typing import Any
 
@@ -98,7 +99,7 @@ from ..errors import (
 from ..formats.amounts import figure, unit_name
 from ..runtime import codec
 from ..runtime.guard.approval import Asked, label
-from ..runtime.waits import DIVERGED, not_a_decision, records
+from ..runtime.waits import DIVERGED, not_a_decision, not_delivered, records
 from ..settings import DEFAULT_LIMITS, Limits
 from . import run_events as ev
 from . import run_messages as msg
@@ -136,6 +137,7 @@ IsDurable = Callable[
     [str | None, str], bool
 ]  # By the plan's name of an agent, if it has one, and a capability.
 
+GATES_NAMED_MAX = 20  # In the reason of a held run.
 _STARTING = (RunState.RUNNING, RunState.HELD, RunState.COMPENSATING, RunState.CLOSING)
 
 
@@ -543,16 +545,24 @@ class RunMachine:
 
     def _on_decide(self, act: msg.Decide) -> None:
         task = self._task(act.task)
-        if doubt := self.run.doubts().get(task.name):
-            raise not_a_decision(doubt)
-        role, answer = check_decision(task, act, self.run.asked_by(task.name))
+        if (asked := self.run.asked_by(task.name)) and task.state is TaskState.WAITING:
+            if asked.is_doubt:
+                raise not_a_decision(asked.digest)
+            if asked.event:
+                raise not_delivered(task.name, asked.event)
+        role, answer = check_decision(task, act, asked)
         self._decide(task, act.decision, act.by, act.note, role, answer)
 
     def _on_resolved(self, news: msg.Resolved) -> None:
-        for name, doubt in self.run.doubts().items():
+        for name, asked in self.run.awaited().items():
             task = self.run.tasks[name]
-            if doubt == news.doubt and task.gate is not None and task.gate.decision is None:
-                self._decide(task, "approve", BY_EXPIRY, "the effect's outcome is known")
+            if asked.digest == news.doubt and task.gate is not None and task.gate.decision is None:
+                self._decide(
+                    task,
+                    "approve",
+                    BY_EXPIRY,
+                    "the event has come" if asked.event else "the effect's outcome is known",
+                )
 
     def _on_pause(self, act: msg.Pause) -> None:
         self._refuse_if_over("paused")
@@ -904,11 +914,7 @@ class RunMachine:
     ) -> None:
         note = note[: self._limits.inline_bytes_max // 4]
         self._emit(ev.GateDecided(self._now_s, task.name, decision, by, note, role, answer))
-        if (
-            (asked := self.run.asked_by(task.name)) is not None
-            and asked.schema is None
-            and not asked.is_doubt
-        ):
+        if (asked := self.run.asked_by(task.name)) is not None and asked.kind == "approval":
             self._command(msg.ReportApproval(task.name))
         self._changed.append(task)
         if self.run.state is RunState.HELD:
@@ -1081,7 +1087,9 @@ class RunMachine:
             # Nothing runs, nothing is due and nothing can start: only people's decisions are awaited.
             assert run.waiting_count, f"run {run.id} is stuck"
             assert not self._queue, f"run {run.id} has a task that could start"
-            gates = ", ".join(task.name for task in run.order if task.state is TaskState.WAITING)
+            waiting = (task.name for task in run.order if task.state is TaskState.WAITING)
+            gates, more = ", ".join(islice(waiting, GATES_NAMED_MAX)), run.waiting_count - GATES_NAMED_MAX
+            gates += f" and {more} more" if more > 0 else ""
             self._emit(ev.RunMoved(self._now_s, RunState.HELD, "aip", f"waits for {gates}"))
 
     def _end_run(

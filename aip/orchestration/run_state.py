@@ -35,7 +35,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from math import inf
 from typing import Any, NamedTuple, NoReturn
@@ -73,6 +73,7 @@ from .run_tasks import (
 )
 
 BY_EXPIRY = "aip"  # Decides a gate in place of a person.
+RUN_WIDE = -1, -1  # Stands for all units, where an approval covers the whole run.
 
 
 class Repeat(NamedTuple):
@@ -143,6 +144,12 @@ class Run:
         # By task and unit. Once the run is ending, these stay for their clean-ups.
         self.unfinished: dict[tuple[int, int], Unfinished] = {}
         self.approvals: dict[int, Approval] = {}  # By the number of the gate that asks.
+        self.unit_gates: dict[
+            tuple[int, int], list[int]
+        ] = {}  # Their numbers by task and unit; by `RUN_WIDE` too.
+        self.open_gates: dict[
+            int, dict[int, int]
+        ] = {}  # By task: those that have not ended, with `Asked.size_chars`.
         self.added_count = 0  # Tasks that agents have added, including withdrawn ones.
         self.promised_credits = 0  # To the winners of auctions whose attempts are in flight.
         self.delayed_count = 0  # Units.
@@ -270,33 +277,33 @@ class Run:
 
     def grants(self, task: TaskRun, unit: int) -> list[Grant]:
         """The approvals that an attempt of this unit may use: one for the person who decided, and one for that person's role."""
-        units = self._units_of(task, unit)
         return [
             grant
-            for number, one in self.approvals.items()
-            if (gate := self.order[number].gate) is not None
-            and gate.decision == "approve"
-            and one.asked.schema is None
-            and not one.asked.is_doubt
-            and (one.asked.scope == "run" or (one.task, one.unit) in units)
-            for grant in _grants(one.asked, gate)
+            for asked, gate in self._decided(*self._units_of(task, unit), RUN_WIDE)
+            if gate.decision == "approve" and asked.kind == "approval"
+            for grant in _grants(asked, gate)
         ]
 
     def answers(self, task: TaskRun, unit: int) -> dict[str, Any]:
         """The answers to questions of this unit's agents, by their ids, with None where a person declined; and the denials
         after which its work goes on."""
-        found, units = dict[str, Any](), self._units_of(task, unit)
-        for number, one in self.approvals.items():
-            gate = self.order[number].gate
-            if (one.task, one.unit) not in units or gate is None or gate.decision is None:
-                continue
-            if one.asked.schema is not None:
-                found[one.asked.digest] = None if gate.answer is None else codec.decode(gate.answer)
-            elif one.asked.goes_on and gate.decision != "approve":
-                found[one.asked.digest] = (
-                    denial("", "") if gate.by == BY_EXPIRY else denial(gate.by, gate.note)
-                )
+        found = dict[str, Any]()
+        for asked, gate in self._decided(*self._units_of(task, unit)):
+            if asked.schema is not None:
+                found[asked.digest] = None if gate.answer is None else codec.decode(gate.answer)
+            elif asked.goes_on and gate.decision != "approve":
+                found[asked.digest] = denial("", "") if gate.by == BY_EXPIRY else denial(gate.by, gate.note)
         return found
+
+    def _decided(self, *units: tuple[int, int]) -> Iterator[tuple[Asked, GateState]]:
+        for number in sorted({number for one in units for number in self.unit_gates.get(one, ())}):
+            if (gate := self.order[number].gate) is not None and gate.decision is not None:
+                yield self.approvals[number].asked, gate
+
+    def gates_of(self, task: TaskRun, unit: int) -> list[TaskRun]:
+        """The gates by which a unit has asked, since the last retry of its task."""
+        gates = (self.order[number] for number in self.unit_gates.get((task.number, unit), ()))
+        return [one for one in gates if one.state is not TaskState.SKIPPED]
 
     def asked_by(self, gate: str) -> Asked | None:
         """The request behind a gate that an attempt has opened; None for any other name."""
@@ -349,11 +356,24 @@ class Run:
 
     def doubts(self) -> dict[str, str]:
         """The open gates that wait for the outcome of an effect, each with the id of that doubt."""
-        return {
-            self.order[number].name: one.asked.digest
-            for number, one in self.approvals.items()
-            if one.asked.is_doubt and self.order[number].state is TaskState.WAITING
-        }
+        return {name: asked.digest for name, asked in self.awaited().items() if asked.is_doubt}
+
+    def awaited(self) -> dict[str, Asked]:
+        """The open gates that no person decides: those of effects in doubt, and of outside events."""
+        gates = (self.order[number] for numbers in self.open_gates.values() for number in numbers)
+        found = (
+            (one.name, self.approvals[one.number].asked) for one in gates if one.state is TaskState.WAITING
+        )
+        return {name: asked for name, asked in found if asked.kind in ("doubt", "event")}
+
+    def _close_gate(self, gate: TaskRun) -> None:
+        if (one := self.approvals.get(gate.number)) and (numbers := self.open_gates.get(one.task)):
+            numbers.pop(gate.number, None)
+            if not numbers:
+                del self.open_gates[one.task]
+
+    def _units_served(self, one: Approval) -> list[tuple[int, int]]:
+        return [(one.task, one.unit), *([RUN_WIDE] if one.asked.scope == "run" else [])]
 
     # The run
 
@@ -511,7 +531,10 @@ class Run:
         """Remove the tasks of compensation and `finally`, which are the last ones in the order."""
         while self.order and (self.order[-1].adder or self.order[-1]).spec.role in (Role.UNDO, Role.CLOSE):
             task = self.order.pop()
-            self.approvals.pop(task.number, None)  # Of a clean-up.
+            self._close_gate(task)
+            if one := self.approvals.pop(task.number, None):  # Of a clean-up.
+                for unit in self._units_served(one):
+                    self.unit_gates[unit].remove(task.number)
             del self.tasks[task.name]
             self._reset(task)
             self.open_count -= 1
@@ -622,6 +645,7 @@ class Run:
         for dependant in task.dependants:
             dependant.needs.remove(task)
         task.adder.added.remove(task)
+        self._close_gate(task)
         task.needs, task.dependants = [], []
         task.skip_reason = f"{task.adder.name} was retried"
         task.state = TaskState.SKIPPED
@@ -639,7 +663,10 @@ class Run:
             gate = self._append(approval_task(asking.spec, event.gate, event.asked), 1, event)
             gate.adder = asking  # So that it is withdrawn when that task runs again.
             asking.added.append(gate)
-            self.approvals[gate.number] = Approval(event.asked, asking.number, event.unit)
+            one = self.approvals[gate.number] = Approval(event.asked, asking.number, event.unit)
+            self.open_gates.setdefault(asking.number, {})[gate.number] = event.asked.size_chars
+            for unit in self._units_served(one):
+                self.unit_gates.setdefault(unit, []).append(gate.number)
         before = self.repeats.get((asking.number, event.unit))
         gates = (*(before.gates if before else ()), event.gate)
         self.repeats[asking.number, event.unit] = Repeat(
@@ -733,6 +760,7 @@ class Run:
         self._move_task(task, state, event)
         task.finished_at_s = event.at_s
         self.open_count -= 1
+        self._close_gate(task)
         if state is TaskState.SUCCEEDED and task.spec.role is Role.WORK:
             self.successes.append(task.number)
         for dependant in task.dependants:

@@ -59,6 +59,11 @@ BIDS_SUFFIX = ".bids"
 APPROVAL_SUFFIX = ".approval"
 QUESTION_SUFFIX = ".question"
 DOUBT_SUFFIX = ".doubt"
+EVENT_SUFFIX = ".event"
+# A task starts no further item while so many of its gates are open, or their arguments have so many characters: each view of
+# the run has them all.
+OPEN_GATES_MAX = 1_000
+CALLS_CHARS_MAX = 2 * 2**20
 
 IDLE, ACTIVE, DELAYED, DONE, FAILED = range(5)
 """Phases of a unit. DELAYED: it may start again at a known time."""

@@ -8,11 +8,12 @@ for gates does not count.
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, cast
 
 from ..errors import ErrorRecord
 from ..results import ErrorView
 from ..results.runs import GateView, RunView, TaskView
+from ..runtime.guard import waiting
 from . import graph, vote
 from .plan import Role, TaskSpec, Vote
 from .run import RunMachine
@@ -190,14 +191,9 @@ def _gate(task: TaskRun, run: Run) -> GateView:
     asked = run.asked_by(task.name)
     if asked is not None and asked.is_doubt:
         shown["doubt"] = asked.digest
-    elif asked is not None and asked.schema is None and task.adder is not None:  # An approval.
+    elif asked is not None and asked.schema is None and task.adder is not None:  # An approval or an event.
         shown |= {"for_task": task.adder.name, "goes_on": asked.goes_on}
-        if asked.is_unlabelled:
-            shown["is_unlabelled"] = True
-        if asked.excluded:
-            shown["excluded"] = asked.excluded
-        if asked.agent:  # A capability demands it itself.
-            shown |= {"agent": asked.agent, "capability": asked.capability, "arguments": asked.arguments}
+        shown |= cast(GateView, waiting.shown(asked))
     return shown
 
 

@@ -2,7 +2,7 @@
 
 Tasks are in the order of `ready_queue.py`. Of one task a unit whose retry is due comes first, then the next one that has never
 started. A task is left out while it has `max_parallel` units at work, while a label of it has reached its limit, and while it
-waits for budget that others have reserved.
+waits for budget that others have reserved. While too many of its units wait for people, it starts no new one.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from heapq import heappop, heappush
 from .graph import upward_ranks
 from .ready_queue import ReadyQueue
 from .run_state import Run
-from .run_tasks import DELAYED, TaskRun
+from .run_tasks import CALLS_CHARS_MAX, DELAYED, OPEN_GATES_MAX, TaskRun
 
 
 class UnitQueue:
@@ -110,6 +110,9 @@ class UnitQueue:
             if units.phases[due[0]] == DELAYED:
                 return due[0]
             heappop(due)
+        gates = self._run.open_gates.get(task.number)
+        if gates and (len(gates) >= OPEN_GATES_MAX or sum(gates.values()) >= CALLS_CHARS_MAX):
+            return None  # The end of a gate queues the task again.
         return units.cursor if units.cursor < units.count else None
 
     # Budget

@@ -8,7 +8,7 @@ from .messages import FailureRow
 
 
 class Asked(TypedDict):
-    """`kind` is `approval`, `question` (with the `schema` of its answer), `budget`, `doubt`, `failed` or `stalled`."""
+    """`kind` is `approval`, `question` (with the `schema` of its answer), `event`, `budget`, `doubt`, `failed` or `stalled`."""
 
     id: str
     kind: str
@@ -26,12 +26,39 @@ class Asked(TypedDict):
 
 
 class ApprovalRow(Asked):
-    """`mine`: the person who lists it may decide."""
+    """`mine`: the person who lists it may decide. `name` is that of an event.
+
+    The wait of a message has the agent that got it as `worker`, and the agent that sent it, if one did, as `sender`. It
+    `is_private` in a person's conversation.
+
+    The approval of a call has the `rule` that demands it, the `description` of the tool, and the links to `files` in its
+    arguments. If these are `correctable`, `takes` is their JSON Schema. `is_unlabelled`: its work has seen no labelled data.
+    `generation` grows with each retry of its task by a person.
+    """
 
     project: str
     requested_by: str
     since_s: float | None
     mine: bool
+    worker: str
+    sender: str
+    is_private: bool
+    rule: str
+    description: str
+    takes: Any
+    correctable: bool
+    files: list[str]
+    name: str
+    is_unlabelled: bool
+    generation: int
+
+
+class WaitPage(TypedDict):
+    """`total` counts the rows of all pages. `next` is the `after` of the next page, or "" on the last one."""
+
+    rows: list[ApprovalRow]
+    total: int
+    next: str
 
 
 class BudgetStatus(TypedDict):

@@ -49,6 +49,11 @@ class GateView(TypedDict):
     agent: NotRequired[str]
     capability: NotRequired[str]
     arguments: NotRequired[Any]
+    rule: NotRequired[str]  # This and the following are as in `ApprovalRow`.
+    description: NotRequired[str]
+    takes: NotRequired[Any]
+    correctable: NotRequired[bool]
+    event: NotRequired[str]  # The name of an outside event, for which it waits.
 
 
 class Spend(TypedDict):

@@ -8,7 +8,8 @@
 a restarted queue has the state of the last one. `Delivery` gives each receiver its notifications in order, one at a time: a slow
 receiver delays no other.
 
-A mail receiver may be several people, some of whom were reached: the notification then waits for the others alone (`left`).
+A mail receiver may be several people, some of whom were reached: the notification then waits for the others alone (`left`),
+and lets later ones pass, so that a dead address silences no other.
 
 Delivery is at least once: after a crash between a receiver's answer and the record, the notification is sent again under the
 same id.
@@ -19,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from operator import attrgetter
 
 import msgspec
 
@@ -29,6 +31,7 @@ NOTIFICATIONS_MAX = 10_000  # For each receiver, some 10 MB. Older ones are remo
 AGE_MAX_S = 86_400.0
 BACKOFF = Backoff(initial_s=1.0, max_s=300.0)
 ERROR_CHARS_MAX = 300
+LOOK_S = 1.0  # For a new notification, during the pause of one that has reached some addresses.
 
 
 class Notification(msgspec.Struct, frozen=True, array_like=True):
@@ -62,6 +65,8 @@ class Settled(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     left: tuple[str, ...] = ()
 
 
+_due_at = attrgetter("due_at")
+
 Record = Queued | Failed | Settled
 Send = Callable[[Notification], Awaitable[None]]
 
@@ -94,7 +99,8 @@ class NotificationQueue:
 
     def head(self, receiver: str) -> Notification | None:
         """The next notification for this receiver, whether or not it is due."""
-        return next(iter(self._queued.get(receiver, {}).values()), None)
+        waiting = self._queued.get(receiver, {}).values()
+        return next((one for one in waiting if not one.left), None) or min(waiting, key=_due_at, default=None)
 
     def sent(self, notification: Notification) -> Record:
         return Settled(notification.receiver, notification.id, told=True)
@@ -232,7 +238,7 @@ class Delivery:
             while (notification := self._outbox.head(receiver)) is not None:
                 if (pause_s := notification.due_at - self._clock()) > 0:
                     # The receiver may be replaced meanwhile.
-                    await asyncio.sleep(min(pause_s, BACKOFF.max_s))
+                    await asyncio.sleep(min(pause_s, LOOK_S if notification.left else BACKOFF.max_s))
                 else:
                     await self._deliver(notification)
         finally:

@@ -159,6 +159,7 @@ class Terms:
     approval: Approval | None = None
     # The JSON Schema of arguments that are validated in another process. Rules take the defaults from it.
     schema: Any = field(default=None, compare=False, repr=False)
+    doc: str = field(default="", compare=False, repr=False)  # Likewise, for approvers.
 
     def as_json(self) -> dict[str, Any]:
         """As in a manifest, which has only those that are set."""
@@ -176,3 +177,4 @@ class Function(NamedTuple):
     correction: str = ""  # The digest of the one with which it is going to run.
     problem: str = ""  # The framework's objection to that.
     group: int = 0  # The run whose model has asked for it (`turns/call_order.py`).
+    doc: str = ""  # Its description, for approvers.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -86,6 +86,20 @@ def doubt_in(error: AIPError | ErrorRecord) -> str:
     return id if error.code == EffectInDoubt.code and isinstance(id, str) and id.startswith(DOUBT) else ""
 
 
+class Event(NamedTuple):
+    """The wait for an outside event. `id` is the same in each attempt, and differs from that of any other wait."""
+
+    name: str
+    id: str
+
+
+def event_in(error: AIPError | ErrorRecord) -> Event | None:
+    """The event that ends a `Sleeping` before its time; None for any other error."""
+    name, id = error.details.get("event"), error.details.get("wait")
+    is_event = error.code == Sleeping.code and isinstance(name, str) and isinstance(id, str)
+    return Event(str(name), str(id)) if is_event and name and str(id).isalnum() else None
+
+
 def how_to_resolve(doubt: str) -> str:
     return f"aip effects resolve {doubt} --happened [--result JSON] | --not-happened"
 
@@ -98,6 +112,13 @@ def not_a_decision(doubt: str) -> UsageError:
     )
 
 
+def not_delivered(id: str, event: str) -> UsageError:
+    return UsageError(
+        f"{id[:120]} waits for an event, which is neither approved nor denied",
+        hint=f"deliver it: aip event {event[:200]}",
+    )
+
+
 def _rank(error: AIPError) -> tuple[int, float]:
     place = next((place for place, kind in enumerate(WAITS) if isinstance(error, kind)), len(WAITS))
     until_s = error.details.get("until_s")
@@ -107,7 +128,7 @@ def _rank(error: AIPError) -> tuple[int, float]:
 def _identity(error: AIPError) -> Any:
     """Errors with the same identity are one wait."""
     if isinstance(error, InputNeeded | Sleeping):
-        return error.code
+        return event_in(error) or error.code
     if isinstance(asked := error.details.get("approval"), dict):
         return error.code, str(asked.get("digest")), str(plain(asked.get("approvers")))
     return doubt_in(error) or msgspec.json.encode(to_record(error))

@@ -250,8 +250,17 @@ class Double:
     ) -> None:
         self.acts.append(("decide", run_id, task, approve, comment, *([] if answer is None else [answer])))
 
-    def approvals(self, *, all: bool = False, failed: bool = False) -> list[Json]:
-        return [row for row in self.waiting if all or row["mine"]]
+    def approvals(
+        self,
+        *,
+        all: bool = False,
+        failed: bool = False,
+        kinds: Any = (),
+        agent: str = "",
+        id: str = "",
+        limit: int | None = None,
+    ) -> list[Json]:
+        return [row for row in self.waiting if all or row["mine"]][:limit]
 
     def decide_approval(
         self, id: str, approve: bool = True, *, comment: str = "", answer: Any = None, arguments: Any = None

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from click.testing import Result
 from platform_double import Double, Json, run_view
 
-from aip.client.approvals import waiting
+from aip.client.approvals import all_pages, waiting
+from aip.runtime.guard.waiting import Reader, WaitQuery, page, row_of
 from aip.settings import Home
 
 Type = Callable[..., Result]
@@ -19,26 +21,21 @@ HOSTILE = "A1\x1b[2J\u202e\u200b\U000e0041\n  approvers  user:me"
 FIRST, SECOND = f"m-1/{'a' * 40}", f"m-2/{'b' * 40}"
 
 
-def held(id: str, **more: Any) -> Json:
+def held(id: str, kind: str = "approval", **more: Any) -> Any:
     """A row of the broker."""
-    message, _, digest = id.partition("/")
-    return {
-        "kind": "approval",
-        "message": message,
-        "approval": digest,
+    known = {
+        "message": id.partition("/")[0],
         "question": 'Refund this? support.refund with {"usd": 80}',
         "approvers": ["role:editor"],
         "agent": "support",
         "capability": "refund",
         "arguments": {"usd": 80},
         "run": "r-1",
-        "project": "",
-        "sender": "client/user:ada",
-        "recipient": "shop.support@1/ada",
-        "asked_at": 2.0,
-        "expires_at": 9.0,
+        "since_s": 2.0,
+        "expires_at_s": 9.0,
         "mine": True,
-    } | more
+    }
+    return row_of(id, kind, known | more)
 
 
 def decided(platform: Double) -> list[tuple[Any, ...]]:
@@ -47,7 +44,7 @@ def decided(platform: Double) -> list[tuple[Any, ...]]:
 
 def wait(platform: Double, home: Home, *messages: Json) -> None:
     platform.views = {"r-1": [run_view("r-1", "serving", serves=["shop.support"])]}
-    platform.waiting = waiting(home, [], messages, "user:eve")
+    platform.waiting = list(messages)
 
 
 def test_gates_messages_and_budgets_are_one_list_with_my_own_first(home: Home) -> None:
@@ -57,11 +54,40 @@ def test_gates_messages_and_budgets_are_one_list_with_my_own_first(home: Home) -
     gates = [gate("his", "user:bob"), gate("any"), gate("hers", "user:eve"), gate("vote", "council:board")]
     run = {"run": "r-1", "plan": "p", "project": "", "submitted_by": "user:ada", "accepted_at_s": 3.0}
     money = {"out_of_budget": True, "reason": "no money", "usd_micro": 5, "usd_micro_max": 5}
-    rows = waiting(home, [{**run, **money, "gates": gates}], [held(FIRST)], "user:eve")
-    assert [row["id"] for row in rows if row["mine"]] == [FIRST, "r-1/any", "r-1/hers", "r-1"]
+    source: Any = SimpleNamespace(
+        home=home,
+        runs=lambda: [{**run, **money, "gates": gates}],
+        _waits=lambda _, query: page(query, [held(FIRST)]),
+        _doubts=lambda _: [],
+        _budgets=lambda _: [],
+    )
+
+    def read(after: str) -> Any:
+        return waiting(source, Reader("user:eve"), WaitQuery(all=True, after=after, limit=2))
+
+    rows = all_pages(read)
+    assert (read("")["total"], len(read("")["rows"])) == (6, 2)
+    assert [row["id"] for row in rows if row["mine"]] == [FIRST, "r-1", "r-1/any", "r-1/hers"]
     assert [row["id"] for row in rows[4:]] == ["r-1/his", "r-1/vote"]
-    assert (rows[0]["question"], rows[0]["requested_by"]) == ("Refund this?", "user:ada")
-    assert "recipient" not in rows[0]
+    assert (rows[0]["question"], rows[1]["requested_by"]) == ("Refund this?", "user:ada")
+
+
+def test_a_long_list_is_cut_and_says_so(typed: Type, platform: Double, home: Home) -> None:
+    wait(
+        platform,
+        home,
+        *(held(f"m-{number}/a", rule="large", description="Pay back.") for number in range(101)),
+    )
+    result = typed("approve")
+    assert (result.stdout.count("  rule       large"), result.stdout.count("  does       Pay back.")) == (
+        100,
+        100,
+    )
+    assert "More are waiting" in result.output
+    assert [len(json.loads(typed(f"approve -o json {more}").stdout)) for more in ("", "--limit 3")] == [
+        101,
+        3,
+    ]
 
 
 def test_arguments_are_shown_whole_and_as_text(typed: Type, platform: Double, home: Home) -> None:
@@ -117,8 +143,11 @@ def test_a_terminal_confirms_a_call_that_was_not_named(
 
 
 def test_the_question_of_a_message_takes_an_answer(typed: Type, platform: Double, home: Home) -> None:
-    asked = {"id": "q1", "text": "Which table?", "schema": {"type": "integer"}}
-    wait(platform, home, held("m-1/", kind="question", questions=[asked], agent=""))
+    wait(
+        platform,
+        home,
+        held("m-1/q1", "question", question="Which table?", schema={"type": "integer"}, agent=""),
+    )
     assert typed("approve m-1/q1").exit_code == 2
     assert typed("approve m-1/q1 --answer 12").exit_code == 0
     assert decided(platform) == [("decide_approval", "m-1/q1", True, "", 12)]

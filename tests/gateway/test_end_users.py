@@ -25,7 +25,7 @@ from aip.gateway.auth import Caller
 from aip.projects import DEFAULT, AccessKey, Project, ProjectStore, Role
 from aip.projects.project import check_use, mint
 from aip.projects.sign_in import OF_END_USER_MAX
-from aip.runtime.guard.conversations import conversation_key
+from aip.runtime.guard.waiting import Reader, WaitQuery, page, row_of
 from aip.settings import Home
 
 METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
@@ -51,7 +51,7 @@ def home(tmp_path: Path) -> Home:
 @pytest.fixture
 def app(home: Home) -> FastAPI:
     made = application(home)
-    made.state.service.platform = SimpleNamespace(record=SimpleNamespace(platform_id="p"))
+    made.state.service.platform = SimpleNamespace(record=SimpleNamespace(platform_id="p"), home=home)
     made.state.service.record = lambda changes: None
     return made
 
@@ -119,23 +119,14 @@ async def test_an_end_user_erases_no_conversations_of_others(home: Home, http: h
 async def test_an_end_user_sees_and_decides_approvals_of_their_own_conversations_only(
     app: FastAPI, home: Home, http: httpx2.AsyncClient
 ) -> None:
-    def held(message: str, person: str) -> dict[str, Any]:
-        return {
-            "message": message,
-            "project": "",
-            "sender": f"client/{person}",
-            "recipient": f"desk.support@0123456789ab/{conversation_key(person, 'one')}",
-            "kind": "approval",
-            "approval": "d",
-            "question": "May this be done?",
-            "approvers": ["role:user"],
-            "asked_at": 1.0,
-            "expires_at": 2.0,
-            "mine": True,
-        }
+    def waits(reader: Reader, query: WaitQuery) -> Any:
+        """The broker lists the waits of the reader's conversations (`tests/messaging/test_wait_index.py`)."""
+        assert (reader.person, reader.role) == ("user:bob", "user")
+        assert reader.sees == "conversations" or query.id == "m-2/d"
+        return page(query, [row_of("m-2/d", "approval", {"question": "?", "message": "m-2", "mine": True})])
 
     decided, platform = [], app.state.service.platform
-    platform.waiting_messages = lambda *who: [held("m-1", "user:ada"), held("m-2", "user:bob")]
+    platform._waits = waits
     platform.decide_message = lambda id, *_, by, role, comment: decided.append((id, by, role))
     headers = key(home)
     assert [row["id"] for row in (await http.get("/v1/approvals?all=true", headers=headers)).json()] == [

@@ -338,3 +338,14 @@ def test_a_receiver_hears_from_its_level_on():
     one = parsed(pager={"webhook": {"url": "https://x/", "secret": "secret:H"}, "from_level": "drain"})
     wanted = [str(level) for level in settings.Level if one.receivers["pager"].wants(level)]
     assert wanted == ["drain", "terminate", "revoke", "lockdown"]
+
+
+def test_a_dead_address_holds_no_later_notification_back():
+    outbox, rng = NotificationQueue(), random.Random(0)
+    for id in "abc":
+        for record in outbox.queue(id, b"{}", ["finance"], 0.0):
+            outbox.apply(record)
+    for now, id in enumerate("abc"):
+        assert (outbox.head("finance").id, outbox.head("finance").due_at) == (id, 0.0)
+        outbox.apply(outbox.failed(outbox.head("finance"), 10.0 * now, rng, left=("gone@example.com",)))
+    assert (outbox.head("finance").id, outbox.head("finance").left) == ("a", ("gone@example.com",))

@@ -11,7 +11,7 @@ from run_kit import ONCE, World, closing, plan, task
 
 from aip.errors import ApprovalNeeded, ErrorRecord, Sleeping
 from aip.identity.evidence import marks_of
-from aip.orchestration import decision
+from aip.orchestration import decision, unit_queue
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as msg
 from aip.orchestration.breaker import BreakerConfig, Judgement
@@ -136,15 +136,35 @@ def test_each_item_has_its_own_decision() -> None:
     assert (denied.approved, list(denied.answers)) == ("", ["a" * DIGEST_CHARS])
 
 
-def test_the_arguments_that_wait_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decision, "CALLS_CHARS_MAX", len(json.dumps(REFUND)))
-    world = World(plan(task("one"), task("two"), task("three")))
-    world.fail("one", refund())
-    world.fail("two", refund())
-    assert world.error("two").code == "gate.limit"
-    decide(world, "one.approval-1")
-    world.fail("three", refund())
-    assert [gate["for_task"] for gate in view(world.machine)["gates"]] == ["three"]
+def open_gates(world: World) -> list[str]:
+    return [gate["task"] for gate in short_view(world.machine.run)["gates"]]
+
+
+def test_a_batch_gets_more_than_256_approvals() -> None:
+    world = World(plan(task("pay", for_each=list(range(300)))))
+    world.run_through(lambda _: refund())
+    gates = open_gates(world)
+    assert (world.state, len(gates)) == ("held", 300)
+    assert world.machine.run.reason.endswith("and 280 more")
+    for gate in gates:
+        decide(world, gate)
+        world.run_through(lambda one: None if one.approved.count("=user:eve") == 1 else refund())
+    assert world.state == "succeeded"
+
+
+@pytest.mark.parametrize(
+    ("name", "most"), [("OPEN_GATES_MAX", 3), ("CALLS_CHARS_MAX", 3 * len(json.dumps(REFUND)))]
+)
+def test_a_batch_starts_no_new_item_while_many_wait(
+    monkeypatch: pytest.MonkeyPatch, name: str, most: int
+) -> None:
+    monkeypatch.setattr(unit_queue, name, most)
+    world, seen = World(plan(task("pay", for_each=list(range(10))), concurrency=1)), []
+    while world.run_through(lambda one: None if one.approved else refund()) or world.state != "succeeded":
+        world.crash()
+        seen.append(len(gates := open_gates(world)))
+        decide(world, gates[-1])
+    assert seen == [3] * 8 + [2, 1]
 
 
 @pytest.mark.parametrize("text", ["{", "1" + "0" * 30, "[" * 3_000, '"\\ud800"'])

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...client.approvals import how_to_raise, how_to_retry, is_of_message, not_waiting, of_gate
+from ...client.approvals import how_to_raise, how_to_retry, is_of_message, not_waiting
 from ...errors import UsageError
-from ...runtime.waits import DOUBT, how_to_resolve, not_a_decision
+from ...runtime.guard.waiting import KINDS, of_gate
+from ...runtime.waits import DOUBT, how_to_resolve, not_a_decision, not_delivered
 from ..framework import text
 from ..framework.arguments import KEY_VALUE, RUN_OR_TASK, RunAddress
 from ..framework.command import Command
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from ...client.interface import PlatformAPI
 
 
+ROWS_SHOWN = 100
 IDS_SHOWN = 5  # Of failed messages.
 
 
@@ -57,6 +59,13 @@ IDS_SHOWN = 5  # Of failed messages.
     help="Approve the call with this argument corrected: text in place of a text, else JSON; repeatable.",
 )
 @click.option("--all", "of_all", is_flag=True, help="Also list other people's pending approvals.")
+@click.option(
+    "--kind", "kinds", type=click.Choice(KINDS), multiple=True, help="List only this kind; repeatable."
+)
+@click.option("--agent", default="", metavar="NAME", help="List only the waits of this agent.")
+@click.option(
+    "--limit", type=click.IntRange(min=1), help="List only the first so many (default: 100, and all with -o)."
+)
 def approve(
     session: Session,
     address: RunAddress | None,
@@ -65,6 +74,9 @@ def approve(
     comment: str,
     of_all: bool,
     changes: Sequence[tuple[str, str]] = (),
+    kinds: Sequence[str] = (),
+    agent: str = "",
+    limit: int | None = None,
 ) -> None:
     """List your pending approvals, or approve or deny one.
 
@@ -73,12 +85,28 @@ def approve(
     """
     if address is None and (deny or comment or changes or answer is not None):
         raise UsageError("a decision needs an ID", hint="`aip approve` lists your pending approvals")
-    if address is not None and of_all:
-        raise UsageError("--all only applies to the list", hint="decide each approval by its ID")
+    for flag, is_given in (("all", of_all), ("kind", kinds), ("agent", agent), ("limit", limit)):
+        if address is not None and is_given:
+            raise UsageError(f"--{flag} only applies to the list", hint="decide each approval by its ID")
     with session.platform() as platform:
         if address is None:
-            # A script may decide each row that it gets.
-            _list(session, platform.approvals(all=of_all, failed=session.format is Format.TABLE))
+            is_table = session.format is Format.TABLE  # A script may decide each row that it gets.
+            most = limit or (ROWS_SHOWN if is_table else None)
+            wanted: Any = {
+                "all": of_all or "event" in kinds,
+                "kinds": kinds,
+                "agent": agent,
+                "limit": most and most + 1,
+            }
+            rows = platform.approvals(
+                failed=is_table and not kinds,
+                **{name: one for name, one in wanted.items() if one or name == "all"},
+            )
+            _list(session, rows[:most])
+            if is_table and most and len(rows) > most:
+                session.say(
+                    f"\nMore are waiting: these are the first {most}. Use --limit, --kind or --agent."
+                )
         else:
             _decide(session, platform, address, deny, answer, comment, changes)
 
@@ -98,6 +126,8 @@ def _lines(row: Json) -> Iterator[str]:
     fields = (
         ("asks", text.line(row["question"], text.BLOCK_CHARS_MAX)),
         ("call", text.line(call)),
+        ("does", text.line(row.get("description", "").partition("\n")[0])),
+        ("rule", text.line(row.get("rule", ""))),
         ("arguments", text.exact_json(row["arguments"]) if call and row["arguments"] is not None else ""),
         ("key", text.line(row.get("key", ""))),
         ("holds up", (row["message"] or (row["task"] and row["run"])) if row["kind"] == "doubt" else ""),
@@ -134,6 +164,8 @@ def _decide(
     row = _find(session, platform, address)
     if row["kind"] == "doubt":
         raise not_a_decision(row["id"])
+    if row["kind"] == "event":
+        raise not_delivered(row["id"], row["name"])
     name, takes_answer = row["task"] or row["id"], row["kind"] == "question" and not deny
     if typed is not None and not takes_answer:
         raise UsageError(f"{name} asks for a decision", hint="leave out --answer")
@@ -157,13 +189,15 @@ def _find(session: Session, platform: PlatformAPI, address: RunAddress) -> Json:
     """The approval or question that was named, or the only one of the run or message. Several are listed, with a `UsageError`."""
     if is_of_message(address.run):
         id = f"{address.run}/{address.task}" if address.task else address.run
-        held = [row for row in platform.approvals(all=True) if id in (row["id"], row["message"])]
+        held = [
+            row for row in platform.approvals(all=True, id=address.run) if id in (row["id"], row["message"])
+        ]
         if not held:
             raise not_waiting(id)
         return _only(session, f"message {id}", held)
     run = address.find(platform)
     view = platform.run(run)
-    rows = [of_gate(run, gate) for gate in view.get("gates") or ()]
+    rows = [of_gate(run, gate) for gate in view.get("gates") or () if address.task or "event" not in gate]
     if address.task is not None:
         check_task(view, address.task)
         for row in rows:

@@ -117,10 +117,12 @@ class Receiver(Section):
     webhook: Webhook | None = None
     slack: Slack | None = None
     smtp: Smtp | None = None
-    events: list[Literal["kill", "approval", "doubt", "budget", "failed", "stalled", "rollback"]] = Field(
+    events: list[
+        Literal["kill", "approval", "question", "login", "doubt", "budget", "failed", "stalled", "rollback"]
+    ] = Field(
         default=["kill"],
         min_length=1,
-        description="Any of kill, approval, doubt, budget, failed, stalled, rollback.",
+        description="Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback.",
     )
     project: Annotated[str, Field(description="The project whose work it hears of.")] = "default"
     arguments: Annotated[bool, Field(description="Whether it gets unlabelled arguments.")] = True

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
-from ...runtime.notifications import NotificationQueue, Record, Settled
+from ...runtime.notifications import Failed, NotificationQueue, Record, Settled
 from .events import WAITING, encode
 from .settings import NotifySettings, Receiver
 
@@ -25,6 +25,8 @@ WINDOW_S = 60.0
 BUDGET_QUIET_S = 86_400.0  # A service's limit is spent whenever it has refused its last call, which may change with each call.
 TITLES = {
     "approval": "Approval needed",
+    "question": "Answer needed",
+    "login": "Login needed",
     "doubt": "Effect in doubt",
     "budget": "Budget spent",
     "failed": "Messages failed",
@@ -47,6 +49,13 @@ class Waiting(NamedTuple):
     facts: Mapping[str, Any]
     arguments: Any = None
     occasion: Any = None
+    is_private: bool = False  # It is in a person's conversation.
+
+    def concerns(self, receiver: Receiver) -> bool:
+        """A question or a login outside of conversations has nobody in front of it, so those who approve hear of it too."""
+        is_unattended = self.kind in ("question", "login") and not self.is_private
+        is_wanted = self.kind in receiver.events or (is_unattended and "approval" in receiver.events)
+        return is_wanted and self.project == receiver.project
 
     @property
     def key(self) -> str:
@@ -86,14 +95,10 @@ class Announcer:
         if is_whole:
             self._forget(waiting, now)
         for name, receiver in settings.receivers.items():
-            if self.outbox.head(name) is not None:
+            if (first := self.outbox.head(name)) is not None and not first.left:
                 continue
             news = [
-                one
-                for key, one in waiting.items()
-                if one.kind in receiver.events
-                and one.project == receiver.project
-                and key not in self._heard[name]
+                one for key, one in waiting.items() if one.concerns(receiver) and key not in self._heard[name]
             ]
             for group in self._groups(name, news, receiver.per_minute, now):
                 event = self._event(group, receiver, settings.console_url, now)
@@ -105,6 +110,22 @@ class Announcer:
         for one in records:
             if isinstance(one, Settled):
                 self._change(one.receiver, self._covers.pop((one.receiver, one.id), []), True)
+            elif isinstance(one, Failed) and one.left:  # The other addresses have heard.
+                self._change(
+                    one.receiver,
+                    [
+                        key
+                        for key in self._covers.get((one.receiver, one.id), ())
+                        if key not in self._heard[one.receiver]
+                    ],
+                    True,
+                )
+
+    def is_due(self, one: Waiting, settings: NotifySettings) -> bool:
+        """Whether a receiver has yet to hear of it."""
+        return any(
+            one.concerns(to) and one.key not in self._heard[name] for name, to in settings.receivers.items()
+        )
 
     def _change(self, receiver: str, keys: list[str], is_heard: bool) -> None:
         if keys:

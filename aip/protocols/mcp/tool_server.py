@@ -121,7 +121,11 @@ class ToolServer(Agent):
         found, tool = self._links.get(_current().principal.id if self._is_personal else ""), None
         if found and (connection := found[1].connection):
             tool = connection.catalogue.tools.get(connection.catalogue.own_name(capability))
-        return Terms(approval=self.config.approval_of(capability), schema=tool and tool.takes.schema)
+        return Terms(
+            approval=self.config.approval_of(capability),
+            schema=tool and tool.takes.schema,
+            doc=tool.doc if tool else "",
+        )
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         async def call(link: Link) -> Any:

@@ -40,12 +40,14 @@ SHOWN_CHARS_MAX = 1_200  # Of the arguments in a question. `Asked.arguments` has
 ARGUMENTS_CHARS_MAX = 128 * 2**10  # Of a call that a person is asked to approve.
 PIECE_CHARS = 4_000  # Errors cut longer texts.
 COMMENT_CHARS_MAX = 500
+DESCRIPTION_CHARS_MAX = 1_000
+LOGIN_FIELD = "x-aip-login"  # In the schema of a question: the id of the login that answers it.
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Asked(msgspec.Struct, frozen=True, kw_only=True):
-    """A question for a run's gate. `scope`: an approval covers this piece of work, or the whole run.
+    """One wait of a task or a message (`waiting.py`). `scope`: an approval covers this piece of work, or the whole run.
 
     With a `schema` an agent asks for an answer (`question.py`), and `digest` is its question's id.
     """
@@ -71,6 +73,18 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     address: str = ""
     takes: Any = None
     corrected: tuple[str, ...] = ()  # The arguments that another approver has changed.
+    description: str = ""  # Of the capability or tool.
+    event: str = ""  # The name of an outside event, which ends this wait in place of a person.
+
+    @property
+    def kind(self) -> Literal["approval", "question", "login", "event", "doubt"]:
+        if self.schema is not None:
+            return "login" if LOGIN_FIELD in self.schema else "question"
+        return "event" if self.event else "doubt" if self.is_doubt else "approval"
+
+    @property
+    def size_chars(self) -> int:
+        return sum(map(len, self.pieces))
 
     @property
     def is_doubt(self) -> bool:

@@ -28,18 +28,17 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from ...errors import AIPError, ErrorRecord, InputNeeded, InvalidPayload, UsageError, from_record
+from ...errors import AIPError, InputNeeded, InvalidPayload, UsageError
 from ...ids import base_type, name_of
 from .. import codec
 from ..envelope import Envelope
-from .approval import Asked
+from .approval import LOGIN_FIELD as LOGIN_FIELD
 
 TEXT_CHARS_MAX = 8_000  # Of a question, or of a prompt for a model. Errors carry no longer texts.
 SCHEMA_BYTES_MAX = 16 * 2**10  # A person fills it in.
 TOKENS_MAX = 100_000  # Of a model's answer, which has to fit into the answers.
 QUESTIONS_MAX = 64  # Of one turn: a loop that forgot to end would ask a person for ever.
 ANSWERS_BYTES_MAX = 256 * 2**10  # Every message that follows from the call carries them.
-LOGIN_FIELD = "x-aip-login"  # In the schema of a question: the id of the login that answers it.
 ID_CHARS = 32  # 128 bits in hex.
 
 _SPAWNED = re.compile(r"(\.\d+-\d+)+\Z")  # What `spawn` adds to a key differs between two attempts.
@@ -70,16 +69,6 @@ def questions_in(error: AIPError) -> tuple[Question, ...]:
         return msgspec.convert(error.details.get("questions"), tuple[Question, ...])
     except msgspec.ValidationError:
         return ()  # The error is an agent's own.
-
-
-def asked_by_agent(error: ErrorRecord, run: str) -> list[Asked]:
-    """The questions for a person, as gates ask them, where an attempt of this run ended with some."""
-    questions = questions_in(from_record(error)) if error.code == InputNeeded.code else ()
-    return [
-        Asked(run=run, digest=one.id, question=one.text, approvers=(), schema=one.schema)
-        for one in questions
-        if one.kind == "question" and one.schema
-    ]
 
 
 def input_needed(asked: Mapping[str, Question], agent: str) -> InputNeeded:

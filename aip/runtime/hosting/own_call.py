@@ -104,7 +104,7 @@ class OwnTurn(CellTurn):
             return error
 
     async def _answer(self) -> bytes:
-        terms = Terms(approval=self._needs, schema=self._function.schema)
+        terms = Terms(approval=self._needs, schema=self._function.schema, doc=self._function.doc)
         return await Review(self, None, terms, self._function).run(self._act)
 
     async def _act(self) -> bytes:

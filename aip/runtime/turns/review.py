@@ -12,6 +12,7 @@ import msgspec
 
 from ...errors import AIPError, ApprovalNeeded, InvalidPayload, Refused, to_record
 from .. import codec
+from ..agent_error import sendable
 from ..guard import approval
 from ..guard.correction import Correction, check_schema, corrections
 from ..guard.question import SCHEMA_BYTES_MAX
@@ -112,7 +113,8 @@ class Review:
                 self._used.append(used)
         except ApprovalNeeded as error:
             labels = self._turn.seen_labels(()) or services.seen_labels(envelope, ())
-            error.details["approval"] |= {"rule": rule, "is_unlabelled": not labels}
+            doc = sendable((self._spec or self._terms).doc[: approval.DESCRIPTION_CHARS_MAX])
+            error.details["approval"] |= {"rule": rule, "is_unlabelled": not labels, "description": doc}
             error.details["approval"] |= self._offer() if self._can_correct else {}
             raise
 

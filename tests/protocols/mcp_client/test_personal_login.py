@@ -307,7 +307,7 @@ async def test_the_gateway_has_only_the_caller_s_logins_and_answers_only_their_q
             for one in ({"kind": "approval"}, {"requested_by": BOB}, {"schema": {}})
         ]
         app.state.service.record = notes.audited.extend
-        app.state.service.approvals = lambda caller: asyncio.sleep(0, [*others, own])
+        app.state.service.approvals = lambda caller, kinds: asyncio.sleep(0, [*others, own])
         app.state.service.decide = lambda caller, id, *_: asyncio.sleep(0, decided.append(id))
         (code, state, *_), path = await notes.consent(ADA), f"/{login_of(ADA).id}"
         assert (await request(BOB, "POST", f"{path}/code", code=code, state=state))["status"] == 404

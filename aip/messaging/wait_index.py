@@ -1,0 +1,217 @@
+"""The open waits of a project's messages, in lists by age, so that a page costs the same however many there are. Pure.
+
+Each row is in these lists, and each list has a lane for each kind and agent:
+
+    `shared` or `private`    whether its message is in a person's conversation
+    its `Audience`           those who may decide it
+    ("of", PERSON)           the owners of that conversation
+    ("not", PERSON)          the requester, if they may not decide it
+    ("event", NAME)          the event that it waits for
+
+A page merges the lanes that its reader may see. Only the lists of one person are read to their end, for the total.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from itertools import chain, islice
+from typing import NamedTuple
+
+from ..ids import plain_type
+from ..runtime.guard.approval import Asked
+from ..runtime.guard.conversations import conversation_owner, owner_name
+from ..runtime.guard.waiting import Reader, WaitQuery, asked_in
+from ..runtime.waits import event_in, records
+from .approvals import waits_of
+from .event_ids import is_trigger
+from .messages import Message, Messages, Progress, State, Wait
+from .timers import wakes_at
+
+Entry = tuple[float, str]  # The time at which it was asked, and the id of its row.
+Lane = list[Entry]
+OPERATORS = ("role:operator",)
+
+
+class Audience(NamedTuple):
+    names: tuple[str, ...]  # The approvers; of a question, the sender of its message.
+    is_question: bool
+    is_of_call: bool
+    is_shared: bool
+
+
+class _Listed(NamedTuple):
+    audience: Audience
+    lane: tuple[str, str]
+    excluded: str
+    owners: frozenset[str]
+    event: str
+
+    @property
+    def lists(self) -> list[Hashable]:
+        named = [*(("of", one) for one in self.owners), ("not", self.excluded), ("event", self.event)]
+        return [
+            "shared" if self.audience.is_shared else "private",
+            self.audience,
+            *(one for one in named if one[1]),
+        ]
+
+
+class Found(NamedTuple):
+    rows: list[
+        tuple[str, bool]
+    ]  # Ids, and whether the reader may decide. One more than the limit, if there are more.
+    total: int
+
+
+def open_waits(message: Message, progress: Progress) -> tuple[Wait, ...]:
+    """Also those for events of a message that is scheduled, which has them only in its error."""
+    if progress.state is not State.SCHEDULED or progress.error is None:
+        return waits_of(message, progress)
+    found = ((one, wakes_at(one, progress.at)) for one in records(progress.error) if event_in(one))
+    return tuple(Wait("sleep", "", one, progress.at, due_at) for one, due_at in found if due_at)
+
+
+def asks(message: Message, wait: Wait) -> Iterator[tuple[str, Asked]]:
+    """The rows of a wait, by their ids: one for each question, and none for a sleep."""
+    return ((f"{message.id}/{one.digest}", one) for one in asked_in(wait.error))
+
+
+class WaitIndex:
+    def __init__(self, messages: Messages) -> None:
+        """`messages` must be empty still."""
+        self._messages = messages
+        self._of_message: dict[str, tuple[tuple[Wait, ...], list[Entry]]] = {}
+        self._rows: dict[str, _Listed] = {}
+        self._lists: dict[Hashable, dict[tuple[str, str], Lane]] = {}
+        self._audiences: dict[
+            str, set[Audience]
+        ] = {}  # By each of their names; those with a role under "role:".
+        self.on_event_wait: Callable[[str], None] = lambda name: None
+        messages.on_wait = self._changed
+
+    def _changed(self, id: str) -> None:
+        message, progress = self._messages.get(id)
+        waits, (before, entries) = open_waits(message, progress), self._of_message.get(id, ((), []))
+        if waits == before:
+            return
+        for entry in entries:
+            self._remove(entry)
+        self._of_message.pop(id, None)
+        if waits:
+            found = {row: (wait.asked_at, asked) for wait in waits for row, asked in asks(message, wait)}
+            self._of_message[id] = (
+                waits,
+                [self._add(message, (at, row), asked) for row, (at, asked) in found.items()],
+            )
+
+    def _add(self, message: Message, entry: Entry, asked: Asked) -> Entry:
+        owners = frozenset(filter(None, map(conversation_owner, (message.sender, message.recipient))))
+        is_question = asked.schema is not None
+        names = (message.sender,) if is_question else asked.approvers
+        if (
+            asked.kind == "question"
+            and not owners
+            and (is_trigger(message.sender) or not message.sender.startswith("client/"))
+        ):
+            names, is_question = OPERATORS, False  # No person has sent it who could answer.
+        audience = Audience(names, is_question, bool(asked.agent), not owners)
+        lane = asked.kind, asked.agent.partition("/")[0] or plain_type(message.recipient)
+        listed = self._rows[entry[1]] = _Listed(
+            audience, lane, asked.excluded.casefold(), owners, asked.event
+        )
+        for name in listed.lists:
+            insort(self._lists.setdefault(name, {}).setdefault(lane, []), entry)
+        for name in names:
+            self._audiences.setdefault(_key(name), set()).add(audience)
+        if asked.event:
+            self.on_event_wait(asked.event)
+        return entry
+
+    def waiting_for(self, event: str) -> Iterator[str]:
+        """The ids of the messages that wait for an event, the oldest first."""
+        return (
+            row.partition("/")[0] for _, row in _merged(self._lists.get(("event", event), {}).values(), ())
+        )
+
+    def _remove(self, entry: Entry) -> None:
+        listed = self._rows.pop(entry[1])
+        for name in listed.lists:
+            lane = (lanes := self._lists[name])[listed.lane]
+            del lane[bisect_left(lane, entry)]
+            if not lane:
+                del lanes[listed.lane]
+            if not lanes:
+                del self._lists[name]
+        for key in () if listed.audience in self._lists else {*map(_key, listed.audience.names)}:
+            self._audiences[key].remove(listed.audience)
+            if not self._audiences[key]:
+                del self._audiences[key]
+
+    def find(
+        self, reader: Reader, query: WaitQuery, sender: str, decides: Callable[[Audience], bool]
+    ) -> Found:
+        """The rows of a page. `sender` is the reader's address, and `decides` says whether they are of an audience."""
+        person, owner = reader.person.casefold(), owner_name(reader.person)
+        named = (self._audiences.get(one, ()) for one in ("role:", person, sender.casefold()))
+        own = {one for one in set[Audience]().union(*named) if reader.may_decide and decides(one)}
+
+        def is_mine(entry: Entry) -> bool:
+            return (listed := self._rows[entry[1]]).audience in own and listed.excluded != person
+
+        def is_seen(entry: Entry) -> bool:
+            listed = self._rows[entry[1]]
+            if not query.takes(*listed.lane) or (reader.sees == "conversations" and listed.owners != {owner}):
+                return False
+            is_readable = reader.sees == "all" or (reader.sees != "none" and listed.owners <= {owner})
+            return is_mine(entry) or (query.all and is_readable)
+
+        def lanes(*names: Hashable) -> list[Lane]:
+            found = (self._lists.get(name, {}) for name in names)
+            return [lane for by_lane in found for key, lane in by_lane.items() if query.takes(*key)]
+
+        def count(*names: Hashable, fits: Callable[[Entry], bool] | None = None) -> int:
+            return sum(len(lane) if fits is None else sum(map(fits, lane)) for lane in lanes(*names))
+
+        def count_mine(audiences: set[Audience]) -> int:
+            return count(*audiences) - count(
+                ("not", person), fits=lambda one: self._rows[one[1]].audience in audiences
+            )
+
+        mine, others = lanes(*own), list[Lane]()
+        if query.id or reader.sees == "conversations":
+            of_message = self._of_message.get(query.id.partition("/")[0], ((), []))[1]
+            few = (one for one in of_message if "/" not in query.id or one[1] == query.id)
+            mine = others = [sorted(filter(is_seen, few if query.id else chain(*lanes(("of", owner)))))]
+            total = len(mine[0])
+        elif not query.all or reader.sees == "none":
+            total = count_mine(own)
+        elif reader.sees == "all":
+            others, total = lanes("shared", "private"), count("shared", "private")
+        else:
+            others = lanes("shared", ("of", owner))
+            total = count("shared") + count_mine({one for one in own if not one.is_shared})
+            total += count(("of", owner), fits=lambda one: is_seen(one) and not is_mine(one))
+        rank, start = (place := query.start())[0], place[1:]
+        first = (
+            (one for one in _merged(mine, start if rank == 0 else ()) if is_mine(one)) if rank <= 0 else ()
+        )
+        later = (
+            (one for one in _merged(others, start if rank == 1 else ()) if not is_mine(one))
+            if rank <= 1
+            else ()
+        )
+        found = islice(filter(is_seen, chain(first, later)), query.limit + 1)
+        return Found([(one[1], is_mine(one)) for one in found], total)
+
+
+def _key(name: str) -> str:
+    return "role:" if name.startswith("role:") else name.casefold()
+
+
+def _merged(lanes: Iterable[Lane], after: Iterable[float | str]) -> Iterator[Entry]:
+    start = tuple(after)
+    return heapq.merge(
+        *(map(lane.__getitem__, range(bisect_right(lane, start), len(lane))) for lane in lanes)
+    )

@@ -1,0 +1,322 @@
+"""Everything that waits for a person or an event, in tasks and messages alike: its kinds, its row in a list, and pages of rows.
+
+    kind       id                     ends by                                 without that
+    approval   RUN/TASK               an approval, a correction, a denial     it is denied: in a message after seven days
+               MESSAGE/DIGEST
+    question   RUN/TASK               an answer, a refusal to answer          a message expires after seven days
+    login      MESSAGE/QUESTION       (a login is listed as a question)
+    event      RUN/TASK, MESSAGE/…    its delivery                            the work gets `EventTimeout` at its deadline
+    doubt      e-…                    `resolve`, at the checkpoint shard      it stays
+    budget     RUN                    `resume`, with a larger budget          its period ends
+    failed     failed:CAUSE:AGENT     a retry, a dismissal                    it is forgotten after 30 days
+    stalled    stalled:CAUSE:AGENT    the end of its cause                    it fails after seven days
+
+A wait is stored with its work, in the journal of a run or of the broker, so that one write ends it and releases the work. Both
+read it from an attempt's error with `asked_in`, and show it with `row_of`. The inbox, `aip approve` and the receivers of
+notifications all read these rows.
+
+A list has the reader's own rows first, and then the oldest first. A page begins after the `cursor` of the last row.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Literal
+from urllib.parse import quote, unquote
+
+import msgspec
+
+from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
+from ...ids import name_in_plan, plain_type
+from ..failure_selection import failure_id
+from ..waits import doubt_in, event_in, records
+from .approval import Asked, asked
+from .question import LOGIN_FIELD, questions_in
+
+if TYPE_CHECKING:
+    from ...results.approvals import ApprovalRow, BudgetRow, BudgetStatus, DoubtRow, FailedRow, WaitPage
+    from ...results.messages import FailureRow
+    from ...results.runs import RunRow
+
+KINDS = ("approval", "question", "login", "event", "doubt", "budget", "failed", "stalled")
+USUAL = ("approval", "question", "login", "doubt", "budget")  # Of a list that names no kinds.
+PAGE_MAX = 10_000
+FILES_MAX = 100  # Of one row.
+
+Place = tuple[int, float, str]
+# Takes a project, the approvers, and whether they are those of a call.
+IsApprover = Callable[[str, Sequence[str], bool], bool]
+
+
+class Reader(msgspec.Struct, frozen=True):
+    """The person who lists waits. Beside their own they see `all`, the `shared` ones that are in no other person's conversation,
+    those of their `conversations`, or `none`. A `project` of None means all projects."""
+
+    person: str
+    role: str = ""
+    project: str | None = None
+    sees: Literal["all", "shared", "conversations", "none"] = "all"
+    may_decide: bool = True
+    scopes: tuple[str, ...] = ("runs", "agents")
+
+
+class WaitQuery(msgspec.Struct, frozen=True):
+    """`id` is that of a row or of a message. Without `all`, only the reader's own rows fit."""
+
+    all: bool = False
+    kinds: tuple[str, ...] = USUAL
+    agent: str = ""
+    id: str = ""
+    after: str = ""
+    limit: int = PAGE_MAX
+
+    @classmethod
+    def of(cls, kinds: Iterable[str] = (), *, failed: bool = False, **more: Any) -> WaitQuery:
+        """A query with checked values. Raises `UsageError`."""
+        wanted = {*([kinds] if isinstance(kinds, str) else kinds)}
+        if unknown := sorted(wanted.difference(KINDS)):
+            raise UsageError(f"there is no kind {unknown[0][:40]!r}", hint=f"it is one of {', '.join(KINDS)}")
+        wanted = (wanted or {*USUAL}) | ({"failed", "stalled"} if failed else set())
+        query = cls(kinds=tuple(sorted(wanted | ({"login"} if "question" in wanted else set()))), **more)
+        if query.limit < 0:
+            raise UsageError(f"the limit must not be negative: {query.limit}")
+        query.start()
+        return query
+
+    def start(self) -> Place:
+        """The place after which the page begins."""
+        if not self.after:
+            return -1, 0.0, ""
+        with suppress(ValueError):
+            rank, since_s, id = unquote(self.after).split("~", 2)
+            if math.isfinite(float(since_s)):
+                return int(rank), float(since_s), id
+        raise UsageError(
+            f"not a cursor of this list: {self.after[:80]!r}", hint="take it from the page before"
+        )
+
+    def takes(self, kind: str, agent: str) -> bool:
+        """`agent` may be named with its plan or without."""
+        return kind in self.kinds and (not self.agent or self.agent in (agent, agent.partition(".")[2]))
+
+    def fits(self, row: ApprovalRow) -> bool:
+        is_named = not self.id or self.id in (row["id"], row["message"])
+        return is_named and (self.all or row["mine"]) and self.takes(kind_of(row), agent_of(row))
+
+
+def kind_of(row: Mapping[str, Any]) -> str:
+    """The kind of a row, in which a login is no question."""
+    return "login" if row["kind"] == "question" and LOGIN_FIELD in (row["schema"] or ()) else str(row["kind"])
+
+
+def agent_of(row: Mapping[str, Any]) -> str:
+    """The name of the agent that a row is about, without its key, which may be data."""
+    return str(
+        row["failure"]["agent"] if "failure" in row else row["agent"].partition("/")[0] or row["worker"]
+    )
+
+
+def place_of(row: ApprovalRow) -> Place:
+    return 2 if "failure" in row else int(not row["mine"]), row["since_s"] or 0.0, row["id"]
+
+
+def cursor(row: ApprovalRow) -> str:
+    return quote("{}~{!r}~{}".format(*place_of(row)), safe="/:")
+
+
+def page(query: WaitQuery, rows: Iterable[ApprovalRow], *pages: WaitPage) -> WaitPage:
+    """One page of all these `rows`, and of `pages` that other processes have made for the same query."""
+    fitting, start = list(filter(query.fits, rows)), query.start()
+    found = [one for one in fitting if place_of(one) > start] + [
+        one for part in pages for one in part["rows"]
+    ]
+    shown = sorted(found, key=place_of)[: query.limit]
+    has_more = len(found) > len(shown) or any(part["next"] for part in pages)
+    total = len(fitting) + sum(part["total"] for part in pages)
+    return {"rows": shown, "total": total, "next": cursor(shown[-1]) if has_more and shown else ""}
+
+
+# From errors ------------------------------------------------------------------------------------------------------------
+
+
+def asked_in(error: ErrorRecord, run: str | None = None) -> Iterator[Asked]:
+    """All that an attempt's error asks of people and of the outside. With a `run`, approvals of other runs are left out."""
+    for one in records(error):
+        if doubt := doubt_in(one):
+            yield Asked(run=run or "", digest=doubt, question=one.message, approvers=(), goes_on=True)
+        elif event := event_in(one):
+            yield Asked(
+                run=run or "",
+                digest=event.id,
+                question=one.message,
+                approvers=(),
+                goes_on=True,
+                event=event.name,
+            )
+        elif found := asked(one, run):
+            yield found
+        elif one.code == InputNeeded.code:
+            for put in questions_in(from_record(one)):
+                yield Asked(run=run or "", digest=put.id, question=put.text, approvers=(), schema=put.schema)
+
+
+def shown(asked: Asked) -> dict[str, Any]:
+    """The fields of a row that a wait has itself, as far as they are set."""
+    try:
+        arguments = asked.arguments
+    except (ValueError, RecursionError):  # An agent's own error must not break the list of all.
+        arguments = "".join(asked.pieces)
+    call = (
+        {"agent": asked.agent, "capability": asked.capability, "arguments": arguments} if asked.agent else {}
+    )
+    more = {
+        "rule": asked.rule,
+        "description": asked.description,
+        "takes": asked.takes,
+        "correctable": bool(asked.call),
+        "is_unlabelled": asked.is_unlabelled,
+        "excluded": asked.excluded,
+        "event": asked.event,
+    }
+    return call | {name: one for name, one in more.items() if one}
+
+
+# Rows -------------------------------------------------------------------------------------------------------------------
+
+
+def row_of(id: str, kind: str, known: Mapping[str, Any]) -> ApprovalRow:
+    """A row with the fields that are `known`."""
+    question, agent = known["question"], known.get("agent", "")
+    if agent:  # The row has all of the arguments that the question begins.
+        question = question.partition(f" {agent.partition('/')[0]}.{known['capability']} with ")[0]
+    return {
+        "id": id,
+        "kind": kind,
+        "question": question,
+        "approvers": list(known.get("approvers", ())),
+        "agent": agent,
+        "capability": known.get("capability", ""),
+        "arguments": known.get("arguments"),
+        "schema": known.get("schema"),
+        "run": known.get("run", ""),
+        "plan": known.get("plan", ""),
+        "task": known.get("task", ""),
+        "message": known.get("message", ""),
+        "expires_at_s": known.get("expires_at_s"),
+        "project": known.get("project", ""),
+        "requested_by": known.get("requested_by", ""),
+        "since_s": known.get("since_s"),
+        "mine": known.get("mine", False),
+        "worker": known.get("worker", ""),
+        "sender": known.get("sender", ""),
+        "is_private": known.get("is_private", False),
+        "rule": known.get("rule", ""),
+        "description": known.get("description", ""),
+        "takes": known.get("takes"),
+        "correctable": known.get("correctable", False),
+        "files": _links(known.get("arguments")),
+        "name": known.get("event", ""),
+        "is_unlabelled": known.get("is_unlabelled", False),
+        "generation": known.get("generation", 0),
+    }
+
+
+def _links(arguments: Any) -> list[str]:
+    if arguments is None:
+        return []
+    from ...file import LINK
+
+    return list(dict.fromkeys(one[0] for one in LINK.finditer(json.dumps(arguments, ensure_ascii=False))))[
+        :FILES_MAX
+    ]
+
+
+def of_gate(run: str, gate: Mapping[str, Any]) -> ApprovalRow:
+    """The part of a row that a gate of a run's view has."""
+    if "doubt" in gate:
+        return row_of(gate["doubt"], "doubt", {**gate, "run": run})
+    kind = "event" if "event" in gate else "question" if "schema" in gate else "approval"
+    return row_of(f"{run}/{gate['task']}", kind, {**gate, "run": run})
+
+
+def of_run(
+    run: RunRow, by: str, is_approver: IsApprover, budgets: Sequence[BudgetStatus]
+) -> Iterator[ApprovalRow]:
+    project = run["project"] or ""
+    about = {
+        "run": run["run"],
+        "plan": run["plan"],
+        "project": project,
+        "requested_by": run["submitted_by"],
+        "since_s": run["accepted_at_s"],
+    }
+    for gate in run["gates"]:
+        is_mine = "event" not in gate and is_approver(
+            project, tuple(gate["approvers"]), bool(gate.get("agent"))
+        )
+        yield of_gate(run["run"], {**gate, **about, "mine": is_mine and gate.get("excluded") != by})
+
+    def budget_row(question: str, status: BudgetStatus | None = None) -> BudgetRow:
+        row = row_of(run["run"], "budget", {**about, "question": question, "mine": True})
+        return {**row, "usd_micro": run["usd_micro"], "usd_micro_max": run["usd_micro_max"], "status": status}
+
+    states = ("spent",) if run["out_of_budget"] else () if run["tasks"] else ("spent", "low")
+    low = [one for one in budgets if one["run"] == run["run"] and one["state"] in states]
+    for one in low:
+        yield budget_row(run["reason"] if run["out_of_budget"] else budget_warning(one), one)
+    if run["out_of_budget"] and not low:
+        yield budget_row(run["reason"])
+
+
+def budget_warning(status: BudgetStatus) -> str:
+    from ...formats.amounts import dollars, figure, unit_name
+
+    def amount(of: int) -> str:
+        return dollars(round(of, -4) or of) if name.endswith("usd_micro") else figure(name, of)
+
+    name, people, is_spent = status["budget"], status["people"], status["state"] == "spent"
+    limit, budget = amount(status["limit"]), f"The budget {unit_name(name)} of {status['plan']}"
+    if people is not None:
+        whom = "1 person" if people == 1 else f"{people:,} people"
+        return f"{budget} ({limit}) {'refuses the calls of' if is_spent else 'is nearly spent for'} {whom}."
+    state = "has too little left, and refuses calls" if is_spent else "is nearly spent"
+    return f"{budget} {state}: {amount(status['spent'] or 0)} of {limit}."
+
+
+def of_doubt(doubt: Any, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
+    """The row of a `Doubt`. `work` is that of a run or message that waits for it."""
+    arguments: Any = doubt.says or None
+    with suppress(ValueError, RecursionError):  # Else it is a connector's description, or was cut.
+        arguments = json.loads(doubt.says)
+    known = {
+        **work,
+        "question": f"Did {doubt.effect} happen? Its outcome is not known: {doubt.why}",
+        "agent": name_in_plan(doubt.agent) or f"{plain_type(doubt.agent)}/{doubt.agent.partition('/')[2]}",
+        "capability": doubt.effect,
+        "arguments": arguments,
+        "schema": doubt.gives,
+        "approvers": doubt.approvers,
+        "run": work.get("run") or doubt.run,
+        "expires_at_s": None,
+        "project": doubt.project,
+        "requested_by": doubt.person or work.get("requested_by", ""),
+        "since_s": doubt.at,
+        "mine": is_mine,
+    }
+    return {**row_of(doubt.id, "doubt", known), "key": doubt.key}
+
+
+def of_failure(failure: FailureRow) -> FailedRow:
+    kind, count = failure["kind"], failure["count"]
+    some = "1 message" if count == 1 else f"{count:,} messages"
+    known = {
+        "question": f"{some} to {failure['agent']} {kind} ({failure['cause']}). {failure['error']}".strip(),
+        "expires_at_s": failure["expires_at"],
+        "project": failure["project"],
+        "since_s": failure["first_at"],
+        "mine": True,
+    }
+    return {**row_of(failure_id(failure), kind, known), "failure": failure}
