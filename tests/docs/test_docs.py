@@ -304,7 +304,18 @@ def test_no_word_that_works_is_listed_as_reserved(section: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["certify", "check", "commands", "dashboards", "lock", "models/install", "python_image", "test"]
+    "name",
+    [
+        "certify",
+        "check",
+        "check-console",
+        "commands",
+        "dashboards",
+        "lock",
+        "models/install",
+        "python_image",
+        "test",
+    ],
 )
 def test_a_script_that_is_asked_for_help_does_nothing_else(name: str, tmp_path: Path) -> None:
     script = ROOT / "scripts" / name

@@ -10,7 +10,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tarfile
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -32,7 +31,7 @@ import sample_run as gate  # noqa: E402
 from console_scene import Scene  # noqa: E402
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-AXE = "axe-core@4.14.1"
+ROOT = Path(__file__).parents[2]
 WIDE, PHONE = {"width": 1_280, "height": 900}, {"width": 390, "height": 800}
 
 pytestmark = [
@@ -241,16 +240,12 @@ def test_all_of_it_works_by_keyboard(browser: Any, scene: Scene, link: str) -> N
 
 
 @pytest.fixture(scope="module")
-def axe(tmp_path_factory: pytest.TempPathFactory) -> str:
+def axe() -> str:
     """The source of axe-core, which checks the rules of WCAG 2.2."""
-    place = tmp_path_factory.mktemp("axe")
-    packed = subprocess.run(["npm", "pack", "--silent", AXE], cwd=place, capture_output=True, check=False)
-    if packed.returncode:
-        pytest.skip(f"npm does not have {AXE} here")
-    with tarfile.open(next(place.glob("*.tgz"))) as archive:
-        file = archive.extractfile("package/axe.min.js")
-        assert file is not None
-        return file.read().decode()
+    subprocess.run([ROOT / "scripts" / "check-console", "--install"], check=True)
+    return (ROOT / "configs" / "console" / "node_modules" / "axe-core" / "axe.min.js").read_text(
+        encoding="utf-8"
+    )
 
 
 def check_rules(page: Any, axe: str, view: str) -> None:

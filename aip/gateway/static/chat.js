@@ -43,8 +43,9 @@ export function chatPage(app) {
   function show(sent = []) {
     open?.reading?.stop()
     const id = chosen()
-    const one = open = {id, found: null, sent, last: TURNS, isMissing: false, shown: null, attached: [], draft: sessionStorage.getItem(DRAFT + id) ?? ''}
+    open = {id, found: null, sent, last: TURNS, isMissing: false, shown: null, attached: [], draft: sessionStorage.getItem(DRAFT + id) ?? ''}
     if (!id) return
+    const one = open
     one.reading = keep(signal => read(one, signal), WAITING_EVERY_MS, error => {
       Object.assign(one, {isMissing: error.status === 404, found: null, sent: []})
       app.later(0)

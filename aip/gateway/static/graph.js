@@ -60,7 +60,9 @@ export function graph(drawing, run, chosen) {
   if (!boxes.length) return total ? html`<p class="dim pad">${count(total, 'task')}: too many different ones to draw.</p>` : nothing
   const where = new Map(boxes.flatMap(({tasks}, index) => tasks.map(name => [name, index])))
   const chain = new Set()
-  run.critical_path.forEach(({task}, index, all) => index && chain.add(`${where.get(all[index - 1].task)} ${where.get(task)}`))
+  run.critical_path.forEach(({task}, index, all) => {
+    if (index) chain.add(`${where.get(all[index - 1].task)} ${where.get(task)}`)
+  })
   const isCritical = ({from, to}) => chain.has(`${from} ${to}`)
   const width = Math.max(...boxes.map(({x}) => left(x))) + WIDTH
   const height = Math.max(...boxes.map(({y}) => y), ...lines.flatMap(({points}) => points.map(([, y]) => y))) * DOWN + HEIGHT

@@ -60,7 +60,7 @@ function build(tokens, parent) {
 }
 
 /** `{said, node}` for a text. Given that of an earlier drawing, its unchanged blocks stay, with their selection and focus. */
-export function markdown(said, {said: before, node = element('div', {className: 'answer'})} = {}) {
+export function markdown(said, {said: before = null, node = element('div', {className: 'answer'})} = {}) {
   if (said === before) return {said, node}
   const source = text(said.replaceAll('\r\n', '\n'))
   const tokens = source.length > CHARS_MAX ? [] : parser.parse(source, {})
@@ -69,7 +69,10 @@ export function markdown(said, {said: before, node = element('div', {className: 
   const isPlain = !all.length || all.length > TOKENS_MAX || all.some(one => one.level >= parser.options.maxNesting - 1)
   const blocks = isPlain ? [element('p', {className: 'plain', dir: 'auto', textContent: source})] : [...build(tokens, element('div')).childNodes]
   const old = [...node.childNodes]
-  blocks.forEach((block, at) => (old[at] ? old[at].isEqualNode(block) || old[at].replaceWith(block) : node.append(block)))
+  for (const [at, block] of blocks.entries()) {
+    if (!old[at]) node.append(block)
+    else if (!old[at].isEqualNode(block)) old[at].replaceWith(block)
+  }
   for (const gone of old.slice(blocks.length)) gone.remove()
   return {said, node}
 }
