@@ -1,17 +1,22 @@
-"""Requests for files: people upload and download theirs, and agents use those of the person whom they work for."""
+"""Requests for files: people upload and download theirs, agents use those of the person whom they work for, and the gateway
+opens those of a call for its approvers (`aip/gateway/inbox_routes.py`).
+"""
 
 from __future__ import annotations
 
 from aip.errors import NotFound
 from aip.file import File
+from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.conversations import conversation_owner
+from aip.runtime.guard.credential import person_of
 
 from ..base.process import only_clients
-from ..clients.broker import BrokerClient, Who
+from ..clients.broker import BrokerClient, Origin, Who
 from ..clients.client_cell import sender_of
 from ..ipc.request import handles
 from .files import PeopleFiles
+from .project import ProjectMessages
 from .store import MessageStore
 
 
@@ -31,15 +36,34 @@ class FileRequests:
         file = await self._store.project(who.tenant).files.get(sender_of(who.person), link)
         return file.name, file.data
 
+    @handles(BrokerClient.origin)
+    async def _origin(self, id: str, tenant: str) -> Origin:
+        only_clients("use the files of people")
+        project = self._store.find(id, tenant)
+        message = project.messages.get(id)[0]
+        person = person_of(message.credential) or self._store.guard.policy.credentials.owner
+        return {
+            "person": person,
+            "chat": _chat_of(project, sender_of(person), message.conversation, message.session),
+            "recipient": message.recipient,
+            "work": message.work_of,
+            "arguments": codec.decode(message.payload),
+        }
+
+    @handles(BrokerClient.open_file)
+    async def _open_file(self, who: Who, link: str, chat: str, as_text: bool) -> tuple[bytes, str, str]:
+        only_clients("use the files of people")
+        files, sender = self._store.project(who.tenant).files, sender_of(who.person)
+        file = await files.get(sender, link, chat)
+        return (b"", *await files.text(sender, file)) if as_text else (file.data, "", "")
+
     def _owner(self, work: Envelope) -> tuple[PeopleFiles, str, str]:
         claims = self._store.guard.policy.credentials.of(work).claims
         if not claims.person or claims.project != work.tenant:
             raise NotFound("this work is done for no person, so it has no files")
         project, sender = self._store.project(work.tenant), sender_of(claims.person)
-        chat = project.messages.chats.head(sender, dict(work.labels).get("conversation", ""))
-        # Messages and timers of a chat's agent have only its session.
-        is_sent = conversation_owner(work.conversation) and project.files.holds_any(sender, work.conversation)
-        return project.files, sender, chat.key if chat else work.conversation if is_sent else ""
+        conversation = dict(work.labels).get("conversation", "")
+        return project.files, sender, _chat_of(project, sender, conversation, work.conversation)
 
     @handles(BrokerClient.store_file)
     async def _store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
@@ -56,3 +80,11 @@ class FileRequests:
             files.hold(sender, "", [link])
         text, problem = await files.text(sender, file)
         return file.data if is_whole or not (text or problem) else b"", text, problem
+
+
+def _chat_of(project: ProjectMessages, sender: str, conversation: str, session: str) -> str:
+    """The key of the chat to whose files a piece of work is limited; "" outside chats."""
+    if chat := project.messages.chats.head(sender, conversation):
+        return chat.key
+    # Messages and timers of a chat's agent have only its session.
+    return session if conversation_owner(session) and project.files.holds_any(sender, session) else ""

@@ -63,6 +63,16 @@ class Who(NamedTuple):
     role: str
 
 
+class Origin(TypedDict):
+    """The person for whom a message is sent, the key of the chat whose files it reaches, and its work."""
+
+    person: str
+    chat: str
+    recipient: str
+    work: str
+    arguments: Any
+
+
 class Answer(msgspec.Struct, forbid_unknown_fields=True):
     """The answer to an interrupt of a turn."""
 
@@ -398,6 +408,13 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def download(self, who: Who, link: str) -> tuple[str, bytes]: ...
+
+    @idempotent
+    async def origin(self, id: str, tenant: str) -> Origin: ...
+
+    @idempotent
+    async def open_file(self, who: Who, link: str, chat: str, as_text: bool) -> tuple[bytes, str, str]:
+        """A file's bytes; or its text, and why it has none. With a `chat`, only among the files of that."""
 
     @idempotent
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None: ...

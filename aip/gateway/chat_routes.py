@@ -11,11 +11,12 @@ from starlette.responses import Response
 
 from ..client.chat import LISTED, TURNS
 from ..documents import FILE_BYTES_MAX
-from ..errors import UsageError
+from ..errors import NotFound, UsageError
 from ..file import SCHEME, File
 from ..projects import Role
 from .body import read_bytes
 from .chat import CallersChat
+from .inbox_routes import OCTETS, attachment, file_of_any_wait
 from .openapi import Operation, Parameter
 from .requests import (
     EVENTS,
@@ -32,7 +33,6 @@ from .requests import (
 )
 
 ONE = "/chat/conversations/{conversation}"
-OCTETS = "application/octet-stream"
 UPLOAD_S_MAX = 300.0
 NAME = Parameter("name", "The name of the file")
 Name = Annotated[str, Field(max_length=300)]
@@ -97,16 +97,14 @@ async def upload(request: Request) -> Response:
 
 
 async def download(request: Request) -> Response:
-    """Never as a page: its scripts would have the console's origin, and so its key."""
-    name = quote(request.query_params.get("name", ""), safe="")
-    file = await _chat(request).download(f"{SCHEME}{request.path_params['sha256']}/{name}")
-    headers = {
-        "Content-Disposition": f"attachment; filename*=UTF-8''{quote(file.name, safe='')}",
-        "Content-Security-Policy": "sandbox; default-src 'none'",
-        "X-Content-Type-Options": "nosniff",
-        "Cache-Control": "no-store",
-    }
-    return Response(file.data, headers=headers, media_type=OCTETS)
+    name, sha256 = quote(request.query_params.get("name", ""), safe=""), request.path_params["sha256"]
+    try:
+        file = await _chat(request).download(f"{SCHEME}{sha256}/{name}")
+    except NotFound:
+        if (linked := await file_of_any_wait(request, sha256)) is None:
+            raise
+        return linked
+    return attachment(file.name, file.data)
 
 
 async def events(request: Request) -> Response:
@@ -187,7 +185,13 @@ CHAT_ROUTES = [
         problems=["payload.invalid", "refused.chat_limit", "refused.quota"],
         status=201,
     ),
-    Operation("/chat/files/{sha256}", download, "A file of yours", parameters=[NAME], media_type=OCTETS),
+    Operation(
+        "/chat/files/{sha256}",
+        download,
+        "A file of yours, or of a call that waits for your approval",
+        parameters=[NAME],
+        media_type=OCTETS,
+    ),
     Operation(
         "/chat/conversations",
         conversations,

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 
 Shown = TypeVar("Shown", bound=Mapping[str, Any])
 
+_INBOX = tuple(("GET", f"/v1/inbox/{path}") for path in ("files/{sha256}", "context", "history", "receipt"))
 ALLOWED_TO_APPROVERS = (
+    *_INBOX,
     ("GET", "/v1/about"),
     ("GET", "/v1/approvals"),
     ("POST", "/v1/approvals/{work}/{approval}"),
@@ -32,6 +34,7 @@ ALLOWED_TO_APPROVERS = (
     ("DELETE", "/v1/console/session"),
 )
 ALLOWED = (
+    *_INBOX,
     ("GET", "/v1/about"),
     ("GET", "/v1/approvals"),
     ("POST", "/v1/approvals/{work}/{approval}"),

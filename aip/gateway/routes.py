@@ -35,6 +35,7 @@ from .body import read_bytes
 from .chat_routes import CHAT_ROUTES
 from .council_routes import COUNCIL_ROUTES
 from .disconnect import while_connected
+from .inbox_routes import INBOX_ROUTES
 from .message_routes import MESSAGE_ROUTES
 from .openapi import ANY_OBJECT, Operation, Parameter
 from .rate_limits import client_address
@@ -390,6 +391,7 @@ ROUTES = [
     *MESSAGE_ROUTES,
     *CHAT_ROUTES,
     *APPROVAL_ROUTES,
+    *INBOX_ROUTES,
     *TRANSCRIPT_ROUTES,
     *COUNCIL_ROUTES,
 ]

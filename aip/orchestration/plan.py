@@ -296,6 +296,7 @@ class Plan:
     triggers: tuple[dict[str, Any], ...] = ()
     refuses_ungoverned: bool = False
     repeated_tools: tuple[str, ...] | None = None  # `repeat_framework_tools`.
+    shows_approvers_steps: bool = False  # `approvers_see: steps`.
 
     @property
     def serves(self) -> tuple[str, ...]:

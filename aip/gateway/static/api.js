@@ -30,6 +30,10 @@ export async function signIn() {
   if (answer?.ok) localStorage.setItem(KEY, (await answer.json()).key)
 }
 
+/**
+ * @param {string} path
+ * @param {{method?: string, body?: any, signal?: AbortSignal, key?: string}} options
+ */
 export async function request(path, {method = 'GET', body, signal, key} = {}) {
   const headers = {Authorization: `Bearer ${localStorage.getItem(KEY) ?? ''}`, ...(key && {'Idempotency-Key': key})}
   let answer

@@ -3,6 +3,7 @@ import {html, nothing, render} from './lit-html-3.3.3.js'
 import {connection, get, post, signIn} from './api.js'
 import {chatPage} from './chat.js'
 import {correcting, field, fieldsOf, typedIn, valueOf} from './form.js'
+import {inboxPage} from './inbox.js'
 import {anonymous, comeBack, logIn, loginsPage, signOn, signOut} from './logins.js'
 import {amountOf, command, loginOf, person, text} from './parts.js'
 import {runPage} from './run.js'
@@ -11,12 +12,13 @@ import {servicesPage} from './services.js'
 import {spendingPage} from './spending.js'
 
 const DRAW_MS = 250 // Live changes are drawn four times a second at most. What a person does is drawn at once.
-const ROLES = ['user', 'viewer', 'operator', 'admin']
-// The pages of the bar at the top, by the parameter of their address. A key needs the `scope`, and one of the `roles`.
+const ROLES = ['approver', 'user', 'viewer', 'operator', 'admin']
+// The pages of the bar at the top, by the parameter of their address. A key needs a `scope`, and one of the `roles`.
 const PAGES = {
   runs: {label: 'Runs', open: runsPage, scope: 'runs', roles: ['viewer', 'operator', 'admin']},
   services: {label: 'Services', open: servicesPage, scope: 'runs', roles: ['viewer', 'operator', 'admin']},
   chat: {label: 'Chat', open: chatPage, scope: 'agents', roles: ['user', 'operator', 'admin']},
+  inbox: {label: 'Inbox', open: inboxPage, scope: ['runs', 'agents'], roles: ROLES},
   spending: {label: 'Spending', open: spendingPage, scope: 'status', roles: ['viewer', 'operator', 'admin']},
   logins: {label: 'Logins', open: loginsPage, scope: 'agents', roles: ['user', 'operator', 'admin']},
 }
@@ -56,7 +58,7 @@ const app = {
     route()
   },
   may: role => ROLES.indexOf(me?.role) >= ROLES.indexOf(role),
-  has: name => PAGES[name].roles.includes(me.role) && hasScope(PAGES[name].scope),
+  has: name => PAGES[name].roles.includes(me.role) && [PAGES[name].scope].flat().some(hasScope),
   /** Do something that may be refused, and say why it was. */
   async perform(work) {
     notice = null
@@ -154,7 +156,7 @@ const TOLD = {live: 'live', away: 'the platform does not answer; trying again'}
 
 function dialogView() {
   if (!dialog) return nothing
-  const {title, told, fields, button, bad, act, values} = dialog
+  const {title, told, body = nothing, fields, button, bad, act, values} = dialog
   const close = () => {
     document.querySelector('dialog')?.close() // This gives the focus back.
     dialog = null
@@ -169,7 +171,7 @@ function dialogView() {
     draw()
   }
   return html`<dialog aria-labelledby="asked" @close=${close}><form @submit=${submit} @change=${change}>
-    <h2 id="asked">${text(title)}</h2>${told ? html`<p class="dim">${text(told)}</p>` : nothing}
+    <h2 id="asked">${text(title)}</h2>${told ? html`<p class="dim">${text(told)}</p>` : nothing}${body}
     ${fields.filter(one => !one.when || one.when(values)).map(field)}${noticeView()}
     <div class="acts"><button class=${bad ? 'stop' : 'main'}>${button}</button>
       <button type="button" ?autofocus=${!fields.length} @click=${close}>Close</button></div></form></dialog>`
@@ -203,7 +205,8 @@ function view() {
   if (connection.state === 'out') return signedOut()
   if (!me) return connection.state === 'away' ? away() : nothing
   const mayStop = me.project === 'default' && app.may('admin') && hasScope('kill')
-  const names = Object.keys(PAGES).filter(name => app.has(name) && (name !== 'logins' || hasLogins || shown.name === name))
+  const isListed = {logins: hasLogins, inbox: me.role !== 'user'} // End users decide in their chats.
+  const names = Object.keys(PAGES).filter(name => app.has(name) && ((isListed[name] ?? true) || shown.name === name))
   const link = name => html`<a href=${name === 'runs' ? '/console' : `/console?${name}`}
     aria-current=${name === shown.name ? 'page' : 'false'}>${PAGES[name].label}</a>`
   return html`<a class="skip" href="#main">Skip to content</a>
@@ -222,7 +225,8 @@ function route() {
   const query = new URLSearchParams(location.search)
   const names = Object.keys(PAGES).filter(app.has)
   const run = app.has('runs') && query.get('run')
-  const name = run ? '' : names.find(one => query.has(one)) ?? names[0] ?? 'runs'
+  const isWanted = one => (query.get('approval') ? one === 'inbox' : query.has(one)) // A notification's link names only its item.
+  const name = run ? '' : names.find(isWanted) ?? names[0] ?? 'runs'
   const isNew = run ? run !== shown.run : name !== shown.name
   if (isNew) {
     page?.close()

@@ -102,8 +102,9 @@ export const exact = value => JSON.stringify(value, null, 2).replace(/(?!\n)[\p{
 export function question(gate, about, {mine, decide, answer, resolve, correct}) {
   // The second half of a double click would approve the row that has moved up.
   const asks = Boolean(gate.schema)
+  const details = gate.id && gate.since_s ? html` · <a href=${address({approval: gate.id}, 'inbox')}>Details</a>` : nothing
   return html`<section class="ask" aria-label="Question of ${text(gate.task || gate.message || gate.id)}">
-    <div><b>${text(loginOf(gate) ? gate.question.split(' Log in at ')[0] : gate.question)}</b><span class="dim">${about}</span></div>
+    <div><b>${text(loginOf(gate) ? gate.question.split(' Log in at ')[0] : gate.question)}</b><span class="dim">${about}${details}</span></div>
     ${!mine ? html`<span class="dim">waits for ${gate.approvers.map(person).join(', ') || (gate.message ? person(gate.requested_by) || 'its sender' : 'an operator')}</span>`
     : resolve ? html`<button @click=${() => resolve(true)}>It happened…</button><button @click=${() => resolve(false)}>It did not…</button>`
     : asks ? html`<button class="main" @click=${answer}>${loginOf(gate) ? 'Log in' : 'Answer…'}</button><button @click=${() => decide(false)}>Decline${loginOf(gate) ? '' : '…'}</button>`

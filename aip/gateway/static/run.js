@@ -50,7 +50,7 @@ export function runPage(app, id) {
 
   const budgets = keep(async signal => {
     if (state.run && ENDED.has(state.run.state)) return Infinity
-    state.budgets = (await get('/approvals?all=true', {signal})).filter(one => one.kind === 'budget' && one.run === id && one.status)
+    state.budgets = (await get('/approvals?all=true&kind=budget', {signal})).filter(one => one.kind === 'budget' && one.run === id && one.status)
     app.later()
   }, BUDGETS_EVERY_MS)
 

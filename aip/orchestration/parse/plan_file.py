@@ -126,6 +126,8 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     )
     if found.choice("ungoverned", v.UNGOVERNED) == "refuse":
         plan = replace(plan, refuses_ungoverned=True)
+    if found.choice("approvers_see", v.APPROVERS_SEE) == "steps":
+        plan = replace(plan, shows_approvers_steps=True)
     if "repeat_framework_tools" in found:
         tools = found.texts(
             "repeat_framework_tools", v.TOOL_PATTERN_FORM, "write names of tools, such as search or get_*"

@@ -103,6 +103,7 @@ def _plan() -> Schema:
         "tasks": _named(v.NAME_FORM, {"$ref": "#/$defs/task"}) | {"minProperties": 1},
         "finally": _named(v.NAME_FORM, {"$ref": "#/$defs/closing_task"}) | {"minProperties": 1},
         "untrusted": {"enum": ["approval", "deny"]},
+        "approvers_see": {"enum": list(v.APPROVERS_SEE)},
         "ungoverned": {"enum": list(v.UNGOVERNED)},
         "repeat_framework_tools": _texts(v.TOOL_PATTERN_FORM),
         "transcripts": {"anyOf": [{"enum": ["off", False]}, _text(DURATION_FORM)]},

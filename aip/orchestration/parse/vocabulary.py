@@ -35,6 +35,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "finally": "Tasks that run last, after success, failure and cancellation; not after a kill.",
         "transcripts": "How long transcripts are kept: 1m to 3660d, or off for no longer than their work; 30d if left out.",
         "untrusted": "approval or deny: the treatment of calls that write or send after a conversation has read outside text.",
+        "approvers_see": "call, or steps: approvers also read the request and the steps that led to a call; call if left out.",
         "ungoverned": "allow or refuse requests to vendors that no model of the plan answers; allow if left out.",
         "repeat_framework_tools": "The tools of frameworks that run again after a crash has cut them off; all if left out.",
         "outputs": "The results of the run: values with ${{ … }} over inputs, run and tasks.",
@@ -374,6 +375,7 @@ PRICE_USD_MAX = 10_000  # Per million tokens; a higher price is a mistake.
 SLOT_PRICE_USD_MAX = 10_000  # Of a slot and hour, likewise.
 TRANSCRIPTS = "aip.transcripts"  # The label with `transcripts`: "off", or whole seconds.
 TOOL_PATTERN_FORM = r"^[A-Za-z0-9_.*-]{1,128}$"
+APPROVERS_SEE = ("call", "steps")
 UNGOVERNED = ("allow", "refuse")
 UNTRUSTED = ("approval", "deny")
 TRANSCRIPTS_S_MIN, TRANSCRIPTS_S_MAX = 60.0, 3_660 * 86_400.0

@@ -16,8 +16,8 @@ def unpaid(ctx: aip.Context) -> list[Invoice]:
     return Books(ctx.data_dir).unpaid()
 
 
-@aip.capability(effect=True, approval=aip.Approval("role:admin", when="usd > 500"))
-def pay(number: str, usd: Decimal, ctx: aip.Context) -> str:
+@aip.capability(effect=True, approval=aip.Approval("role:approver", "role:admin", when="usd > 500"))
+def pay(number: str, usd: Decimal, ctx: aip.Context, document: aip.File | None = None) -> str:
     """Pay an invoice in full."""
     return "paid" if Books(ctx.data_dir).pay(number, usd) else "no unpaid invoice has this number and amount"
 
@@ -31,4 +31,7 @@ class Clerk(aip.LLMAgent):
     skills = "./skills"
 
     def instructions(self, ctx: aip.Context) -> str:
-        return f"You keep the accounts payable for {ctx.principal.id}. Today is {date.today()}."
+        return (
+            f"You keep the accounts payable for {ctx.principal.id}. Today is {date.today()}. "
+            "Give `pay` the file of the invoice as its `document`, so that the approver can read it."
+        )

@@ -1,0 +1,181 @@
+"""Past decisions and their receipts, read from the audit log.
+
+A person reads their own decisions, and an admin all of the project. Comments and corrections may quote a conversation, so only
+the person who wrote them reads them here. The log has no arguments.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable
+from functools import cache
+from typing import Any, TypedDict
+
+from aip.actors.records.run_spec import ownership
+
+from ..client.approvals import is_of_message
+from ..errors import NotFound, UsageError
+from ..governance.audit.entry_fields import detail_of, tenant_of, text_of
+from ..governance.audit.erasure import Disclosure
+from ..governance.audit.index import LIMIT_MAX, AuditIndex, Query
+from ..governance.audit.segments import log_path
+from ..governance.audit.signed_log import SignedLog, verifiers
+from ..governance.audit_export import receipt
+from ..governance.audit_export.receipt import DECIDED, VOID, Entry
+from ..ids import name_in_plan, plain_type
+from ..orchestration.run_tasks import APPROVAL_SUFFIX, QUESTION_SUFFIX
+from ..principals import is_same
+from ..projects import Role
+from ..settings import Home
+from .auth import Caller
+
+LISTED = 50
+LISTED_MAX = 500
+EXAMINED = 1_000  # Entries at a time.
+EXAMINED_MAX = 20_000  # A page ends after so many, whether or not it is full. Its cursor goes on there.
+OF_GATE = "run.decide"  # Also written for approvals of tasks, which have a better entry.
+RESOLVED, RESOLUTION_VOID = "effect.resolved", "effect.resolution_void"
+
+_CURSOR = re.compile(r"([0-9]{1,12}\.[0-9]{1,20})-([0-9]{1,18})\Z")
+_WORDS = {"approve": "approved", "deny": "denied"}
+
+
+class DecisionRow(TypedDict):
+    """`decision` is `approved`, `denied` or `expired`; of a `question` `answered` or `declined`; of a `doubt` `happened` or
+    `did not happen`."""
+
+    id: str
+    kind: str
+    decision: str
+    at_s: float
+    by: str
+    requested_by: str
+    agent: str
+    capability: str
+    rule: str
+    is_corrected: bool
+    correction: str
+    comment: str
+    has_receipt: bool
+
+
+class Decisions:
+    """Make one for each request. Its methods block."""
+
+    def __init__(self, home: Home, caller: Caller) -> None:
+        self._home = home
+        self._caller = caller
+        self._disclosed = Disclosure.of(home)
+        self._project_of_run = cache(self._project_of)
+
+    def page(self, limit: int, after: str, of_all: bool) -> tuple[list[DecisionRow], str]:
+        """Decisions, the newest first, and the cursor of the next page, if there may be one."""
+        if not 1 <= limit <= LISTED_MAX:
+            raise UsageError(f"a page has 1 to {LISTED_MAX} decisions, not {limit}")
+        place, rows = _place(after), dict[object, DecisionRow]()
+        with AuditIndex(self._home.audit) as index:
+            index.catch_up()
+            voids = index.search(Query(kinds=(VOID, RESOLUTION_VOID), limit=LIMIT_MAX)).entries
+            for _ in range(EXAMINED_MAX // EXAMINED):
+                until = math.nextafter(place[0], math.inf) if place[0] < math.inf else None
+                found = index.search(Query(kinds=(DECIDED, OF_GATE, RESOLVED), until=until, limit=EXAMINED))
+                for entry in found.entries:
+                    if (entry["at"], entry["index"]) >= place:
+                        continue
+                    if self._reads(entry, of_all) and not _is_void(entry, voids):
+                        if len(rows) == limit:
+                            return [*rows.values()], _cursor(place)
+                        row = self._row(entry)
+                        # After a crash an approval may have been decided again, and only that decision counts.
+                        rows.setdefault(row["id"] if row["has_receipt"] else entry["index"], row)
+                    place = entry["at"], entry["index"]
+                if found.complete:
+                    return [*rows.values()], ""
+        return [*rows.values()], _cursor(place)
+
+    def receipt(self, id: str) -> tuple[bytes, dict[str, Any]]:
+        """The file of a receipt, and the facts that it proves. Raises `NotFound`."""
+        with AuditIndex(self._home.audit) as index:
+            index.catch_up()
+            found = index.search(Query(subject=id.partition("/")[0], kind=DECIDED, limit=LIMIT_MAX)).entries
+        path = log_path(self._home.audit)
+        log = SignedLog(path)
+        signed = (one for one in found if one["index"] < log.size and self._reads(one, of_all=True))
+        if not any(self._row(one)["id"] == id for one in signed):
+            raise NotFound(
+                f"you have no receipt for {id[:120]!r}", hint="a new decision is signed within seconds"
+            )
+        data = receipt.make(log, id, self._disclosed)
+        return data, receipt.verify(data, verifiers(path))
+
+    def _reads(self, entry: Entry, of_all: bool) -> bool:
+        caller, work = self._caller, entry["subject"]
+        if not is_same(text_of(entry, "by"), caller.person) and not (of_all and caller.role is Role.ADMIN):
+            return False
+        if entry["kind"] == OF_GATE and APPROVAL_SUFFIX in text_of(entry, "task"):
+            return False
+        is_of_run = entry["kind"] != RESOLVED and not is_of_message(work)
+        if caller.scopes and ("runs" if is_of_run else "agents") not in caller.scopes:
+            return False
+        return (self._project_of_run(work) if is_of_run else tenant_of(entry)) == caller.project.tenant
+
+    def _project_of(self, run: str) -> str | None:
+        try:
+            return ownership(self._home, run).project
+        except NotFound:  # It was removed, and its entries name no project.
+            return None
+
+    def _row(self, entry: Entry) -> DecisionRow:
+        entry = self._disclosed(entry)
+        is_own, detail = is_same(text_of(entry, "by"), self._caller.person), detail_of(entry)
+        if entry["kind"] == RESOLVED:
+            id, kind, agent = text_of(entry, "doubt"), "doubt", entry["subject"]
+            decision = "happened" if detail.get("happened") else "did not happen"
+        elif entry["kind"] == OF_GATE:
+            id, agent = f"{entry['subject']}/{text_of(entry, 'task')}", ""
+            kind = "question" if QUESTION_SUFFIX in id else "approval"
+            yes, no = ("answered", "declined") if kind == "question" else ("approved", "denied")
+            decision = yes if detail.get("approve") else no
+        else:
+            name = text_of(entry, "task") or text_of(entry, "digest") or entry["index"]
+            id, kind, agent = f"{entry['subject']}/{name}", "approval", text_of(entry, "agent")
+            decision = _WORDS.get(text_of(entry, "decision"), text_of(entry, "decision"))
+        return {
+            "id": id,
+            "kind": kind,
+            "decision": decision,
+            "at_s": entry["at"],
+            "by": text_of(entry, "by"),
+            "requested_by": text_of(entry, "person"),
+            "agent": (name_in_plan(agent) or plain_type(agent)).partition("/")[0],
+            "capability": text_of(entry, "capability") or text_of(entry, "effect") or text_of(entry, "task"),
+            "rule": text_of(entry, "rule"),
+            "is_corrected": bool(detail.get("is_corrected")),
+            "correction": text_of(entry, "correction") if is_own else "",
+            "comment": text_of(entry, "comment") if is_own else "",
+            "has_receipt": entry["kind"] == DECIDED,
+        }
+
+
+def _is_void(decision: Entry, voids: Iterable[Entry]) -> bool:
+    """Whether the work had ended while the decision was entered."""
+
+    def about(entry: Entry) -> tuple[Any, ...]:
+        return entry["subject"], *map(detail_of(entry).get, ("approvals", "doubt", "by"))
+
+    return any(one["index"] > decision["index"] and about(one) == about(decision) for one in voids)
+
+
+def _cursor(place: tuple[float, int]) -> str:
+    return f"{float(place[0])!r}-{place[1]}"
+
+
+def _place(cursor: str) -> tuple[float, int]:
+    if not cursor:
+        return math.inf, 0
+    if not (found := _CURSOR.match(cursor)):
+        raise UsageError(
+            f"not a place in the list of decisions: {cursor[:80]!r}", hint="use the header AIP-Next"
+        )
+    return float(found[1]), int(found[2])

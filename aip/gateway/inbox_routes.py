@@ -1,0 +1,178 @@
+"""The inbox over HTTP: the files and steps behind a wait (`approval_routes.py` lists and decides), past decisions, and receipts.
+
+A file opens only while a wait that the caller may decide links to it in its arguments. It is looked up as the waiting call would
+look it up, among the files of its person and conversation, so a link that a model has made up opens nothing else. Any other
+request gets the answer for a wait that does not exist.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from urllib.parse import quote
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from aip.actors.clients.broker import Who
+from aip.actors.ipc.platform_keys import credentials_of
+from aip.actors.records.run_spec import read_spec, submitter_of
+
+from ..client.approvals import not_waiting
+from ..errors import NotFound, UsageError
+from ..file import File, links_in
+from ..results.approvals import ApprovalRow
+from ..runtime.guard.waiting import WaitQuery
+from ..settings import Home
+from . import approval_context
+from .auth import Caller
+from .decisions import LISTED, LISTED_MAX, Decisions
+from .openapi import Operation, Parameter
+from .requests import bool_parameter, caller_of, int_parameter, json_response, service_of
+
+OCTETS = "application/octet-stream"
+TEXT_CHARS_MAX = 100_000  # Of a file's text in a page.
+SEARCHED_MAX = 1_000  # Waits that are searched for a file, if the request names none.
+ID = Parameter("id", "The id of the wait, as `/approvals` lists it")
+
+
+def attachment(name: str, data: bytes) -> Response:
+    """Never as a page: its scripts would have the console's origin, and so its key."""
+    headers = {
+        "Content-Disposition": f"attachment; filename*=UTF-8''{quote(name, safe='')}",
+        "Content-Security-Policy": "sandbox; default-src 'none'",
+        "X-Content-Type-Options": "nosniff",
+        "Cache-Control": "no-store",
+    }
+    return Response(data, headers=headers, media_type=OCTETS)
+
+
+def _caller(request: Request) -> Caller:
+    """Every role has an inbox. A key needs one of the two scopes that list waits."""
+    caller: Caller = request.state.caller
+    return caller_of(request, "agents" if "agents" in caller.scopes else "runs", caller.role)
+
+
+def _id(request: Request) -> str:
+    if not (id := request.query_params.get("id", "")):
+        raise UsageError("the parameter `id` is missing", hint="GET /v1/approvals lists the ids")
+    return id
+
+
+async def _own_wait(request: Request) -> ApprovalRow:
+    found = await service_of(request).waits(_caller(request), WaitQuery(id=(id := _id(request))))
+    if (wait := next((one for one in found["rows"] if one["id"] == id), None)) is None:
+        raise not_waiting(id)
+    return wait
+
+
+def _linked(wait: ApprovalRow, sha256: str) -> File | None:
+    return next((one for one in links_in(" ".join(wait["files"])) if one.sha256 == sha256), None)
+
+
+def _person_of_run(home: Home, run: str) -> str:
+    submitter = submitter_of(home, read_spec(home, run))
+    return submitter.person if submitter else credentials_of(home).owner
+
+
+async def _open(request: Request, wait: ApprovalRow, link: File, as_text: bool) -> tuple[bytes, str, str]:
+    service, tenant = service_of(request), request.state.caller.project.tenant
+    if wait["message"]:
+        origin = await service.cell.broker.origin(wait["message"], tenant)
+        person, chat = origin["person"], origin["chat"]
+    elif wait["task"]:
+        person, chat = await asyncio.to_thread(_person_of_run, service.home, wait["run"]), ""
+    else:
+        raise NotFound(f"no work waits for {wait['id']}, so its files cannot be opened")
+    try:
+        return await service.cell.broker.open_file(Who(tenant, person, ""), link.link, chat, as_text)
+    except NotFound:
+        raise NotFound(
+            f"the call links to {link.name!r}, but its work has no such file",
+            hint="deny it, and ask for the file again",
+        ) from None
+
+
+async def file(request: Request) -> Response:
+    wait, as_text = await _own_wait(request), bool_parameter(request, "text")
+    if (link := _linked(wait, request.path_params["sha256"])) is None:
+        raise NotFound(f"the arguments of {wait['id']} link to no such file", hint="see its `files`")
+    data, text, problem = await _open(request, wait, link, as_text)
+    if not as_text:
+        return attachment(link.name, data)
+    shown = {"name": link.name, "text": text[:TEXT_CHARS_MAX], "is_cut": len(text) > TEXT_CHARS_MAX}
+    return json_response({**shown, "problem": problem})
+
+
+async def file_of_any_wait(request: Request, sha256: str) -> Response | None:
+    """A file that one of the caller's oldest waits links to; None if none does."""
+    query = WaitQuery(kinds=("approval",), limit=SEARCHED_MAX)
+    for wait in (await service_of(request).waits(_caller(request), query))["rows"]:
+        if link := _linked(wait, sha256):
+            return attachment(link.name, (await _open(request, wait, link, as_text=False))[0])
+    return None
+
+
+async def context(request: Request) -> Response:
+    service, caller, wait = service_of(request), _caller(request), await _own_wait(request)
+    place = service.home, caller.project.tenant
+    if wait["kind"] != "approval":
+        return json_response(approval_context.HIDDEN)
+    if not wait["message"]:
+        return json_response(await asyncio.to_thread(approval_context.of_task, *place, wait))
+    origin = await service.cell.broker.origin(wait["message"], caller.project.tenant)
+    runs = await service.unfinished_runs(caller)
+    return json_response(await asyncio.to_thread(approval_context.of_message, *place, origin, runs))
+
+
+async def history(request: Request) -> Response:
+    decisions, limit = (
+        Decisions(service_of(request).home, _caller(request)),
+        int_parameter(request, "limit", LISTED),
+    )
+    after, of_all = request.query_params.get("after", ""), bool_parameter(request, "all")
+    rows, cursor = await asyncio.to_thread(decisions.page, limit, after, of_all)
+    response = json_response(rows)
+    if cursor:
+        response.headers["AIP-Next"] = cursor
+    return response
+
+
+async def receipt(request: Request) -> Response:
+    decisions = Decisions(service_of(request).home, _caller(request))
+    data, proved = await asyncio.to_thread(decisions.receipt, _id(request))
+    return attachment("approval.receipt", data) if bool_parameter(request, "file") else json_response(proved)
+
+
+INBOX_ROUTES = [
+    Operation(
+        "/inbox/files/{sha256}",
+        file,
+        "A file that the arguments of a wait link to, if you may decide it",
+        parameters=[ID, Parameter("text", "`true`: its text as agents read it, in JSON", "boolean")],
+        media_type=OCTETS,
+    ),
+    Operation(
+        "/inbox/context",
+        context,
+        "The request and the steps that led to an approval that you may decide, if its plan shows them",
+        parameters=[ID],
+        problems=["user.not_found"],
+    ),
+    Operation(
+        "/inbox/history",
+        history,
+        "Your decisions, the newest first",
+        parameters=[
+            Parameter("all", "`true`: for an admin, all of the project", "boolean"),
+            Parameter("limit", f"The most to return, up to {LISTED_MAX}; {LISTED} without it", "integer"),
+            Parameter("after", "The header `AIP-Next` of the page before"),
+        ],
+    ),
+    Operation(
+        "/inbox/receipt",
+        receipt,
+        "What the signed audit log proves about an approval that you have decided",
+        parameters=[ID, Parameter("file", "`true`: the proofs, for `aip audit verify-export`", "boolean")],
+        problems=["user.not_found"],
+    ),
+]

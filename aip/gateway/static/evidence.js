@@ -1,0 +1,109 @@
+// What an approver reads beside a call: the files in its arguments, and the steps that led to it.
+import {html, nothing} from './lit-html-3.3.3.js'
+import {download, get, request} from './api.js'
+import {count, text} from './parts.js'
+
+/**
+ * @typedef {{name: string, path: string, isOpen?: boolean, shown?: unknown}} LinkedFile
+ * @typedef {{kind: string, agent: string, name: string, state: string, arguments: string, result: string}} Step
+ * @typedef {{is_shown: boolean, request: string, steps: Step[], steps_total: number, has_transcript: boolean}} Context
+ */
+
+const LINK = /aip-file:([0-9a-f]{64})(?:\/([\w.~%-]*))?/
+const PICTURE_PIXELS_MAX = 1_600 // Of its width.
+
+/** @param {string} name */
+function decoded(name) {
+  try {
+    return decodeURIComponent(name)
+  } catch {
+    return name
+  }
+}
+
+/**
+ * A picture as pixels. A file never becomes a page or an address, where its scripts would have the console's key.
+ * @param {Blob} blob
+ * @param {string} name
+ */
+async function pictureOf(blob, name) {
+  const bitmap = await createImageBitmap(blob)
+  const scale = Math.min(1, PICTURE_PIXELS_MAX / bitmap.width)
+  const canvas = Object.assign(document.createElement('canvas'), {width: bitmap.width * scale, height: bitmap.height * scale})
+  canvas.setAttribute('role', 'img')
+  canvas.setAttribute('aria-label', text(name))
+  canvas.getContext('2d')?.drawImage(bitmap, 0, 0, canvas.width, canvas.height)
+  return canvas
+}
+
+/**
+ * The files that the arguments of a wait link to. The first is open from the start.
+ * @param {any} app
+ * @param {import('./wait.js').Wait} wait
+ */
+export function filesOf(app, wait) {
+  /** @type {LinkedFile[]} */
+  const files = wait.files.map(link => {
+    const [, sha256, name] = LINK.exec(link) ?? []
+    return {name: decoded(name || 'file'), path: `/inbox/files/${sha256}?${new URLSearchParams({id: wait.id})}`}
+  })
+
+  /** @param {LinkedFile} file */
+  async function contentOf(file) {
+    const found = await get(`${file.path}&text=true`)
+    if (found.problem) throw Error(found.problem)
+    if (!found.text) return pictureOf(await (await request(file.path)).blob(), file.name)
+    return html`<pre tabindex="0" role="group" aria-label="Text of ${text(file.name)}">${text(found.text)}</pre>
+      <p class="note">${found.is_cut ? 'The beginning of its text' : 'Its text'}, as agents read it. The file itself may look different.</p>`
+  }
+
+  /** @param {LinkedFile} file */
+  async function toggle(file) {
+    file.isOpen = !file.isOpen
+    file.shown = html`<p class="note">Reading…</p>`
+    if (file.isOpen) file.shown = await contentOf(file).catch(error => html`<p class="problem">It cannot be shown: ${text(error.message)}</p>`)
+    app.draw()
+  }
+
+  if (wait.mine && files.length) toggle(files[0])
+  /** @param {LinkedFile} file */
+  const row = file => html`<li><div class="acts"><b>${text(file.name)}</b>${wait.mine ? html`
+    <button aria-expanded=${Boolean(file.isOpen)} aria-label="${file.isOpen ? 'Hide' : 'Read'} ${text(file.name)}"
+      @click=${() => { toggle(file); app.draw() }}>${file.isOpen ? 'Hide' : 'Read'}</button>
+    <button aria-label="Download ${text(file.name)}"
+      @click=${() => app.perform(() => download(file.path, text(file.name)))}>Download</button>` : nothing}</div>
+    ${file.isOpen ? file.shown : nothing}</li>`
+  return () => (files.length ? html`<h3>Files</h3><ul class="linked">${files.map(row)}</ul>` : nothing)
+}
+
+/**
+ * The request and the steps before a wait, if its plan shows them.
+ * @param {any} app
+ * @param {string} id
+ */
+export function contextOf(app, id) {
+  /** @type {Context | null} */
+  let found = null
+  let problem = ''
+  get(`/inbox/context?${new URLSearchParams({id})}`)
+    .then(one => { found = one }, error => { problem = error.message })
+    .then(app.draw)
+
+  /** @param {Step} one */
+  const step = one => (one.kind === 'model'
+    ? html`<li><small>${text(one.agent)} said</small><p class="value">${text(one.result)}</p></li>`
+    : html`<li><details><summary><b>${text(one.name)}</b> <span class="dim">${text(one.state)}</span></summary>
+      ${one.arguments ? html`<small>With</small><p class="value json">${text(one.arguments)}</p>` : nothing}
+      ${one.result ? html`<small>Result</small><p class="value json">${text(one.result)}</p>` : nothing}</details></li>`)
+
+  return () => {
+    if (problem) return html`<p class="problem">The steps before it cannot be read: ${text(problem)}</p>`
+    if (!found?.is_shown) return nothing
+    const left = found.steps_total - found.steps.length
+    const asked = found.request.replace(/\[([^[\]\n]*)\]\(aip-file:[^)]*\)/g, '(file $1)')
+    return html`${asked ? html`<h3>The request</h3><p class="value request">${text(asked)}</p>` : nothing}
+      <details class="before"><summary>Steps that led here <span class="dim">${found.steps_total}</span></summary>${left ? html`<p class="note">Without ${count(left, 'earlier step')}.</p>` : nothing}
+      ${found.steps.length ? html`<ol class="trail">${found.steps.map(step)}</ol>` : nothing}
+      ${found.has_transcript ? nothing : html`<p class="note">No record of an agent's own steps was found.</p>`}</details>`
+  }
+}

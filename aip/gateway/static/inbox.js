@@ -1,0 +1,211 @@
+// The inbox: a page of what waits for a person, or of their past decisions, and one item beside it.
+import {html, nothing} from './lit-html-3.3.3.js'
+import {exactly, keep, request} from './api.js'
+import {argumentsView, inBrief} from './arguments.js'
+import {capital, decisionRow} from './decisions.js'
+import {address, count, icon, joined, moment, number, text} from './parts.js'
+import {agentOf, askerOf, decide, kindOf, titleOf, waitPane} from './wait.js'
+
+/**
+ * @typedef {import('./wait.js').Wait} Wait
+ * @typedef {{wait: Wait, problem: string}} Outcome
+ */
+
+const PAGE = 50
+const EVERY_MS = 3_000
+const HISTORY_EVERY_MS = 15_000
+const KINDS = {
+  '': 'All kinds', approval: 'Approvals', question: 'Questions', login: 'Logins', doubt: 'Effects in doubt', budget: 'Budgets',
+  'failed,stalled': 'Failed work', event: 'Outside events',
+}
+
+const query = () => new URLSearchParams(location.search)
+
+/** The request for the list that the address shows. */
+function listPath() {
+  const [asked, wanted] = [query(), new URLSearchParams({limit: String(PAGE)})]
+  const isHistory = asked.has('history')
+  for (const name of isHistory ? ['all', 'after'] : ['all', 'after', 'kind', 'agent']) {
+    if (asked.get(name)) wanted.set(name, asked.get(name) ?? '')
+  }
+  if (asked.get('kind') === 'event') wanted.set('all', 'true') // Events are nobody's to decide.
+  return isHistory ? `/inbox/history?${wanted}` : `/approvals?${wanted}&failed=${!asked.get('kind')}`
+}
+
+/** @type {(changes: Record<string, string>) => string} */
+const inboxAddress = changes => address(changes, query().has('inbox') ? location.search : `inbox&${query()}`)
+
+/** @type {(row: Wait) => boolean} */
+const isPickable = row => row.mine && row.kind === 'approval'
+
+/** @param {any} app */
+export function inboxPage(app) {
+  /** @type {{path: string, rows: any[], total: number, next: string}} */
+  let list = {path: '', rows: [], total: 0, next: ''}
+  let problem = ''
+  /** @type {Set<string>} */
+  const picked = new Set()
+  /** @type {{words: string, outcomes: Outcome[]} | null} */
+  let several = null
+  /** @type {ReturnType<typeof waitPane> | null} */
+  let pane = null
+
+  const reading = keep(async (/** @type {AbortSignal} */ signal) => {
+    const path = listPath()
+    try {
+      const answer = await request(path, {signal})
+      const rows = exactly(await answer.text())
+      list = {path, rows, total: Number(answer.headers.get('AIP-Total')), next: answer.headers.get('AIP-Next') ?? ''}
+      problem = ''
+    } catch (/** @type {any} */ error) {
+      if (!error.status || error.status === 401) throw error
+      problem = capital(error.message)
+    }
+    app.later(0)
+    return query().has('history') ? HISTORY_EVERY_MS : EVERY_MS
+  }, EVERY_MS)
+
+  /** @returns {any[]} */
+  const rows = () => (list.path === listPath() ? list.rows : [])
+  /** @returns {Wait[]} */
+  const chosen = () => rows().filter(one => picked.has(one.id) && isPickable(one))
+
+  function onward() {
+    const next = rows().find(one => one.mine && one.id !== pane?.id)
+    return next ? html`<p><a class="button" href=${inboxAddress({approval: next.id})}>Open the next</a></p>` : nothing
+  }
+
+  function open() {
+    const id = query().get('approval') ?? ''
+    if (id === (pane?.id ?? '')) return
+    pane?.close()
+    pane = id ? waitPane(app, id, reading.now, onward) : null
+    scrollTo(0, 0)
+  }
+
+  /**
+   * Ask once more, with every call in full, and then decide each by itself.
+   * @param {boolean} approve
+   */
+  function decideChosen(approve) {
+    const [waits, verb] = [chosen(), approve ? 'Approve' : 'Deny']
+    /** @param {Wait} one */
+    const call = one => html`<li><b>${text(titleOf(one))}</b> <small>${joined([askerOf(one) && `from ${askerOf(one)}`, one.rule])}</small>
+      ${one.capability ? html`<p class="note">${text(one.question)}</p>` : nothing}${one.arguments === null ? nothing : argumentsView(one.arguments)}</li>`
+    let isBegun = false
+    app.ask({
+      title: `${verb} ${count(waits.length, 'request')}`, button: `${verb} ${number(waits.length)}`, bad: !approve,
+      body: html`<ol class="several" tabindex="0" autofocus aria-label="Requests">${waits.map(call)}</ol>`,
+      fields: [{name: 'comment', label: 'Comment, which the agents read'}],
+      /** @param {{comment: string}} typed */
+      async act({comment}) {
+        if (isBegun) throw Error('The decisions are being sent')
+        isBegun = true
+        const outcomes = []
+        for (const wait of waits) outcomes.push({wait, problem: await decide(wait.id, {approve, comment}).then(() => '', error => error.message)})
+        several = {words: approve ? 'approved' : 'denied', outcomes}
+        picked.clear()
+        app.go(inboxAddress({approval: ''}))
+      },
+    })
+  }
+
+  function severalView() {
+    if (!several) return nothing
+    const failed = several.outcomes.filter(one => one.problem)
+    const done = several.outcomes.filter(one => !one.problem)
+    /** @param {Outcome} outcome */
+    const line = ({wait, problem: why}) => html`<li>${icon(why ? 'failed' : 'succeeded')}<a href=${inboxAddress({approval: wait.id})}>${text(titleOf(wait))}</a>
+      <span class=${why ? 'problem' : 'dim'}>${text(why || inBrief(wait.arguments))}</span></li>`
+    const close = () => {
+      several = null
+      app.draw()
+    }
+    return html`<section class="card outcomes" role="status"><div class="acts"><h2>${count(done.length, 'request')} ${several.words}${
+      failed.length ? `, ${number(failed.length)} not` : ''}</h2><button class="quiet" @click=${close}>Close</button></div>
+      <ul>${[...failed, ...done].map(line)}</ul>${done.length ? html`<p class="note">A call's link opens its receipt.</p>` : nothing}</section>`
+  }
+
+  /** @type {(ids: string[]) => (event: Event) => void} */
+  const pick = ids => event => {
+    for (const id of ids) picked[/** @type {HTMLInputElement} */ (event.target).checked ? 'add' : 'delete'](id)
+    app.draw()
+  }
+
+  /** @param {Wait} one */
+  function waitRow(one) {
+    const brief = text(one.failure ? one.failure.cause : inBrief(one.arguments))
+    const about = [kindOf(one), agentOf(one) || one.plan, askerOf(one) && `from ${askerOf(one)}`, moment(one.since_s)]
+    return html`<li>${isPickable(one) ? html`<label class="pick"><input type="checkbox" id="pick-${one.id}" .checked=${picked.has(one.id)}
+        aria-label="Select ${text(titleOf(one))} ${brief}" @change=${pick([one.id])}></label>` : html`<span class="pick"></span>`}
+      <a id="wait-${one.id}" href=${inboxAddress({approval: one.id})} aria-current=${one.id === pane?.id}><b>${text(titleOf(one))}</b>
+        ${brief ? html`<span class="brief">${brief}</span>` : nothing}
+        <small>${joined([...about, !one.mine && one.kind !== 'event' && 'for others'])}</small></a></li>`
+  }
+
+  /** @type {(name: string, value: string) => void} */
+  const filter = (name, value) => app.go(inboxAddress({[name]: value, after: ''}), {replace: true})
+
+  /** @param {URLSearchParams} asked */
+  function filters(asked) {
+    /** @type {(event: Event) => HTMLInputElement} */
+    const control = event => /** @type {HTMLInputElement} */ (event.target)
+    const isHistory = asked.has('history')
+    const others = html`<label class="check"><input type="checkbox" .checked=${Boolean(asked.get('all'))}
+      @change=${(/** @type {Event} */ event) => filter('all', control(event).checked ? 'true' : '')}>Also those of others</label>`
+    if (isHistory) return app.may('admin') ? html`<div class="tools">${others}</div>` : nothing
+    return html`<div class="tools"><select aria-label="Kind" @change=${(/** @type {Event} */ event) => filter('kind', control(event).value)}>${
+      Object.entries(KINDS).map(([value, name]) => html`<option value=${value} .selected=${(asked.get('kind') ?? '') === value}>${name}</option>`)}</select>
+      <input id="search" aria-label="Agent" placeholder="Any agent" autocapitalize="off" .value=${asked.get('agent') ?? ''}
+        @change=${(/** @type {Event} */ event) => filter('agent', control(event).value.trim())}>${app.may('viewer') ? others : nothing}</div>`
+  }
+
+  function picking() {
+    const [ids, some] = [rows().filter(isPickable).map(one => one.id), chosen().length]
+    if (ids.length < 2 && !some) return nothing
+    return html`<div class="tools picking"><label class="check"><input type="checkbox" .checked=${some === ids.length}
+        .indeterminate=${some > 0 && some < ids.length} @change=${pick(ids)}>${some ? `${some} selected` : 'Select all on this page'}</label>
+      ${some ? html`<button class="main" @click=${() => decideChosen(true)}>Approve…</button>
+        <button class="stop" @click=${() => decideChosen(false)}>Deny…</button>` : nothing}</div>`
+  }
+
+  /** @param {URLSearchParams} asked */
+  function listView(asked) {
+    if (problem) return html`<p class="empty">${text(problem)}</p>`
+    if (list.path !== listPath()) return html`<p class="empty">Reading…</p>`
+    const isHistory = asked.has('history')
+    const isNarrowed = list.next || ['kind', 'agent', 'after'].some(name => asked.get(name))
+    const none = isNarrowed ? 'Nothing here matches.' : isHistory ? 'No decisions yet.' : 'Nothing waits for you.'
+    return html`${isHistory ? nothing : picking()}${list.rows.length
+      ? html`<ul class="items">${list.rows.map(one => (isHistory ? decisionRow(one, pane?.id ?? '') : waitRow(one)))}</ul>` : html`<p class="empty">${none}</p>`}
+      ${list.next || asked.get('after') ? html`<nav class="pages" aria-label="Pages">
+        ${asked.get('after') ? html`<a href=${inboxAddress({after: ''})}>First page</a>` : nothing}
+        ${list.next ? html`<a href=${inboxAddress({after: list.next})}>Next page</a>` : nothing}</nav>` : nothing}`
+  }
+
+  const total = () => (query().has('history') || list.path !== listPath() ? 0 : list.total)
+
+  open()
+  return {
+    title: () => (total() ? `(${number(total())}) Inbox` : 'Inbox'),
+    view() {
+      const asked = query()
+      const isHistory = asked.has('history')
+      return html`<main id="main" class="column inbox ${pane ? 'opened' : ''}"><header class="top"><h1>Inbox</h1>
+          <nav class="tabs" aria-label="Inbox"><a href="/console?inbox" aria-current=${!isHistory}>Waiting${total() ? ` (${number(total())})` : ''}</a>
+            <a href="/console?inbox&history" aria-current=${isHistory}>History</a></nav></header>
+        ${pane ? nothing : severalView()}
+        <div class="panes"><section class="card list" aria-label=${isHistory ? 'History' : 'Waiting'}>${filters(asked)}${listView(asked)}</section>
+          ${pane ? html`<article class="card item" aria-label="Item"><a class="back" href=${inboxAddress({approval: ''})}>← Back to the list</a>
+            ${pane.view()}</article>` : nothing}</div></main>`
+    },
+    moved() {
+      open()
+      reading.now()
+    },
+    close() {
+      reading.stop()
+      pane?.close()
+    },
+  }
+}

@@ -1,0 +1,292 @@
+"""The inbox in a browser as wide as a phone, on examples/payables. `test_ray_inbox.py` has the same rights without a browser."""
+
+# ruff: noqa: F811
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+from ray_kit import until
+from test_ray_console import CHROMIUM, HOSTILE, pytestmark, sync_api  # noqa: F401
+from test_ray_inbox import ASKED, INVOICE, Payables, folder, payables, people  # noqa: F401
+
+import aip
+from aip import secret
+from aip.projects import Role
+from aip.settings import Home
+
+sys.path.append(str(Path(__file__).parents[1] / "gateway"))
+from test_console_pages import PHONE, WIDE, axe, check_rules  # noqa: F401
+
+expect = sync_api.expect
+OFFICE = """
+from typing import Literal
+
+import pydantic
+
+import aip
+
+class Address(pydantic.BaseModel):
+    street: str
+    floor: int | None = None
+
+class Office(aip.Agent):
+    @aip.capability(approval=aip.Approval("role:admin", question="Send this parcel?"))
+    def ship(
+        self, to: Address, speed: Literal["slow", "express"], insured: bool, items: list[str], order: int, note: str,
+        label: aip.File,
+    ) -> list:
+        "Send a parcel at the company's expense."
+        return [to.street, to.floor, speed, insured, items, order, note, label.text()]
+
+    @aip.capability(durable=True)
+    async def seat(self, ctx: aip.Context) -> int:
+        return await ctx.question("Which table?", int)
+
+    @aip.capability(effect=True)
+    def wire(self, to: str) -> None:
+        raise TimeoutError(to)
+
+    @aip.capability
+    def book(self) -> None:
+        raise aip.errors.UsageError("the ledger is closed")
+
+    @aip.capability(cost={"tokens": 8})
+    def spend(self) -> None: ...
+"""
+PARCEL = {
+    "to": {"street": "1 Mill Lane"},
+    "speed": "express",
+    "insured": False,
+    "items": ["lamp"],
+    "order": 2**60 + 1,
+    "note": "ring\u200b twice",
+    "label": aip.File("label.txt", "Fragile").model_dump(),
+}
+
+
+def outside(work: Callable[..., Any], *arguments: Any) -> Any:
+    """Playwright has this thread's event loop."""
+    with ThreadPoolExecutor() as other:
+        return other.submit(work, *arguments).result()
+
+
+@pytest.fixture(scope="module")
+def opened(payables: Payables) -> Iterator[Callable[..., Any]]:
+    """Opens an address in a new browser, and then signs a person in from another tab."""
+    strays: list[str] = []
+
+    def open_as(person: Any, address: str, **options: Any) -> Any:
+        context = browser.new_context(**{"viewport": PHONE, **options})
+        context.set_default_timeout(60_000)
+        page = context.new_page()
+        page.on("console", lambda said: strays.append(said.text) if "Policy" in said.text else None)
+        page.on("pageerror", lambda error: strays.append(str(error)))
+        page.on("dialog", lambda dialog: strays.append(dialog.message))
+        page.goto(str(person.http.base_url.join(address)))
+        expect(page.get_by_role("heading", name="Signed out")).to_be_visible()
+        code, other = person.http.post("/v1/console/codes").json()["code"], context.new_page()
+        other.goto(str(person.http.base_url.join(f"/console#code={code}")))
+        expect(page.get_by_role("button", name="Sign out")).to_be_visible()
+        other.close()
+        return page
+
+    with sync_api.sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, chromium_sandbox=os.getuid() != 0)
+        expect.set_options(timeout=60_000)
+        yield open_as
+        browser.close()
+    assert strays == []
+
+
+@pytest.fixture
+def heard(home: Home, payables: Payables) -> Iterator[list[dict[str, Any]]]:
+    """The data of the notifications that a webhook gets."""
+    found: list[dict[str, Any]] = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            found.append(json.loads(self.rfile.read(int(self.headers["content-length"])))["data"])
+            self.send_response(204)
+            self.end_headers()
+
+    server, file = HTTPServer(("127.0.0.1", 0), Handler), home.root / "aip.yaml"
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    secret.keep_in_file("INBOX_HOOK", "a shared secret of twenty-four bytes", home)
+    webhook = {"url": f"http://127.0.0.1:{server.server_port}", "secret": "secret:INBOX_HOOK"}
+    receivers = {"finance": {"webhook": webhook, "events": ["approval"], "per_minute": 1_000}}
+    notify, before = (
+        {"console_url": str(payables.manager.http.base_url), "receivers": receivers},
+        file.read_text(),
+    )
+    file.write_text(f"{before}\nnotify: {json.dumps(notify)}\n")
+    yield found
+    file.write_text(before)
+    server.shutdown()
+    server.server_close()
+
+
+def test_a_manager_follows_a_notification_reads_the_invoice_corrects_and_approves(
+    payables: Payables, people: Any, opened: Any, heard: list[dict[str, Any]]
+) -> None:
+    row = outside(payables.ask, f"{ASKED} {HOSTILE}")
+    (link,) = until(lambda: [one["link"] for one in heard if one.get("id") == row["id"]])
+
+    for role in (Role.USER, Role.OPERATOR):
+        third = opened(outside(people, "otto", role), link)
+        expect(third.get_by_role("heading", name="This no longer waits")).to_be_visible()
+        assert not any(word in third.content() for word in ("A17", "cleo", "invoice.pdf"))
+        third.context.close()
+
+    page = opened(payables.manager, link)
+    item = page.get_by_role("article")
+    for words in ("cleo", "Pay an invoice in full.", ASKED, "<img src=x onerror=alert(1)>", "Total 800 USD"):
+        expect(item).to_contain_text(words)
+    assert page.get_by_role("navigation", name="Console").get_by_role("link").all_inner_texts() == ["aip"]
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    with page.expect_download() as download:
+        item.get_by_role("button", name="Download invoice.pdf").click()
+    assert Path(download.value.path()).read_bytes() == INVOICE.data
+
+    item.get_by_label("usd").fill("eight hundred")
+    item.get_by_role("button", name="Approve with 1 correction").click()
+    expect(item.get_by_role("alert")).to_contain_text("usd is not a number")
+    item.get_by_label("usd").fill("800")
+    expect(item).to_contain_text("Was 8000")
+    item.get_by_role("button", name="Approve with 1 correction").click()
+    expect(item.get_by_role("heading", name="Approved with corrections")).to_be_visible()
+    expect(item.get_by_role("region", name="Receipt")).to_contain_text("Succeeded")
+    assert outside(payables.answer, row).startswith("The bank says: paid")
+    with page.expect_download() as download:
+        item.get_by_role("button", name="Save the receipt").click()
+    assert len(json.loads(Path(download.value.path()).read_text())) > 1
+
+    page.get_by_role("link", name="Back to the list").click()
+    page.get_by_role("link", name="History").click()
+    page.get_by_role("link", name="approved, corrected").first.click()
+    expect(item.get_by_role("region", name="Receipt")).to_contain_text("Approved by mara")
+    page.context.close()
+
+
+def test_several_are_decided_at_once_and_a_late_one_is_told(payables: Payables, opened: Any) -> None:
+    rows = [outside(payables.ask) for _ in range(3)]
+    page = opened(payables.manager, "/console?inbox&kind=question")
+    expect(page.get_by_text("Nothing here matches.")).to_be_visible()
+    page.get_by_label("Kind").select_option("approval")
+    page.get_by_label("Select all on this page").check()
+    page.get_by_role("button", name="Deny…").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog.get_by_text("8000")).to_have_count(3)
+    outside(payables.manager.sdk.decide_approval, rows[0]["id"], False)
+    dialog.get_by_role("button", name="Deny 3").click()
+    expect(page.get_by_role("heading", name="2 requests denied, 1 not")).to_be_visible()
+    expect(page.get_by_text("Nothing here matches.")).to_be_visible()
+    assert outside(payables.manager.sdk.approvals) == []
+    page.context.close()
+
+
+@pytest.fixture(scope="module")
+def office(payables: Payables, people: Any, tmp_path_factory: pytest.TempPathFactory) -> Any:
+    """An admin for whom one of each kind waits."""
+
+    def prepare() -> Any:
+        platform, place = payables.platform, tmp_path_factory.mktemp("office")
+        (place / "offices.py").write_text(OFFICE)
+        platform.deploy(place, "offices:Office")
+        plan = {"apiVersion": "aip/v1", "kind": "Plan", "metadata": {"name": "thrift"}}
+        plan |= {"agents": {"office": {"use": "offices:Office"}}, "limits": {"budget": {"tokens": 5}}}
+        plan |= {"tasks": {"buy": {"agent": "office", "capability": "spend"}}}
+        (place / "plan.yaml").write_text(json.dumps(plan))
+        platform.submit(place / "plan.yaml", {})
+        admin = people("adam", Role.ADMIN)
+        for capability, arguments in (("ship", PARCEL), ("seat", {}), ("wire", {"to": "bank"}), ("book", {})):
+            admin.http.post(
+                "/v1/messages", json={"target": "office/a", "capability": capability, "message": arguments}
+            )
+        payables.ask()
+        kinds = {"approval", "question", "doubt", "budget", "failed"}
+        until(lambda: kinds <= {one["kind"] for one in admin.sdk.approvals(failed=True)})
+        return admin
+
+    return outside(prepare)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("scheme", ["dark", "light"])
+@pytest.mark.parametrize("size", [WIDE, PHONE], ids=["wide", "phone"])
+def test_axe_finds_nothing_in_any_kind(
+    payables: Payables, office: Any, opened: Any, axe: str, scheme: str, size: dict[str, int]
+) -> None:
+    extra = outside(payables.ask)
+    page = opened(office, "/console?inbox", viewport=size, color_scheme=scheme, bypass_csp=True)
+    item = page.get_by_role("article")
+
+    def check(view: str) -> None:
+        check_rules(page, axe, view)
+
+    page.get_by_label("Select all on this page").check()
+    check("list")
+    page.get_by_role("button", name="Approve…").click()
+    check("several")
+    page.keyboard.press("Escape")
+    for name, words in (
+        ("Which table?", "Answer…"),
+        ("wire", "It happened…"),
+        ("1 message to office", "Retry…"),
+        ("Budget", "Raise…"),
+        ("ship", "floor"),
+    ):
+        page.get_by_role("link", name=name).first.click()
+        expect(item).to_contain_text(words)
+        check(name)
+        page.go_back()
+    page.locator(f'[id="wait-{extra["id"]}"]').click()
+    expect(item).to_contain_text("Total 800 USD")
+    item.get_by_text("Steps that led here").click()
+    item.get_by_text("add_invoice").click()
+    item.get_by_label("usd").fill("800")
+    check("corrected")
+    item.get_by_role("button", name="Approve with").click()
+    expect(item.get_by_role("region", name="Receipt")).to_contain_text("Succeeded")
+    check("receipt")
+    page.goto(page.url.partition("?")[0] + "?inbox&history")
+    page.get_by_role("link", name="approved").first.wait_for()
+    check("history")
+    page.context.close()
+
+
+def test_the_form_changes_what_was_edited_and_nothing_else(office: Any, opened: Any) -> None:
+    page = opened(office, "/console?inbox&agent=office&kind=approval")
+    page.get_by_role("link", name="ship").click()
+    message = page.evaluate("new URLSearchParams(location.search).get('approval')").partition("/")[0]
+    item = page.get_by_role("article")
+    expect(item.get_by_label("note")).to_have_value('"ring\\u200b twice"')
+    item.get_by_label("floor").fill("3,5")
+    item.get_by_role("button", name="Approve with 1 correction").click()
+    expect(item.get_by_role("alert")).to_contain_text("is not a number")
+    item.get_by_label("floor").fill("3")
+    item.get_by_label("speed").select_option(label="slow")
+    item.get_by_label("insured").select_option("true")
+    item.get_by_label("items").fill('["lamp", "bulb"]')
+    item.get_by_role("button", name="Approve with 4 corrections").click()
+    answer = until(lambda: office.http.get(f"/v1/messages/{message}").json()["answer"])
+    assert answer == [
+        "1 Mill Lane",
+        3,
+        "slow",
+        True,
+        ["lamp", "bulb"],
+        PARCEL["order"],
+        PARCEL["note"],
+        "Fragile",
+    ]
+    page.context.close()
