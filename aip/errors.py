@@ -265,9 +265,16 @@ class InputDeclined(AIPError):
     code = "input.declined"
 
 
+class EventTimeout(AIPError):
+    """No event has come before the deadline of `ctx.wait_for_event`."""
+
+    code = "event.timeout"
+    default_hint = "catch it to go on without the event, or give the wait a longer `timeout`"
+
+
 class Sleeping(AIPError):
-    """Durable work waits in `ctx.sleep` until `details["until_s"]`. A client's call continues as the message
-    `details["message_id"]`.
+    """Durable work waits in `ctx.sleep` or `ctx.wait_for_event` until `details["until_s"]`. A client's call continues as the
+    message `details["message_id"]`.
 
     A run or the broker sends the message again at that time.
     """

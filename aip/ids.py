@@ -36,6 +36,8 @@ WELL_KNOWN = {"memory": "aip.memory:Memory"}  # Own agents with well-known addre
 # The classes that serve folders, by their settings (`aip/agent/folders.py`). They share the process of memories.
 SERVED_BY = {"knowledge": "aip.memory.knowledge:Knowledge", "skills": "aip.memory.skills:Skills"}
 QUEUE, TOPIC = "queue", "topic"  # Receivers of messages beside agents: `queue/NAME`, `topic/NAME`.
+EVENTS = f"{QUEUE}/aip.event."  # Begins the queues of outside events.
+EVENT_CHARS_MAX = 200
 SERVERS = ("tools", "models")  # Sections of a plan whose agents have a dot in their names.
 GUARDED = "guard."
 PROJECT_PAYS = "project:"
@@ -144,6 +146,27 @@ def levels_below(address: str) -> int | None:
     """The `levels` of a `child_key`; None for an agent that is no child in a team."""
     found = _CHILD.search(address)
     return int(found[1]) if found else None
+
+
+def event_queue(name: str) -> str:
+    """The queue of the outside events with this name; a long one ends in a digest. Raises `UsageError`."""
+    if (
+        not isinstance(name, str)
+        or not 0 < len(name) <= EVENT_CHARS_MAX
+        or not name.isprintable()
+        or name != name.strip()
+    ):
+        raise UsageError(
+            f"not the name of an event: {name!r:.80}",
+            hint=f"write 1 to {EVENT_CHARS_MAX} visible characters without spaces around them, such as paid:A17",
+        )
+    plain = unicodedata.normalize("NFC", name)
+    key = _UNSAFE.sub(lambda found: "".join(f"={byte:02X}" for byte in found[0].encode()), plain)
+    if len(key) > 100:
+        import hashlib
+
+        key = f"{key[:69]}-{hashlib.sha256(plain.encode()).hexdigest()[:32]}"
+    return EVENTS + key
 
 
 def is_channel(address: str) -> bool:

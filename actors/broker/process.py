@@ -67,6 +67,7 @@ from .failed_work import FailedWork
 from .file_requests import FileRequests
 from .guard import ATTEMPT_S, LOOK_EVERY_S
 from .kept_effects import EFFECTS, KeptEffects
+from .outside_events import OutsideEvents
 from .project import ProjectMessages, has_ended
 from .requests import BrokerRequests
 from .store import MessageStore
@@ -89,7 +90,9 @@ class Broker(Process):
         self._places = KeyedSemaphore(AT_ONCE)
         approvals, self._kept_effects = BrokerApprovals(self, store), KeptEffects(self, store)
         self._failed_work = FailedWork(self, store)
-        parts = BrokerRequests(self, store), BrokerChat(self, store, approvals), BrokerExpiry(store.projects)
+        requests = BrokerRequests(self, store)
+        self._events = OutsideEvents(self, store, requests.hand_out)
+        parts = requests, self._events, BrokerChat(self, store, approvals), BrokerExpiry(store.projects)
         self.methods |= handlers_of(
             store,
             approvals,
@@ -107,6 +110,7 @@ class Broker(Process):
     def begin(self) -> None:
         self.task(with_room(self._upkeep))
         self.task(self._expire_outdated())
+        self.task(self._events.follow())
         self.task(with_room(self._follow_orders))
 
     async def _follow_orders(self) -> None:

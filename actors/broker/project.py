@@ -13,6 +13,7 @@ from aip.errors import (
     AIPError,
     NotFound,
 )
+from aip.ids import EVENTS
 from aip.messaging import (
     Ahead,
     Delivery,
@@ -53,11 +54,14 @@ class ProjectMessages:
         executor: ThreadPoolExecutor,
         deliver: Deliver,
         sender: WebhookSender,
+        has_event_news: asyncio.Event,
     ) -> None:
         self._clock, self._sender = broker.clock, sender
         self.tenant = "" if path.name == DEFAULT else path.name
         self.messages = Messages()
         self.waits = WaitIndex(self.messages)
+        self.event_queues: set[str] = set()  # Those of outside events that may have work to wake.
+        self.waits.on_event_wait, self._has_event_news = self._look_at, has_event_news
         self.updates = Updates(self.messages, broker.clock)
         self._changed: asyncio.Event | None = None  # For those who wait.
         storage = DiskStorage(path, holder=f"{broker.name}#{broker.generation}")
@@ -88,6 +92,10 @@ class ProjectMessages:
         self.turns = LiveTurns(self.messages.chats, self.delivery)
         self.files = PeopleFiles(broker.site.home.artifacts / "people" / path.name)
         self.messages.chats.on_remove = self.files.release
+
+    def _look_at(self, queue: str) -> None:
+        self.event_queues.add(queue)
+        self._has_event_news.set()
 
     def _append(self, *written: tuple[int, bytes]) -> None:
         self.journal.append(*written)
@@ -129,6 +137,9 @@ class ProjectMessages:
         answers = self.messages.accept_all(messages, ahead)
         self._append(*ahead.written)
         self.messages.take_over(ahead)
+        for alike in ahead.accepted:
+            if alike[0].recipient.startswith(EVENTS):
+                self._look_at(alike[0].recipient)
         return answers, [alike[0].line for alike in ahead.accepted]
 
     async def _notify(self, notification: Notification) -> None:

@@ -210,14 +210,14 @@ class BrokerRequests:
             now = self._broker.clock()
             project.delivery.write(*queues.overdue(project.messages, now, self._broker.rng))
             found = queues.take(project.messages, queue, count, lease_s, now, self._broker.rng)
-            taken = [id for id, record in found.items() if self._hand_out(project, id, record)]
+            taken = [id for id, record in found.items() if self.hand_out(project, id, record)]
             if taken or time.monotonic() >= until:
                 break
             await project.change(min(LOOK_EVERY_S, until - time.monotonic()))
         await project.journal.durable()
         return [views.taken(*project.messages.get(id)) for id in taken]
 
-    def _hand_out(self, project: ProjectMessages, id: str, lease: tuple[int, bytes]) -> bool:
+    def hand_out(self, project: ProjectMessages, id: str, lease: tuple[int, bytes]) -> bool:
         """Lease a message to a consumer, unless a kill order holds it back, or the guard refuses it now."""
         message, progress = project.messages.get(id)
         if self._store.guard.holds_back(message):

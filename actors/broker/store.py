@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 from collections.abc import AsyncIterator, Sequence
@@ -46,6 +47,7 @@ class MessageStore:
         self.guard = BrokerGuard(broker, self.types)
         self.orders = OrderWaits(broker.kill_check, broker.clock, lambda run: has_ended(home, run))
         self.cell = OnDemandCell(self._client)
+        self.has_event_news = asyncio.Event()  # An outside event has come, or a wait for one has begun.
         self.webhook_sender = WebhookSender(home)
 
     async def open(self) -> None:
@@ -55,7 +57,9 @@ class MessageStore:
         self.projects = {path.name: self._open(path) for path in root.iterdir() if path.is_dir()}
 
     def _open(self, path: Path) -> ProjectMessages:
-        project = ProjectMessages(self._broker, path, self._executor, self._deliver, self.webhook_sender)
+        project = ProjectMessages(
+            self._broker, path, self._executor, self._deliver, self.webhook_sender, self.has_event_news
+        )
         project.messages.may_be_durable = self.types.may_be_durable
         return project
 

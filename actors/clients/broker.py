@@ -302,6 +302,14 @@ class BrokerClient(OnDemandClient):
         """The approvals and questions that wait, the oldest first. `mine`: the person `by` is asked."""
 
     @idempotent
+    async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
+        """The payload of the outside event for this wait; None if none has come by `until_s`."""
+
+    @idempotent
+    async def ready_events(self, tenant: str, names: list[str]) -> list[str]:
+        """Those of these names for which there is an unclaimed event."""
+
+    @idempotent
     async def waits(self, reader: Reader, query: WaitQuery) -> WaitPage:
         """A page of the waits of messages, which costs the same however many there are."""
 

@@ -80,6 +80,7 @@ from aip.stored_runs import VIEW_FILE, stored_run
 
 from ..base.run_log import begin_new_log, log_path
 from ..base.waker import Waker
+from ..clients.broker import BrokerClient
 from ..clients.cell import CellClient, PeerTransport
 from ..clients.kill import KillClient
 from ..clients.ledger import PlatformLedgerClient
@@ -383,11 +384,15 @@ class ActiveRun:
         begin_new_log(log_path(self.site.home.runs, self.run))  # Lines of other nodes have no cell here.
 
     async def _take_resolved(self) -> None:
-        """Go on with the work whose effects are no longer in doubt."""
-        if doubts := self.machine.run.doubts():
-            for id in await ShardClient(self.peers).resolved.once(list(doubts.values())):
-                if not self._driver.over:
-                    self._driver.submit(msg.Resolved(id))
+        """Go on with the work whose effects are no longer in doubt, or whose events have come."""
+        awaited, ended = self.machine.run.awaited().values(), list[str]()
+        if doubts := [one.digest for one in awaited if one.is_doubt]:
+            ended += await ShardClient(self.peers).resolved.once(doubts)
+        if names := sorted({one.event for one in awaited if one.event}):
+            ready = set(await BrokerClient(self.peers).ready_events(self._spec.project, names))
+            ended += (one.digest for one in awaited if one.event in ready)
+        for id in () if self._driver.over else ended:
+            self._driver.submit(msg.Resolved(id))
 
     # Machine and journal
 
@@ -542,7 +547,7 @@ class ActiveRun:
             remove_file(self._view_path())
             return
         run, due_s, now_s = self.machine.run, self._driver.due_s, time.time()
-        for gate in run.doubts():  # An outcome may come late, and by itself. The run looks ever more rarely.
+        for gate in run.awaited():  # An outcome may come late, and by itself. The run looks ever more rarely.
             due_s = min(due_s, now_s + LOOK_AGAIN_FACTOR * (now_s - (run.tasks[gate].started_at_s or now_s)))
         await self._report_end(str(run.state), 0.0 if due_s == inf else due_s)
 

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
-from ..errors import InvalidPayload, UsageError
-from ..ids import memory_address, type_name
+from ..errors import EventTimeout, InvalidPayload, UsageError
+from ..ids import event_queue, memory_address, type_name
 from ..message import MESSAGE_FIELD, Message, text_message
 from ..principals import issuer_of, kind_of
 from ..runtime.codec import validated
@@ -92,6 +92,7 @@ class Turn(Protocol):
     ) -> AsyncIterator[Any]: ...
     async def step(self, name: str, action: Callable[[], Any]) -> Any: ...
     async def sleep(self, name: str, duration_s: float) -> None: ...
+    async def event(self, step: str, name: str, timeout_s: float) -> list[Any]: ...
     def progress(self, fraction: float | None, text: str) -> Awaitable[None]: ...
     async def ask_caller(self, asked: Question) -> Any: ...
     async def spawn(self, kind: str, key: str | None) -> str: ...
@@ -379,6 +380,41 @@ class Context:
         keys = self._turn.keys
         with keys.counting():
             await self._turn.sleep(keys.numbered("sleep"), seconds_of(duration, "sleep"))
+
+    async def wait_for_event(
+        self,
+        name: str,
+        schema: Any = None,
+        *,
+        timeout: str | float | timedelta = "7d",  # noqa: ASYNC109 - it outlasts the process
+    ) -> Any:
+        """Wait in durable work for an outside event, and return its data. The wait holds no process, and survives restarts.
+
+            payment = await ctx.wait_for_event(f"paid:{order}", Payment, timeout="3d")
+
+        `aip event`, `send_event`, `POST /v1/events` or a webhook delivers it, also before the wait begins. Names are shared
+        within a project, and each event ends one wait.
+
+        Args:
+            schema: A type or a pydantic model, as which the data is returned.
+            timeout: Seconds, or a text such as `3d`, from the beginning of the wait.
+
+        Raises:
+            EventTimeout: No event has come in time.
+            InvalidPayload: The data does not fit the schema. The event is used up.
+            UsageError: The capability is not durable, or the timeout is not from 0 to 366 days.
+        """
+        keys, timeout_s = self._turn.keys, seconds_of(timeout, "wait_for_event")
+        event_queue(name)
+        with keys.counting():
+            found = await self._turn.event(keys.numbered("aip.event"), name, timeout_s)
+        if not found:
+            raise EventTimeout(f"the event {name} has not come within {timeout_s:g} s", event=name)
+        if schema is None:
+            return found[0]
+        from pydantic import TypeAdapter
+
+        return validated(TypeAdapter(schema), found[0], f"the event {name}")
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
         """Report this turn's progress (0 to 1, or None for unknown) to its caller. Cheap; may be coalesced.

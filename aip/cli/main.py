@@ -90,6 +90,7 @@ SECTIONS = {
             "Read what agents asked of their models and tools: list, show, test, replay.",
         ),
         "approve": Listed("run.approve:approve", "List your pending approvals, or approve or deny one."),
+        "event": Listed("event:event", "Deliver an event to work that waits for it."),
         "console": Listed(
             "console:console",
             "Open the console in your browser: pending approvals, runs, errors and costs.",

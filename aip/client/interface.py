@@ -487,6 +487,15 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """
         return self._send(Sent(target, message, capability, idempotency_key))
 
+    def send_event(self, name: str, data: Any = None, *, idempotency_key: str = "") -> str:
+        """Deliver an outside event to one wait of `ctx.wait_for_event`, and return its id once it is on disk.
+
+        The wait may also begin within the next seven days (docs/guides/durable.md). `data` is any JSON value.
+        """
+        from ..ids import event_queue
+
+        return self._send(Sent(event_queue(name), {"data": data}, "", idempotency_key))
+
     def _send(self, sent: Sent) -> str: ...
 
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:

@@ -11,6 +11,7 @@ from starlette.responses import Response
 from ..errors import AIPError, UsageError
 from ..governance.effects.destination import URL_CHARS_MAX
 from ..governance.effects.webhook import signing_key
+from ..ids import event_queue
 from ..projects import Role
 from ..protocols.message_bodies import Draft, SettleBody, SubscribeBody, TakeBody
 from ..runtime.failure_selection import Selection
@@ -38,6 +39,11 @@ class MessageBody(RequestBody):
     target: Annotated[str, Field(max_length=300)]
     message: StrictStr | dict[Any, Any]
     capability: Annotated[str, Field(max_length=300)] = ""
+
+
+class EventBody(RequestBody):
+    name: str
+    data: Any = None
 
 
 class MessageRetry(RequestBody):
@@ -80,9 +86,18 @@ def _channels(request: Request) -> CallersMessages:
 
 async def send(request: Request) -> Response:
     found, body = _messages(request), await read_body(request, MessageBody)
-    (id,) = await found.send_all(
-        [Draft(body.target, body.message, body.capability, idempotency_key(request))]
+    return await _accepted(found, Draft(body.target, body.message, body.capability, idempotency_key(request)))
+
+
+async def send_event(request: Request) -> Response:
+    found, body = _messages(request), await read_body(request, EventBody)
+    return await _accepted(
+        found, Draft(event_queue(body.name), {"data": body.data}, "", idempotency_key(request))
     )
+
+
+async def _accepted(found: CallersMessages, draft: Draft) -> Response:
+    (id,) = await found.send_all([draft])
     if isinstance(id, AIPError):
         raise id
     return json_response({"message": id}, 202)
@@ -183,6 +198,15 @@ MESSAGE_ROUTES = [
         body=MessageBody,
         parameters=[IDEMPOTENCY_KEY],
         problems=["payload.invalid", "capability.unknown", "refused", "refused.queue_full", "refused.quota"],
+        status=202,
+    ),
+    Operation(
+        "/events",
+        send_event,
+        "Deliver an outside event to durable work that waits for it, now or within seven days",
+        body=EventBody,
+        parameters=[IDEMPOTENCY_KEY],
+        problems=["refused", "refused.queue_full", "refused.quota"],
         status=202,
     ),
     Operation(

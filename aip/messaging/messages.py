@@ -64,7 +64,7 @@ from ..errors import (
     from_record,
     to_record,
 )
-from ..ids import QUEUE, new_id
+from ..ids import EVENTS, QUEUE, new_id
 from ..runtime.guard.approval import Asked, Grant
 from ..runtime.guard.correction import corrections
 from ..runtime.guard.question import decode_answers, questions_in
@@ -315,6 +315,9 @@ class Messages:
         self.chats = Chats()
         self._answered: OrderedDict[str, int] = OrderedDict()  # Turns that are done, with their sizes.
         self._answered_bytes = 0
+        self.claims: dict[
+            tuple[str, str], str
+        ] = {}  # Outside events that are done, by their queue and their wait.
         self.taken: dict[str, None] = {}  # By consumers of queues.
         self.held: dict[str, None] = {}
         self.asking: dict[str, None] = {}
@@ -840,6 +843,8 @@ class Messages:
                 del self._waiting[message.recipient]
         if progress.state in ENDED:
             self._place_ended(message, progress)
+        if progress.lease and progress.state is State.DONE and message.recipient.startswith(EVENTS):
+            self.claims[message.recipient, progress.lease] = id
         if progress.state is State.DONE and id in self.chats:
             self._answered[id] = _size(message, progress)
             self._answered_bytes += self._answered[id]
@@ -903,6 +908,8 @@ class Messages:
             del self._by_key[event]
             self.events.add(event, id, progress.at + KEPT_S)
         self._answered_bytes -= self._answered.pop(id, 0)
+        if progress.lease:
+            self.claims.pop((message.recipient, progress.lease), None)
         self.chats.forget(id)
         self.webhooks.forget(id)
         sent = self._by_sender[message.sender]

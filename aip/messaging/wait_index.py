@@ -6,7 +6,7 @@ Each row is in these lists, and each list has a lane for each kind and agent:
     its `Audience`           those who may decide it
     ("of", PERSON)           the owners of that conversation
     ("not", PERSON)          the requester, if they may not decide it
-    ("event", NAME)          the event that it waits for
+    ("event", QUEUE)         the event that it waits for
 
 A page merges the lanes that its reader may see. Only the lists of one person are read to their end, for the total.
 """
@@ -19,7 +19,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain, islice
 from typing import NamedTuple
 
-from ..ids import plain_type
+from ..ids import event_queue, plain_type
 from ..runtime.guard.approval import Asked
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.waiting import Reader, WaitQuery, asked_in
@@ -88,7 +88,7 @@ class WaitIndex:
         self._audiences: dict[
             str, set[Audience]
         ] = {}  # By each of their names; those with a role under "role:".
-        self.on_event_wait: Callable[[str], None] = lambda name: None
+        self.on_event_wait: Callable[[str], None] = lambda queue: None
         messages.on_wait = self._changed
 
     def _changed(self, id: str) -> None:
@@ -117,22 +117,21 @@ class WaitIndex:
         ):
             names, is_question = OPERATORS, False  # No person has sent it who could answer.
         audience = Audience(names, is_question, bool(asked.agent), not owners)
+        queue = asked.event and event_queue(asked.event)
         lane = asked.kind, asked.agent.partition("/")[0] or plain_type(message.recipient)
-        listed = self._rows[entry[1]] = _Listed(
-            audience, lane, asked.excluded.casefold(), owners, asked.event
-        )
+        listed = self._rows[entry[1]] = _Listed(audience, lane, asked.excluded.casefold(), owners, queue)
         for name in listed.lists:
             insort(self._lists.setdefault(name, {}).setdefault(lane, []), entry)
         for name in names:
             self._audiences.setdefault(_key(name), set()).add(audience)
-        if asked.event:
-            self.on_event_wait(asked.event)
+        if queue:
+            self.on_event_wait(queue)
         return entry
 
-    def waiting_for(self, event: str) -> Iterator[str]:
-        """The ids of the messages that wait for an event, the oldest first."""
+    def waiting_for(self, queue: str) -> Iterator[str]:
+        """The ids of the messages that wait for an event of this queue, the oldest first."""
         return (
-            row.partition("/")[0] for _, row in _merged(self._lists.get(("event", event), {}).values(), ())
+            row.partition("/")[0] for _, row in _merged(self._lists.get(("event", queue), {}).values(), ())
         )
 
     def _remove(self, entry: Entry) -> None:

@@ -76,7 +76,9 @@ def _overview(run: Run, tasks: dict[str, Any]) -> RunView:
     if (at_s := run.wakes_at_s) is not None:  # It has no attempts in flight, and waits for this time.
         first = next(number for number, until_s in run.sleepers().items() if until_s == at_s)
         until = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-        shown |= {"wakes_at_s": at_s, "reason": f"{run.order[first].name} sleeps until {until}"}
+        gates = (run.approvals[number].asked for number in run.open_gates.get(first, ()))
+        how = next((f"waits for the event {one.event}" for one in gates if one.event), "sleeps")
+        shown |= {"wakes_at_s": at_s, "reason": f"{run.order[first].name} {how} until {until}"}
     if waited_for := run.open_clean_ups():
         more = f" and {len(waited_for) - 1} more" if len(waited_for) > 1 else ""
         shown["reason"] = f"waits for {waited_for[0].name}{more}; `aip kill run/{run.id}` gives up"

@@ -124,6 +124,9 @@ class Resolver(Protocol):
     async def send(self, message: NewMessage) -> str:
         """Have the broker accept a message of an agent, durably; its id."""
 
+    async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
+        """The payload of the event that this wait has claimed or claims now; None if none has come by `until_s`."""
+
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         """Add tasks to `run` on behalf of one of its attempts; durable when this returns."""
 

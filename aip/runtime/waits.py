@@ -26,6 +26,7 @@ from ..errors import (
     plain,
     to_record,
 )
+from ..ids import event_queue
 
 WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
 DOUBT = "e-"  # Begins the id of an effect in doubt.
@@ -96,8 +97,18 @@ class Event(NamedTuple):
 def event_in(error: AIPError | ErrorRecord) -> Event | None:
     """The event that ends a `Sleeping` before its time; None for any other error."""
     name, id = error.details.get("event"), error.details.get("wait")
-    is_event = error.code == Sleeping.code and isinstance(name, str) and isinstance(id, str)
-    return Event(str(name), str(id)) if is_event and name and str(id).isalnum() else None
+    if (
+        error.code != Sleeping.code
+        or not isinstance(name, str)
+        or not isinstance(id, str)
+        or not id.isalnum()
+    ):
+        return None
+    try:
+        event_queue(name)
+    except UsageError:  # The error is an agent's own.
+        return None
+    return Event(name, id)
 
 
 def how_to_resolve(doubt: str) -> str:

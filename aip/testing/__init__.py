@@ -62,7 +62,7 @@ from ..governance.effects.gateway import Audit, Gateway, Proposal, Ruling
 from ..governance.effects.request_auth import KEY_BYTES, Stamp, StampVerifier, cell_key, signed, stamp_of
 from ..governance.effects.vault import Vault
 from ..governance.kill import KillCheck, KillOrder, KillOrders, Level, check_target
-from ..ids import check_address, project_of
+from ..ids import check_address, event_queue, project_of
 from ..llm.model_calls import ModelCalls
 from ..orchestration.budget import BudgetCheck, Ledger
 from ..orchestration.budget import BudgetLeases as BudgetLeases
@@ -200,7 +200,11 @@ class LocalResolver:
         sent: list[tuple[str, str, Any]],
         timers: dict[str, dict[str, Any]] | None = None,
         files: dict[str, File] | None = None,
+        events: dict[str, list[bytes]] | None = None,
     ) -> None:
+        self._events = (
+            {} if events is None else events
+        )  # By their queue; a claimed one by the id of its wait.
         self._timers = {} if timers is None else timers
         self._kinds = kinds
         self._added = added
@@ -246,6 +250,11 @@ class LocalResolver:
             shown = dict(zip(("target", "capability", "message"), sent, strict=True))
             self._timers[timer.key or id] = {**msgspec.to_builtins(timer), "key": timer.key, **shown}
         return id
+
+    async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
+        if wait not in self._events and (waiting := self._events.get(event_queue(name))):
+            self._events[wait] = [waiting.pop(0)]
+        return self._events[wait][0] if wait in self._events else None
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         self._added |= json.loads(added_source(tasks))
@@ -528,6 +537,7 @@ class TestPlatform:
         self._account = "" if budget is None else ACCOUNT
         self._ledger.open(ACCOUNT, budget or {})
         self._sequence = 0
+        self._events: dict[str, list[bytes]] = {}
         self.added: dict[str, Any] = {}  # Tasks that agents added with `ctx.add_tasks`, by name.
         self.files: dict[str, File] = {}  # Those that were attached or returned, by their SHA-256.
         self.updated: list[str] = []  # URIs that agents gave `ctx.resource_updated`.
@@ -563,7 +573,9 @@ class TestPlatform:
             checkpoints=self.checkpoints,
             audit=self.audit,
             guard=Guard(self._orders.check, [PrincipalCheck(CREDENTIALS), *self._checks, *budgets.checks]),
-            resolver=LocalResolver(self._kinds, self.added, self.updated, self.sent, self.timers, self.files),
+            resolver=LocalResolver(
+                self._kinds, self.added, self.updated, self.sent, self.timers, self.files, self._events
+            ),
             budgets=budgets,
             effects=LocalEffects(self._gateway, name, generation, self._orders.revision, self.clock),
             credentials=CREDENTIALS,
@@ -611,6 +623,10 @@ class TestPlatform:
         """Revoke the kill order on a target."""
         order = KillOrder(check_target(target), self.clock(), "user:test", "the test says so", lifted=True)
         self._orders.write(order)
+
+    def send_event(self, name: str, data: Any = None) -> None:
+        """Deliver an event for `ctx.wait_for_event`. Repeat a call that has ended in `Sleeping`, with its idempotency key."""
+        self._events.setdefault(event_queue(name), []).append(codec.encode({"data": data}))
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None) -> None:
         """Record the outcome of the effect whose `EffectInDoubt` has this `details["doubt"]`. Then repeat the call."""

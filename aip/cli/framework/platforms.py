@@ -37,6 +37,7 @@ THROUGH_GATEWAY = frozenset(
         "status",
         "logs",
         "approve",
+        "event",
         "cancel",
         "pause",
         "resume",

@@ -62,7 +62,17 @@ from .limits import (
 
 Stream = Literal["stdout", "stderr"]
 NESTING = ("call_own", "step")  # Host calls during which code of the agent runs, and makes further ones.
-STEPS = (*NESTING, "call", "tell", "send", "sleep", "ask_caller", "effect", "ask_effect")  # Of durable work.
+STEPS = (
+    *NESTING,
+    "call",
+    "tell",
+    "send",
+    "sleep",
+    "event",
+    "ask_caller",
+    "effect",
+    "ask_effect",
+)  # Of durable work.
 _CURRENT: ContextVar[GuestTurn | None] = ContextVar("aip_guest_turn", default=None)
 TURNS.append(_CURRENT)
 
@@ -573,6 +583,9 @@ class GuestTurn:
 
     async def sleep(self, name: str, duration_s: float) -> None:
         await self._host_call("sleep", name, duration_s)
+
+    async def event(self, step: str, name: str, timeout_s: float) -> list[Any]:
+        return list(await self._host_call("event", step, name, timeout_s))
 
     async def timer(self, origin: Origin, name: str, delay_s: float) -> None:
         await self._guest.request(self, "timer", (name, delay_s), origin)

@@ -7,6 +7,7 @@
     stream       target, capability, arguments, timeout_s        ctx.stream, one part for each `Next`
     step         name                                            ctx.step, whose function is run by the child
     sleep        name, duration_s                                ctx.sleep
+    event        step, name, timeout_s                           ctx.wait_for_event
     timer        name, delay_s                                   a timer of asyncio in durable work
     drain                                                        lets the branches of failed durable work end
     ask_caller   asked                                           ctx.question, ctx.sample, ctx.roots
@@ -117,6 +118,12 @@ class _Tell(_Arguments, frozen=True):
 
 class _Step(_Arguments, frozen=True):
     name: Text
+
+
+class _Event(_Arguments, frozen=True):
+    step: Text
+    name: Text
+    timeout_s: Annotated[float, Meta(ge=0, le=WAIT_S_MAX)]
 
 
 class _Sleep(_Arguments, frozen=True):
@@ -398,6 +405,10 @@ class HostCalls:
         given = _read(call, _Sleep)
         await turn_of(ctx).sleep(given.name, given.duration_s)
 
+    async def _event(self, ctx: Context, call: wire.HostCall) -> list[Any]:
+        given = _read(call, _Event)
+        return await turn_of(ctx).event(given.step, given.name, given.timeout_s)
+
     async def _timer(self, ctx: Context, call: wire.HostCall) -> None:
         given, timer = _read(call, _Sleep), getattr(turn_of(ctx), "timer", None)
         if timer is None or not given.name.startswith(("sleep ", "timeout ")):
@@ -567,6 +578,7 @@ _VERBS: Mapping[str, Callable[[HostCalls, Context, wire.HostCall], Awaitable[Any
     "stream": HostCalls._stream,
     "step": HostCalls._step,
     "sleep": HostCalls._sleep,
+    "event": HostCalls._event,
     "timer": HostCalls._timer,
     "drain": HostCalls._drain,
     "ask_caller": HostCalls._ask_caller,

@@ -32,7 +32,18 @@ from .values import Line
 
 Verdict = Literal["again", "retry", "unknown"]
 
-_STEPS = ("effect", "step", "call", "call_own", "tell", "send", "sleep", "question", "checkpoint")
+_STEPS = (
+    "effect",
+    "step",
+    "call",
+    "call_own",
+    "tell",
+    "send",
+    "sleep",
+    "wait_for_event",
+    "question",
+    "checkpoint",
+)
 _HARMLESS = (*_STEPS, "append", "print", "info", "debug", "progress")
 _RETRYING = re.compile(r"(?i)retry|attempt")  # Such as tenacity's `with attempt:`.
 

@@ -7,12 +7,13 @@ import hashlib
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import aclosing
+from datetime import UTC, datetime
 from typing import Any, cast
 
 import msgspec
 
 from ...agent import Context, Principal, turn_of
-from ...errors import AIPError, Fenced, InvalidPayload, Upgraded, UsageError
+from ...errors import AIPError, Fenced, InvalidPayload, Sleeping, Upgraded, UsageError
 from ...ids import base_type, check_address, is_channel
 from .. import codec
 from ..agent_error import sendable
@@ -210,6 +211,26 @@ class Actions:
 
     async def sleep(self, name: str, duration_s: float) -> None:
         raise self._not_durable("ctx.sleep")
+
+    async def event(self, step: str, name: str, timeout_s: float) -> list[Any]:
+        raise self._not_durable("ctx.wait_for_event")
+
+    async def claim_event(self, name: str, step: str, until_s: float) -> list[Any]:
+        """The data of the event for this wait; nothing after its deadline. Raises `Sleeping` before that."""
+        turn, cause = self.turn, self.turn.envelope
+        work = question.asker(turn.agent, turn.run), cause.capability, turn.idempotency_key, step, name
+        wait, is_over = (
+            hashlib.sha256(msgspec.msgpack.encode(work)).hexdigest()[:32],
+            turn.cell.clock() >= until_s,
+        )
+        if (payload := await turn.cell.services.claim_event(self._work(), name, wait, until_s)) is not None:
+            label_untrusted(turn)
+            sent = codec.decode(payload)
+            return [sent["data"] if isinstance(sent, dict) and sent.keys() == {"data"} else sent]
+        if is_over:
+            return []
+        until = datetime.fromtimestamp(until_s, UTC).isoformat(timespec="seconds")
+        raise Sleeping(f"waits for the event {name} until {until}", until_s=until_s, event=name, wait=wait)
 
     def _not_durable(self, what: str) -> UsageError:
         return UsageError(

@@ -359,6 +359,22 @@ class DurableTurn:
         wake = self._asked("step", f"wake {until_s!r} {asked.number}")
         await self._code.ask(wake.origin, lambda *_: self._recorder.timer(wake, left_s, sleeping))
 
+    async def event(self, step: str, name: str, timeout_s: float) -> list[Any]:
+        """Two steps: the deadline, and the claim, which is made again in each attempt until it has an outcome."""
+        clock, (scope, _, number) = self.turn.cell.clock, step.rpartition("aip.event")
+
+        async def due(*_: Any) -> float:
+            return clock() + timeout_s
+
+        payload = codec.encode({"name": name, "timeout_s": timeout_s})
+        deadline = self._asked("step", f"{scope}aip.deadline{number}", payload)
+        _known_by(deadline, name)
+        until_s = await self._step(deadline, due)
+        claim = self._asked("step", step, payload, key=step)
+        claim.is_exact = False  # A playback gives its result, and skips only sleeps.
+        _known_by(claim, name)
+        return list(await self._step(claim, lambda _, key, __: self._actions.claim_event(name, key, until_s)))
+
     async def timer(self, origin: Origin, name: str, delay_s: float) -> None:
         """Wait for a timer of asyncio."""
         await self._recorder.timer(Asked("step", self.turn.keys.scope(), name, origin=origin), delay_s)

@@ -142,6 +142,12 @@ class TurnServices:
             await self._budgets_of(message.budget).spend(message.budget, _ONE_MESSAGE)
         return await self._resolver.send(message)
 
+    async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
+        self.check_live("ctx.wait_for_event")
+        if self._resolver is None:
+            raise UsageError("this cell has no broker, so no event can reach it")
+        return await self._resolver.claim_event(work, name, wait, until_s)
+
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         if not run or not attempt or self._resolver is None:
             raise UsageError(

@@ -1,0 +1,116 @@
+"""Gives outside events to the work that waits for them (`aip/messaging/outside_events.py`), and wakes that work.
+
+A message that waits is in the index of waits. A run with a process asks for its events by itself, and one that rests is revived.
+Nothing of that is journaled: a new broker looks at all events that are unclaimed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import islice
+
+from aip.errors import AIPError, Denied
+from aip.ids import EVENTS, event_queue
+from aip.messaging import State
+from aip.messaging.messages import Written
+from aip.messaging.outside_events import unclaimed
+from aip.runtime.envelope import Envelope
+from aip.runtime.ports import CellLost, NotSent
+
+from ..base.open_runs import OpenRuns
+from ..base.process import Process
+from ..clients.broker import BrokerClient
+from ..clients.orchestrator import OrchestratorClient
+from ..ipc.request import handles
+from .project import ProjectMessages
+from .store import MessageStore
+
+WOKEN_MAX = 100  # Of one event's name at a time.
+LOOK_AGAIN_S = 2.0  # While an event is unclaimed though work waits for it.
+RUNS_PAUSE_S = 0.25  # Between two readings of the open runs.
+
+
+class OutsideEvents:
+    def __init__(
+        self, broker: Process, store: MessageStore, hand_out: Callable[[ProjectMessages, str, Written], bool]
+    ) -> None:
+        """`hand_out` journals the lease of a message, if the guard still lets it pass."""
+        self._broker, self._store, self._hand_out = broker, store, hand_out
+        self._runs = OpenRuns(broker)
+
+    @handles(BrokerClient.claim_event)
+    async def _claim(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
+        if self._store.guard.policy.credentials.of(work).claims.project != work.tenant:
+            raise Denied("this work is not of the project whose events it waits for")
+        project, now, queue = self._store.project(work.tenant), self._broker.clock(), event_queue(name)
+        messages = project.messages
+        if (id := messages.claims.get((queue, wait))) is None:
+            for id in list(islice(unclaimed(messages, queue, until_s), WOKEN_MAX)):
+                if self._hand_out(project, id, messages.move(id, State.WORKING, now, lease=wait, due_at=now)):
+                    project.delivery.write(messages.done(id, b"", now))
+                    detail = {"name": name, "agent": work.recipient, "run": work.run, "id": work.id}
+                    self._broker.feed.note(
+                        "event.claimed", id, detail | ({"tenant": work.tenant} if work.tenant else {})
+                    )
+                    break
+            else:
+                return None
+        payload = messages.get(id)[0].payload
+        await project.journal.durable()
+        return payload
+
+    @handles(BrokerClient.ready_events)
+    async def _ready(self, tenant: str, names: list[str]) -> list[str]:
+        return [name for name in names if self._count(self._store.project(tenant), event_queue(name))]
+
+    def _count(self, project: ProjectMessages, queue: str) -> int:
+        ids = islice(unclaimed(project.messages, queue, math.inf), WOKEN_MAX)
+        return sum(not self._store.guard.holds_back(project.messages.get(id)[0]) for id in ids)
+
+    async def follow(self) -> None:
+        """Wake the work for which there are events, whenever an event comes or a wait begins."""
+        for project in self._store.projects.values():
+            project.event_queues.update(one for one in project.messages.waiting() if one.startswith(EVENTS))
+        while True:
+            self._store.has_event_news.clear()
+            for project in list(self._store.projects.values()):
+                with suppress(AIPError, NotSent, CellLost, OSError):  # Its queues stay for the next look.
+                    await self._wake(project)
+            is_open = any(one.event_queues for one in self._store.projects.values())
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._store.has_event_news.wait(), LOOK_AGAIN_S if is_open else None)
+
+    async def _wake(self, project: ProjectMessages) -> None:
+        """Leave in `event_queues` those for which work was woken: it may end before it claims its event."""
+        looked_at, project.event_queues = project.event_queues, set()
+        try:
+            left = {one for one in looked_at if self._wake_messages(project, one)}
+            if left:
+                await self._wake_runs(project, left)
+        except BaseException:
+            project.event_queues |= looked_at
+            raise
+
+    def _wake_messages(self, project: ProjectMessages, queue: str) -> bool:
+        """Returns whether there are more events than messages that wait."""
+        messages, count = project.messages, self._count(project, queue)
+        ids = list(islice(project.waits.waiting_for(queue), count))
+        if ids or count < min(WOKEN_MAX, len(list(islice(unclaimed(messages, queue, math.inf), WOKEN_MAX)))):
+            project.event_queues.add(queue)  # Also for the end of a kill order.
+        for id in ids:
+            message, progress = messages.get(id)
+            if progress.state not in (State.ACCEPTED, State.WORKING):
+                project.delivery.write(messages.resume(id, self._broker.clock()))
+                project.delivery.serve(message.line)
+        return count > len(ids)
+
+    async def _wake_runs(self, project: ProjectMessages, queues: set[str]) -> None:
+        for run in await self._runs.read():
+            wanted = queues.intersection(event_queue(one["event"]) for one in run["gates"] if "event" in one)
+            if wanted and run["project"] == project.tenant and run["state"] != "paused":
+                project.event_queues |= wanted
+                await OrchestratorClient(self._broker.peers).revive(run["run"])
+        await asyncio.sleep(RUNS_PAUSE_S)

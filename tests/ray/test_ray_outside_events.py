@@ -1,0 +1,138 @@
+"""W25 on the real platform: events reach messages and tasks, across crashes and rests."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from ray_kit import CommandLine, kill9, pids, until
+from starlette.testclient import TestClient
+
+from aip import secret
+from aip.errors import AIPError, Sleeping, UsageError
+from aip.gateway.app import application
+from aip.projects import DEFAULT, ProjectStore, Role
+from aip.projects.project import mint
+
+pytestmark = pytest.mark.ray
+
+SECRET = "whsec_YSBzZWNyZXQgb2YgdGhlc2UgdGVzdHMgb25seQ=="
+AGENTS = """
+import asyncio
+
+import aip
+
+
+class Shop(aip.Agent):
+    @aip.capability(durable=True)
+    async def order(self, id: str, ctx: aip.Context, timeout: str = "1h") -> object:
+        try:
+            return await ctx.wait_for_event(f"paid:{id}", timeout=timeout)
+        except aip.errors.EventTimeout:
+            return "cancelled"
+
+    @aip.capability(approval=aip.Approval("role:operator"))
+    async def ship(self) -> str:
+        return "shipped"
+
+    @aip.capability(durable=True)
+    async def both(self, ctx: aip.Context) -> list:
+        async def paid():
+            await ctx.wait_for_event("paid:both")
+            await ctx.send("queue/receipts", {"paid": True})
+
+        return await asyncio.gather(ctx.call_own("ship", {}), paid())
+"""
+SERVICE = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: orders}
+untrusted: approval
+agents:
+  shop: {use: "orders:Shop"}
+"""
+BATCH = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: order-batch}
+agents:
+  shop: {use: "orders:Shop"}
+tasks:
+  wait: {agent: shop, capability: order, for_each: [T1, T2, T3], with: {id: "${{ item }}"}}
+outputs: {paid: "${{ tasks.wait.output }}"}
+"""
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    made = tmp_path_factory.mktemp("orders")
+    for name, text in (("orders.py", AGENTS), ("service.yaml", SERVICE), ("batch.yaml", BATCH)):
+        (made / name).write_text(text)
+    return made
+
+
+@pytest.fixture
+def shop(platform, folder):
+    secret.keep_in_file("PAYMENTS", SECRET, platform.home)
+    list(platform.watch(run := platform.submit(folder / "service.yaml", {})))
+    yield platform
+    with suppress(AIPError):
+        platform.cancel(run)
+        until(lambda: platform.run(run)["state"] == "cancelled")
+
+
+def waits(platform, name):
+    return [row for row in platform.approvals(all=True, kinds=["event"]) if row["name"] == name]
+
+
+def answer(platform, id):
+    return until(lambda: (view := platform.message(id))["state"] == "done" and view)["answer"]
+
+
+def test_events_reach_messages_once_and_across_a_crash(shop):
+    first = shop.send_event("paid:A", 1, idempotency_key="evt-1")
+    assert shop.send_event("paid:A", 1, idempotency_key="evt-1") == first
+    assert shop.call("orders.shop/a", "order", {"id": "A"}) == 1
+    with pytest.raises(Sleeping) as caught:
+        shop.call("orders.shop/a", "order", {"id": "A"})
+    ids = [caught.value.details["message_id"], shop.send("orders.shop/b", {"id": "A"}, "order")]
+    late = shop.send("orders.shop/c", {"id": "never", "timeout": "2s"}, "order")
+    rows = until(lambda: len(found := waits(shop, "paid:A")) == 2 and found)
+    assert rows[0] not in shop.approvals(all=True)
+    with pytest.raises(UsageError, match="neither approved nor denied"):
+        shop.decide_approval(rows[0]["id"])
+    kill9(pids(shop)["broker"])
+    CommandLine(shop.home)("event", "paid:A", "--data", '{"usd": 2}')
+    assert (answer(shop, ids[0]), len(waits(shop, "paid:A"))) == ({"usd": 2}, 1)
+    record, key = mint(DEFAULT, Role.OPERATOR, "user:ada", time.time())
+    with ProjectStore(shop.home).changed(lambda changes: None) as page:
+        page.add_key(record)
+    with TestClient(application(shop.home, mounts=())) as gateway:
+        body, headers = {"name": "paid:A", "data": [3]}, {"Authorization": f"Bearer {key}"}
+        assert gateway.post("/v1/events", json=body).status_code == 401
+        assert gateway.post("/v1/events", json={"name": " "}, headers=headers).status_code == 400
+        assert gateway.post("/v1/events", json=body, headers=headers).status_code == 202
+    assert (answer(shop, ids[1]), answer(shop, late)) == ([3], "cancelled")
+
+
+def test_an_event_continues_its_branch_while_another_waits_for_a_person(shop):
+    id = shop.send("orders.shop/a", {}, "both")
+    until(lambda: waits(shop, "paid:both"))
+    shop.send_event("paid:both")
+    rows = until(lambda: len(found := shop.approvals(id=id)) == 2 and found)  # The event is untrusted text.
+    assert (rows[0]["capability"], waits(shop, "paid:both")) == ("ship", [])
+
+
+def test_events_reach_the_tasks_of_a_run_that_works_or_rests(platform, folder):
+    platform.send_event("paid:T1", 1)
+    run = platform.submit(folder / "batch.yaml", {})
+    until(lambda: waits(platform, "paid:T2") and waits(platform, "paid:T3"))
+    assert "waits for the event paid:T" in until(lambda: platform.run(run)["reason"])
+    platform.send_event("paid:T2", 2)
+    until(lambda: not waits(platform, "paid:T2"))
+    until(lambda: run not in platform.get(platform.orchestrator.status())["active_runs"])
+    platform.send_event("paid:T3", 3)
+    until(lambda: platform.run(run)["state"] == "succeeded")
+    assert platform.result(run) == {"paid": [1, 2, 3]}
