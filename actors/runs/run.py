@@ -982,7 +982,7 @@ class ActiveRun:
                 arguments=arguments,
             )
             if asked is not None and arguments is not None:
-                check_decision(self.machine.run.tasks[task], input, asked)
+                check_decision(self.machine.run.tasks[task], input, asked, asked.excluded)
                 credential = self.people.credential(time.time())
                 self.policy.rules.check_correction(asked, arguments, credential, self._spec.project)
         elif verb == "resolved":  # Work that is told so wrongly finds its effect in doubt again.

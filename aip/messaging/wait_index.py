@@ -20,6 +20,7 @@ from itertools import chain, islice
 from typing import NamedTuple
 
 from ..ids import event_queue, plain_type
+from ..principals import folded
 from ..runtime.guard.approval import Asked
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.waiting import Reader, WaitQuery, asked_in
@@ -119,7 +120,7 @@ class WaitIndex:
         audience = Audience(names, is_question, bool(asked.agent), not owners)
         queue = asked.event and event_queue(asked.event)
         lane = asked.kind, asked.agent.partition("/")[0] or plain_type(message.recipient)
-        listed = self._rows[entry[1]] = _Listed(audience, lane, asked.excluded.casefold(), owners, queue)
+        listed = self._rows[entry[1]] = _Listed(audience, lane, folded(asked.excluded), owners, queue)
         for name in listed.lists:
             insort(self._lists.setdefault(name, {}).setdefault(lane, []), entry)
         for name in names:
@@ -152,8 +153,8 @@ class WaitIndex:
         self, reader: Reader, query: WaitQuery, sender: str, decides: Callable[[Audience], bool]
     ) -> Found:
         """The rows of a page. `sender` is the reader's address, and `decides` says whether they are of an audience."""
-        person, owner = reader.person.casefold(), owner_name(reader.person)
-        named = (self._audiences.get(one, ()) for one in ("role:", person, sender.casefold()))
+        person, owner = folded(reader.person), owner_name(reader.person)
+        named = (self._audiences.get(one, ()) for one in ("role:", _key(person), _key(sender)))
         own = {one for one in set[Audience]().union(*named) if reader.may_decide and decides(one)}
 
         def is_mine(entry: Entry) -> bool:

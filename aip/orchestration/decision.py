@@ -13,6 +13,7 @@ for several, and continues after the first. The others stay open, and are withdr
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -22,7 +23,7 @@ from ..errors import AIPError, Denied, ErrorRecord, InvalidPayload, Refused, Usa
 from ..formats.json_schema import UntrustedSchema
 from ..ids import council_of
 from ..runtime import codec
-from ..runtime.guard.approval import COMMENT_CHARS_MAX, Asked, audit_name
+from ..runtime.guard.approval import COMMENT_CHARS_MAX, DIGEST_CHARS, Asked, audit_name
 from ..runtime.guard.approvers import approving_role, check_answer, check_not_excluded, not_an_approver
 from ..runtime.guard.correction import correct
 from ..runtime.guard.waiting import asked_in
@@ -121,13 +122,20 @@ def _can_be_shown(found: Asked) -> bool:
 
 
 def approval_record(run: Run, name: str) -> dict[str, Any]:
-    """The decision of a gate that asked for an approval, for the audit log. The digest stands for the arguments."""
+    """The decision of a gate, for the audit log. The digest stands for the arguments, or for the question of the plan."""
     gate, found = run.tasks[name].gate, run.asked_by(name)
     assert gate is not None
-    assert found is not None
-    correction, asking = correction_of(gate), run.approvals[run.tasks[name].number]
-    task = run.order[asking.task]
-    work = task.cleans and task.cleans.attempt.rpartition(".")[0]
+    if found is None:  # A gate of the plan.
+        digest = hashlib.sha256(gate.question.encode()).hexdigest()[:DIGEST_CHARS]
+        found = Asked(
+            run=run.id, digest=digest, question="", approvers=(), agent=run.plan.name, capability=name
+        )
+        work = f"{run.id}/{name}/0/{run.tasks[name].generation}"
+    else:
+        task = run.order[(asking := run.approvals[run.tasks[name].number]).task]
+        cleaned = task.cleans and task.cleans.attempt.rpartition(".")[0]
+        work = cleaned or f"{run.id}/{task.name}/{asking.unit}/{task.generation}"
+    correction = correction_of(gate)
     record = {
         "run": run.id,
         "task": name,
@@ -139,9 +147,7 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
         "agent": found.agent,
         "capability": found.capability,
         "rule": found.rule,
-        "approvals": [
-            audit_name(work or f"{run.id}/{task.name}/{asking.unit}/{task.generation}", found.digest)
-        ],
+        "approvals": [audit_name(work, found.digest)],
         **(correction.audited() if correction else {}),
     }
     return {key: value for key, value in record.items() if value}
@@ -177,7 +183,9 @@ def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
             yield gate
 
 
-def check_decision(task: TaskRun, act: msg.Decide, asked: Asked | None = None) -> tuple[str, bytes | None]:
+def check_decision(
+    task: TaskRun, act: msg.Decide, asked: Asked | None = None, excluded: str = ""
+) -> tuple[str, bytes | None]:
     """The role by which the person may decide the task's gate, and the encoded answer or correction.
 
     The role is empty if the gate names the person or nobody. Raises `UsageError`, `Denied`, `InvalidPayload`.
@@ -186,7 +194,7 @@ def check_decision(task: TaskRun, act: msg.Decide, asked: Asked | None = None) -
         raise UsageError(f"the decision must be approve or deny, not {act.decision!r}")
     if task.state is not TaskState.WAITING or task.gate is None or task.gate.decision is not None:
         raise UsageError(f"{act.task} is not waiting for a decision; it is {task.state}")
-    check_not_excluded(asked.excluded if asked else "", act.by)
+    check_not_excluded(excluded, act.by)
     role, answer = _role(task, act), _answer(task, act)
     correction = correct(asked, act.arguments, act.decision == "approve", act.by, act.note)
     return role, msgspec.json.encode(correction) if correction else answer

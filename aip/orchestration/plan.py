@@ -171,6 +171,7 @@ class Gate:
     expires_s: float | None
     default: str  # "approve" | "deny"
     schema: Mapping[str, Any] | None = None
+    exclude_requester: bool = False  # The person who has submitted the run may not decide.
 
 
 @dataclass(frozen=True, slots=True)

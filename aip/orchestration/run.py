@@ -550,7 +550,7 @@ class RunMachine:
                 raise not_a_decision(asked.digest)
             if asked.event:
                 raise not_delivered(task.name, asked.event)
-        role, answer = check_decision(task, act, asked)
+        role, answer = check_decision(task, act, asked, self.run.excluded_from(task))
         self._decide(task, act.decision, act.by, act.note, role, answer)
 
     def _on_resolved(self, news: msg.Resolved) -> None:
@@ -914,7 +914,7 @@ class RunMachine:
     ) -> None:
         note = note[: self._limits.inline_bytes_max // 4]
         self._emit(ev.GateDecided(self._now_s, task.name, decision, by, note, role, answer))
-        if (asked := self.run.asked_by(task.name)) is not None and asked.kind == "approval":
+        if (asked := self.run.asked_by(task.name)) is None or asked.kind == "approval":
             self._command(msg.ReportApproval(task.name))
         self._changed.append(task)
         if self.run.state is RunState.HELD:

@@ -311,6 +311,12 @@ class Run:
         found = None if task is None else self.approvals.get(task.number)
         return None if found is None else found.asked
 
+    def excluded_from(self, task: TaskRun) -> str:
+        """The requester, if they may not decide this gate."""
+        if (asked := self.asked_by(task.name)) is not None:
+            return asked.excluded
+        return self.submitted_by if task.spec.gate and task.spec.gate.exclude_requester else ""
+
     def sleepers(self) -> dict[int, float]:
         """By the number of each task with units that sleep: when the first of them is due."""
         found: dict[int, float] = {}

@@ -190,6 +190,8 @@ def _gate(task: TaskRun, run: Run) -> GateView:
         shown["schema"] = task.spec.gate.schema
     if task.generation:
         shown["generation"] = task.generation
+    if excluded := run.excluded_from(task):
+        shown["excluded"] = excluded
     asked = run.asked_by(task.name)
     if asked is not None and asked.is_doubt:
         shown["doubt"] = asked.digest

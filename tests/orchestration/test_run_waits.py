@@ -15,6 +15,8 @@ from aip.orchestration import decision, unit_queue
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as msg
 from aip.orchestration.breaker import BreakerConfig, Judgement
+from aip.orchestration.expression import Template
+from aip.orchestration.plan import Gate
 from aip.orchestration.run_view import short_view, view
 from aip.orchestration.task_detail import task_detail
 from aip.runtime.guard.approval import DIGEST_CHARS, Asked
@@ -300,3 +302,43 @@ def test_the_timeout_of_a_task_stops_while_the_run_that_it_started_waits() -> No
     assert world.state == "running"
     world.wait(1)
     assert world.error("sub").code == "undelivered.deadline"
+
+
+# Gates of the plan, and outside events
+
+
+def test_a_gate_of_the_plan_excludes_its_requester_and_is_on_record() -> None:
+    gate = Gate(Template("Publish?"), (), None, "deny", exclude_requester=True)
+    world = World(plan(task("publish", agent=None, capability=None, gate=gate)))
+    assert short_view(world.machine.run)["gates"][0]["excluded"] == "ada"
+    world.tell(msg.Decide("publish", "approve", "ada"))
+    assert (world.state, "requested this" in world.refusals[0].error.message) == ("held", True)
+    decide(world, "publish")
+    (record,) = audited(world)
+    assert (world.state, record["by"], record["capability"], len(record["approvals"])) == (
+        "succeeded",
+        "user:eve",
+        "publish",
+        1,
+    )
+
+
+def for_event(wait: str) -> ErrorRecord:
+    return ErrorRecord(Sleeping.code, "waits", details={"until_s": DAY_S, "event": "paid", "wait": wait})
+
+
+def test_a_task_waits_for_any_number_of_events_which_no_person_decides() -> None:
+    world = World(plan(task("collect")))
+    for number in range(300):
+        world.fail("collect", for_event(f"w{number}"))
+        if number == 0:
+            world.crash()
+            decide(world, "collect.event-1")
+            assert "neither approved nor denied" in world.refusals[0].error.message
+            assert not world.open
+        world.tell(msg.Resolved(f"w{number}"))
+        assert (world.asked("collect").approved, world.asked("collect").answers) == ("", {})
+    world.fail("collect", for_event("last"))
+    world.wait(DAY_S)
+    world.succeed("collect")
+    assert (world.state, audited(world)) == ("succeeded", [])

@@ -37,11 +37,15 @@ class Shop(aip.Agent):
     async def ship(self) -> str:
         return "shipped"
 
+    @aip.capability(effect=True)
+    async def thank(self) -> None:
+        pass
+
     @aip.capability(durable=True)
     async def both(self, ctx: aip.Context) -> list:
         async def paid():
             await ctx.wait_for_event("paid:both")
-            await ctx.send("queue/receipts", {"paid": True})
+            await ctx.call_own("thank", {})
 
         return await asyncio.gather(ctx.call_own("ship", {}), paid())
 """

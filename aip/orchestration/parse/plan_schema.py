@@ -278,6 +278,7 @@ def _task() -> Schema:
             "approvers": _texts(v.APPROVER_FORM, minItems=1),
             "expires": _text(DURATION_FORM),
             "default": {"enum": list(v.DECISIONS)},
+            "exclude_requester": {"type": "boolean"},
         },
         ("question",),
     )

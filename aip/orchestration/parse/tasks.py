@@ -331,7 +331,16 @@ def _gate(found: Section, references: list[LocatedReference]) -> Gate | None:
         question, refers = gate.reader.template(gate["question"], gate.path("question"))
         references.extend(refers)
     default = gate.choice("default", v.DECISIONS)
-    return Gate(question, _approvers(gate), gate.duration_s("expires"), default or "deny")
+    key = "exclude_requester"
+    excludes = (
+        key in gate
+        and gate.reader.is_kind(gate[key], bool, gate.path(key), "true or false")
+        and gate[key].value
+    )
+    approvers = _approvers(gate)
+    if excludes and any(one.startswith("council:") for one in approvers):
+        gate.problem(key, "plan.value", f"{gate.path(key)} does not go with a council", "leave it out")
+    return Gate(question, approvers, gate.duration_s("expires"), default or "deny", None, excludes is True)
 
 
 def _approvers(gate: Section) -> tuple[str, ...]:

@@ -222,6 +222,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "approvers": "Persons as user:NAME or role:NAME, or one council:NAME; if left out, everybody who may approve runs.",
         "expires": "How long it waits for an answer, such as 24h.",
         "default": "The decision when it expires: approve or deny.",
+        "exclude_requester": "true: the person who has submitted the run may not decide.",
     },
     "assign": {
         "mode": "direct, vote or market.",

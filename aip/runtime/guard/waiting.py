@@ -31,6 +31,7 @@ import msgspec
 
 from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
 from ...ids import name_in_plan, plain_type
+from ...principals import is_same
 from ..failure_selection import failure_id
 from ..waits import doubt_in, event_in, records
 from .approval import Asked, asked
@@ -160,7 +161,8 @@ def asked_in(error: ErrorRecord, run: str | None = None) -> Iterator[Asked]:
             yield found
         elif one.code == InputNeeded.code:
             for put in questions_in(from_record(one)):
-                yield Asked(run=run or "", digest=put.id, question=put.text, approvers=(), schema=put.schema)
+                schema = put.schema if put.kind == "question" else {}
+                yield Asked(run=run or "", digest=put.id, question=put.text, approvers=(), schema=schema)
 
 
 def shown(asked: Asked) -> dict[str, Any]:
@@ -178,7 +180,6 @@ def shown(asked: Asked) -> dict[str, Any]:
         "takes": asked.takes,
         "correctable": bool(asked.call),
         "is_unlabelled": asked.is_unlabelled,
-        "excluded": asked.excluded,
         "event": asked.event,
     }
     return call | {name: one for name, one in more.items() if one}
@@ -257,7 +258,9 @@ def of_run(
         is_mine = "event" not in gate and is_approver(
             project, tuple(gate["approvers"]), bool(gate.get("agent"))
         )
-        yield of_gate(run["run"], {**gate, **about, "mine": is_mine and gate.get("excluded") != by})
+        yield of_gate(
+            run["run"], {**gate, **about, "mine": is_mine and not is_same(gate.get("excluded", ""), by)}
+        )
 
     def budget_row(question: str, status: BudgetStatus | None = None) -> BudgetRow:
         row = row_of(run["run"], "budget", {**about, "question": question, "mine": True})
