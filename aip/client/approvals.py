@@ -17,8 +17,17 @@ from ..errors import AIPError, Denied, NotFound, UsageError
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.approvers import PENDING_HINT, approving_role, check_answer
 from ..runtime.guard.restore_note import warned
-from ..runtime.guard.waiting import IsApprover, Reader, WaitQuery, of_doubt, of_failure, of_run, page
-from ..runtime.waits import DOUBT, not_a_decision, not_delivered
+from ..runtime.guard.waiting import (
+    IsApprover,
+    Reader,
+    WaitQuery,
+    check_decidable,
+    of_doubt,
+    of_failure,
+    of_run,
+    page,
+)
+from ..runtime.waits import DOUBT
 from ..settings import Home
 
 if TYPE_CHECKING:
@@ -156,9 +165,9 @@ def decide(
 
     of, _, name = id.partition("/")
     if (doubt := name if is_of_message(of) else of).startswith(DOUBT):
-        raise not_a_decision(doubt)
+        check_decidable(doubt, "doubt")
     if id.startswith(("failed:", "stalled:")):
-        raise UsageError(f"{id[:120]} is neither approved nor denied", hint="see `aip messages retry --help`")
+        check_decidable(id, id.partition(":")[0])
     if not name:
         raise UsageError(
             f"{id[:80]!r} is not the id of an approval", hint="take its whole id from `aip approve`"
@@ -173,8 +182,7 @@ def decide(
     row = next(iter(platform._waits(Reader(by, role, project), query)["rows"]), None)
     if row is None:
         raise not_waiting(id)
-    if row["kind"] == "event":
-        raise not_delivered(id, row["name"])
+    check_decidable(id, row["kind"], row["name"])
     check_answer(id, answer, is_wanted=approve and row["kind"] == "question")
     if row["kind"] == "approval":
         platform.decide_message(of, name, approve, comment=comment, by=by, role=role, **more)

@@ -99,7 +99,8 @@ from ..errors import (
 from ..formats.amounts import figure, unit_name
 from ..runtime import codec
 from ..runtime.guard.approval import Asked, label
-from ..runtime.waits import DIVERGED, not_a_decision, not_delivered, records
+from ..runtime.guard.waiting import check_decidable
+from ..runtime.waits import DIVERGED, records
 from ..settings import DEFAULT_LIMITS, Limits
 from . import run_events as ev
 from . import run_messages as msg
@@ -546,10 +547,7 @@ class RunMachine:
     def _on_decide(self, act: msg.Decide) -> None:
         task = self._task(act.task)
         if (asked := self.run.asked_by(task.name)) and task.state is TaskState.WAITING:
-            if asked.is_doubt:
-                raise not_a_decision(asked.digest)
-            if asked.event:
-                raise not_delivered(task.name, asked.event)
+            check_decidable(asked.digest if asked.is_doubt else task.name, asked.kind, asked.event)
         role, answer = check_decision(task, act, asked, self.run.excluded_from(task))
         self._decide(task, act.decision, act.by, act.note, role, answer)
 

@@ -123,13 +123,6 @@ def not_a_decision(doubt: str) -> UsageError:
     )
 
 
-def not_delivered(id: str, event: str) -> UsageError:
-    return UsageError(
-        f"{id[:120]} waits for an event, which is neither approved nor denied",
-        hint=f"deliver it: aip event {event[:200]}",
-    )
-
-
 def _rank(error: AIPError) -> tuple[int, float]:
     place = next((place for place, kind in enumerate(WAITS) if isinstance(error, kind)), len(WAITS))
     until_s = error.details.get("until_s")

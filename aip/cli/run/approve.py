@@ -9,8 +9,8 @@ import click
 
 from ...client.approvals import how_to_raise, how_to_retry, is_of_message, not_waiting
 from ...errors import UsageError
-from ...runtime.guard.waiting import KINDS, of_gate
-from ...runtime.waits import DOUBT, how_to_resolve, not_a_decision, not_delivered
+from ...runtime.guard.waiting import KINDS, check_decidable, of_gate
+from ...runtime.waits import DOUBT, how_to_resolve, not_a_decision
 from ..framework import text
 from ..framework.arguments import KEY_VALUE, RUN_OR_TASK, RunAddress
 from ..framework.command import Command
@@ -162,10 +162,7 @@ def _decide(
     if address.run.startswith(DOUBT):
         raise not_a_decision(address.run)
     row = _find(session, platform, address)
-    if row["kind"] == "doubt":
-        raise not_a_decision(row["id"])
-    if row["kind"] == "event":
-        raise not_delivered(row["id"], row["name"])
+    check_decidable(row["id"], row["kind"], row["name"])
     name, takes_answer = row["task"] or row["id"], row["kind"] == "question" and not deny
     if typed is not None and not takes_answer:
         raise UsageError(f"{name} asks for a decision", hint="leave out --answer")
@@ -216,11 +213,11 @@ def _find(session: Session, platform: PlatformAPI, address: RunAddress) -> Json:
 def _only(session: Session, work: str, rows: Sequence[Json]) -> Json:
     if len(rows) > 1:
         if session.format is Format.TABLE:
-            session.write("\n\n".join("\n".join(_lines(row)) for row in rows))
+            session.write("\n\n".join("\n".join(_lines(row)) for row in rows[:ROWS_SHOWN]))
         raise UsageError(
             f"{work} asks {len(rows)} questions",
             hint=f"name one: aip approve {rows[0]['id']}",
-            ids=[row["id"] for row in rows],
+            ids=[row["id"] for row in rows[:ROWS_SHOWN]],
         )
     return rows[0]
 

@@ -33,7 +33,7 @@ from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
 from ...ids import name_in_plan, plain_type
 from ...principals import is_same
 from ..failure_selection import failure_id
-from ..waits import doubt_in, event_in, records
+from ..waits import doubt_in, event_in, not_a_decision, records
 from .approval import Asked, asked
 from .question import LOGIN_FIELD, questions_in
 
@@ -45,6 +45,10 @@ if TYPE_CHECKING:
 KINDS = ("approval", "question", "login", "event", "doubt", "budget", "failed", "stalled")
 USUAL = ("approval", "question", "login", "doubt", "budget")  # Of a list that names no kinds.
 PAGE_MAX = 10_000
+_OTHER_ENDS = {
+    "event": ("waits for an event, which is", "deliver it: aip event {}"),
+    **dict.fromkeys(("failed", "stalled"), ("is", "see `aip messages retry --help`")),
+}
 FILES_MAX = 100  # Of one row.
 
 Place = tuple[int, float, str]
@@ -183,6 +187,15 @@ def shown(asked: Asked) -> dict[str, Any]:
         "event": asked.event,
     }
     return call | {name: one for name, one in more.items() if one}
+
+
+def check_decidable(id: str, kind: str, event: str = "") -> None:
+    """Raise `UsageError` for a wait that neither an approval, nor a denial, nor an answer ends."""
+    if kind == "doubt":
+        raise not_a_decision(id)
+    if kind in _OTHER_ENDS:
+        what, hint = _OTHER_ENDS[kind]
+        raise UsageError(f"{id[:120]} {what} neither approved nor denied", hint=hint.format(event[:200]))
 
 
 # Rows -------------------------------------------------------------------------------------------------------------------
