@@ -29,9 +29,13 @@ def _linked(value: Any) -> tuple[bytes, list[File]]:
         raise InvalidPayload(f"cannot be sent beside a file: {error}") from None
 
 
+def files_in(value: Any) -> list[File]:
+    return _linked(value)[1]
+
+
 async def load_files(turn: Turn, value: Any) -> None:
     """Load the files that came as links. All of them are untrusted."""
-    for file in _linked(value)[1]:
+    for file in files_in(value):
         if is_link(file):
             load(file, *(await turn.read_file(file.link, True))[:2])
         else:

@@ -44,6 +44,7 @@ class ApprovalRow(Asked):
     sender: str
     is_private: bool
     rule: str
+    condition: str  # The `when` of the tool's own approval.
     description: str
     takes: Any
     correctable: bool

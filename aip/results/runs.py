@@ -50,6 +50,7 @@ class GateView(TypedDict):
     capability: NotRequired[str]
     arguments: NotRequired[Any]
     rule: NotRequired[str]  # This and the following are as in `ApprovalRow`.
+    condition: NotRequired[str]
     description: NotRequired[str]
     takes: NotRequired[Any]
     correctable: NotRequired[bool]

@@ -169,6 +169,15 @@ def test_a_manager_reads_corrects_and_approves_and_others_reach_none_of_it(
     assert {**last, "correction": ""} in of_admin
 
 
+def test_the_approver_opens_a_file_that_came_with_the_call(payables: Payables, people: People) -> None:
+    manager, file = payables.manager, aip.File("bill.txt", "Total 900")
+    with pytest.raises(aip.errors.ApprovalNeeded) as waits:
+        people("otto").sdk.call("inbox.clerk/a", "pay", {"number": "B1", "usd": "900", "document": file})
+    (row,) = manager.sdk.approvals(id=waits.value.details["message_id"])
+    assert (row["condition"], read(manager, f"files/{file.sha256}", row).content) == ("usd > 500", file.data)
+    manager.sdk.decide_approval(row["id"], False)
+
+
 def test_a_link_to_the_file_of_another_conversation_opens_nothing(payables: Payables) -> None:
     manager, chat = payables.manager, payables.clerk.sdk.chat
     chat.send("Keep this.", agent="inbox.clerk", files=[secret := aip.File("secret.txt", "elsewhere")])

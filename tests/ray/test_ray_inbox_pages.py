@@ -149,7 +149,14 @@ def test_a_manager_follows_a_notification_reads_the_invoice_corrects_and_approve
 
     page = opened(payables.manager, link)
     item = page.get_by_role("article")
-    for words in ("cleo", "Pay an invoice in full.", ASKED, "<img src=x onerror=alert(1)>", "Total 800 USD"):
+    for words in (
+        "cleo",
+        "usd > 500",
+        "Pay an invoice in full.",
+        ASKED,
+        "<img src=x onerror=alert(1)>",
+        "Total 800 USD",
+    ):
         expect(item).to_contain_text(words)
     assert page.get_by_role("navigation", name="Console").get_by_role("link").all_inner_texts() == ["aip"]
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
@@ -270,6 +277,7 @@ def test_the_form_changes_what_was_edited_and_nothing_else(office: Any, opened: 
     message = page.evaluate("new URLSearchParams(location.search).get('approval')").partition("/")[0]
     item = page.get_by_role("article")
     expect(item.get_by_label("note")).to_have_value('"ring\\u200b twice"')
+    expect(item.get_by_label("Text of label.txt")).to_have_text("Fragile")
     item.get_by_label("floor").fill("3,5")
     item.get_by_role("button", name="Approve with 1 correction").click()
     expect(item.get_by_role("alert")).to_contain_text("is not a number")

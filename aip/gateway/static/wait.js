@@ -11,7 +11,7 @@ import {address, count, icon, loginOf, moment, person, text} from './parts.js'
  * A row of GET /v1/approvals.
  * @typedef {{id: string, kind: string, question: string, approvers: string[], agent: string, capability: string, arguments: any,
  *   schema: any, run: string, plan: string, task: string, message: string, expires_at_s: number | null, requested_by: string,
- *   since_s: number | null, mine: boolean, rule: string, description: string, takes: any, correctable: boolean, files: string[],
+ *   since_s: number | null, mine: boolean, rule: string, condition: string, description: string, takes: any, correctable: boolean, files: string[],
  *   name: string, worker: string, sender: string, key?: string, failure?: any, status?: any, usd_micro?: number, usd_micro_max?: number}} Wait
  */
 
@@ -39,6 +39,13 @@ export function titleOf(row) {
   if (row.kind === 'budget') return `Budget of ${row.plan}`
   if (row.kind === 'question') return loginOf(row) ? row.question.split(' Log in at ')[0] : row.question
   return row.capability || row.question
+}
+
+/** @param {Wait} row */
+function stoppedBy(row) {
+  if (row.rule) return html`the rule <code>${text(row.rule)}</code>`
+  if (row.condition) return html`the tool's condition <code>${text(row.condition)}</code>`
+  return row.kind === 'approval' && row.agent ? 'the tool, which always asks' : ''
 }
 
 /**
@@ -175,7 +182,7 @@ export function waitPane(app, id, then, onward) {
       ${isTold ? nothing : html`<p class="value">${text(wait.question)}</p>`}
       ${facts([
     ['Asked by', askerOf(wait)], ['Agent', text(agentOf(wait))],
-    ['Stopped by', wait.rule ? `the rule ${text(wait.rule)}` : wait.kind === 'approval' && wait.agent && 'the tool\'s own approval'],
+    ['Stopped by', stoppedBy(wait)],
     ['Approvers', wait.approvers.map(person).join(', ')], ['Run', wait.plan && runLink(wait.run, wait.plan)], ['Task', text(wait.task)], ['Key', text(wait.key)],
     ['Since', moment(wait.since_s)], ['Expires', moment(wait.expires_at_s)],
   ])}

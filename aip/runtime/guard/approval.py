@@ -74,6 +74,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     takes: Any = None
     corrected: tuple[str, ...] = ()  # The arguments that another approver has changed.
     description: str = ""  # Of the capability or tool.
+    condition: str = ""  # The `when` of its own approval.
     event: str = ""  # The name of an outside event, which ends this wait in place of a person.
 
     @property

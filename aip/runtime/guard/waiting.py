@@ -180,6 +180,7 @@ def shown(asked: Asked) -> dict[str, Any]:
     )
     more = {
         "rule": asked.rule,
+        "condition": asked.condition,
         "description": asked.description,
         "takes": asked.takes,
         "correctable": bool(asked.call),
@@ -228,6 +229,7 @@ def row_of(id: str, kind: str, known: Mapping[str, Any]) -> ApprovalRow:
         "sender": known.get("sender", ""),
         "is_private": known.get("is_private", False),
         "rule": known.get("rule", ""),
+        "condition": known.get("condition", ""),
         "description": known.get("description", ""),
         "takes": known.get("takes"),
         "correctable": known.get("correctable", False),

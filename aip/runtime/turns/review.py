@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ...agent.files import files_in
 from ...errors import AIPError, ApprovalNeeded, InvalidPayload, Refused, to_record
+from ...file import is_link
 from .. import codec
 from ..agent_error import sendable
 from ..guard import approval
@@ -42,7 +44,11 @@ class Review:
 
     async def run(self, handle: Callable[[], Awaitable[bytes]]) -> bytes:
         """Handle the call if it may start. The turn's envelope then has the arguments that were approved."""
-        self._admit()
+        try:
+            self._admit()
+        except ApprovalNeeded:
+            await self._keep_files()
+            raise
         try:
             answer = await handle()
         except Exception as error:
@@ -50,6 +56,22 @@ class Review:
             raise
         await self._record("succeeded")
         return answer
+
+    async def _keep_files(self) -> None:
+        """Approvers get files as links, so the broker must have them, and keep them while the call waits."""
+        if self._spec is None or not self._spec.file_parameters:
+            return
+        envelope, store = self._turn.envelope, self._turn.cell.services.files
+        arguments, work = (
+            self._spec.bind(codec.decode(envelope.payload)),
+            msgspec.structs.replace(envelope, payload=b""),
+        )
+        for file in files_in([arguments.get(name) for name in self._spec.file_parameters]):
+            with suppress(AIPError):  # The approver is then told that the file is missing.
+                if is_link(file):
+                    await store.read_file(work, file.link, False)
+                else:
+                    await store.store_file(work, file.name, file.data, False)
 
     def _admit(self) -> None:
         turn, function = self._turn, self._function
@@ -115,6 +137,7 @@ class Review:
             labels = self._turn.seen_labels(()) or services.seen_labels(envelope, ())
             doc = sendable((self._spec or self._terms).doc[: approval.DESCRIPTION_CHARS_MAX])
             error.details["approval"] |= {"rule": rule, "is_unlabelled": not labels, "description": doc}
+            error.details["approval"] |= {"condition": needed.when}
             error.details["approval"] |= self._offer() if self._can_correct else {}
             raise
 
