@@ -47,6 +47,11 @@ def person_of_issuer(issuer: str, subject: str) -> str:
     return f"user:{issuer}/{subject}" if issuer or "/" in subject else f"user:{subject}"
 
 
+def trigger_id(kind: str, service: str, name: str) -> str:
+    """`kind` is one of `TRIGGERS`."""
+    return f"user:{kind}/{service}.{name}"
+
+
 def is_address(id: str) -> bool:
     return "@" in id and _ADDRESS.fullmatch(id) is not None
 

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from aip.errors import AIPError, NotFound
+from aip.principals import trigger_id
 from aip.projects import Role
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.credential import Claims
@@ -35,13 +36,13 @@ class BrokerTriggers:
             record, trigger = find(await store.types.records(), tenant, service, name)
         except NotFound:
             record, trigger = find(await store.types.records(is_fresh=True), tenant, service, name)
-        person = f"user:{'webhook' if trigger.webhook else 'cron'}/{service}.{name}"  # No member's name has a slash.
+        person = trigger_id("webhook" if trigger.webhook else "cron", service, name)
         id = hashlib.sha256(f"{name} {event['id']}".encode()).hexdigest()[:24]
         capability, arguments = trigger.call(record.manifest, event)
         async with store.joined() as cell:
             to, claims = (
                 f"{record.name}/{trigger.key or f'event-{id}'}",
-                Claims(person, Role.OPERATOR.included, (), tenant),
+                Claims(person, Role.named(trigger.role).included, (), tenant),
             )
             new = cell.new_message(to, arguments, capability, by=person, person=claims, tenant=tenant, key=id)
         project = store.project(tenant)

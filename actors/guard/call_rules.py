@@ -133,7 +133,7 @@ class CallRules:
             duty = {
                 "kind": approval.KIND,
                 "rule": WRITE_RULE,
-                "approvers": self.book.untrusted.approvers,
+                "approvers": tuple(findings.by_plan.split()[1:]) or self.book.untrusted.approvers,
                 "question": f"This {READ}. May this be done?",
                 "expires": self.book.untrusted.expires,
             }

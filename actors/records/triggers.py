@@ -31,6 +31,7 @@ class Trigger(msgspec.Struct, frozen=True):
     events: tuple[str, ...] = ()
     attempts: int = 0
     within_s: float = 0.0
+    role: str = "operator"
 
     def call(self, manifest: Mapping[str, Any], event: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
         """The capability and its arguments for an event. Raises `UnknownCapability` and `InvalidPayload`."""

@@ -18,6 +18,7 @@ UNPRICED_USD_MICRO = 10**12
 _MICRO = "_micro"
 # A limit by period has its path in the plan as its name: `per_person.per_day.usd_micro`. No unit has a dot.
 PER_DAY, PER_MONTH, PER_PERSON = "per_day", "per_month", "per_person"
+OF_TRIGGER = "triggers."  # As in `triggers.invoices.per_day.tokens`.
 
 
 def unit_of(limit: str) -> str:

@@ -138,7 +138,7 @@ def keeps_place(message: Message, progress: Progress) -> bool:
     """
     if not progress.is_stalled or progress.error is None or conversation_owner(message.recipient):
         return False
-    is_personal = str(progress.error.details.get("budget")).startswith("per_person")
+    is_personal = str(progress.error.details.get("budget")).startswith(("per_person", "triggers."))
     return not is_personal or message.sender.startswith("client/")
 
 

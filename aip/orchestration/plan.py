@@ -295,6 +295,7 @@ class Plan:
     description: str = ""
     schedules: tuple[tuple[Schedule, Mapping[str, Any]], ...] = ()  # With inputs. Their `plan` is a file.
     triggers: tuple[dict[str, Any], ...] = ()
+    trigger_positions: Mapping[str, Position] = field(default_factory=dict)
     refuses_ungoverned: bool = False
     repeated_tools: tuple[str, ...] | None = None  # `repeat_framework_tools`.
     shows_approvers_steps: bool = False  # `approvers_see: steps`.

@@ -4,6 +4,7 @@
     usd_micro                    a key, or a guarded program               never
     per_day.usd_micro            all runs of a plan; a project's calls     each day; `per_month.…` each month
     per_person.per_day.tokens    one person in those runs                  the same
+    triggers.NAME.per_day.tokens one trigger of those runs                 the same
 
 The limits come with each hold, so a budget is raised by naming a higher one. A hold fits all its limits or is refused. It counts
 in full until it is settled, and always in the period in which it was granted, so the turn of a period frees nothing twice.
@@ -23,8 +24,8 @@ from typing import NamedTuple
 import msgspec
 
 from ..errors import BudgetExceeded, BulkheadFull
-from ..formats.amounts import PER_DAY, PER_MONTH, PER_PERSON, figure, unit_name
-from ..principals import folded
+from ..formats.amounts import OF_TRIGGER, PER_DAY, PER_MONTH, PER_PERSON, figure, unit_name, unit_of
+from ..principals import TRIGGERS, folded, trigger_id
 from ..results.approvals import BudgetStatus
 from ..runtime.journal.records import Form, Record
 from ..runtime.spending import DAY_S, Charge, Days, Spending
@@ -156,13 +157,30 @@ def period_end_s(period: str, at_s: float) -> int:
 
 
 def meters(account: Account, person: str, at_s: float, quota: int = AMOUNT_MAX) -> Iterator[Meter]:
-    """The limits of an account, and the `quota` of its project's calls."""
+    """The limits of an account that apply to a pseudonym, or all for "", and the `quota` of its project's calls.
+
+    A trigger's own limits apply to it alone, in place of those for each person that have the same unit.
+    """
+    own = [one for one in account.limits if one.startswith(OF_TRIGGER) and _is_trigger(account, one, person)]
     for limit in account.limits:
         scope, _, unit = limit.rpartition(".")
         whose, _, period = scope.rpartition(".")
-        yield Meter(account, limit, unit, person if whose else "", period_end_s(period, at_s))
+        if whose == PER_PERSON:
+            applies = not any(unit_of(one) == unit for one in own)
+        else:
+            applies = not whose or not person or limit in own
+        if applies:
+            yield Meter(
+                account, limit, unit, person if whose == PER_PERSON else "", period_end_s(period, at_s)
+            )
     if account.payer:
         yield from meters(Account(account.payer.partition("/")[0], {f"{PER_DAY}.{USD}": quota}), "", at_s)
+
+
+def _is_trigger(account: Account, limit: str, person: str) -> bool:
+    """Whether a pseudonym is that of the trigger which has this limit."""
+    service, name = account.name.partition("/")[2], limit.split(".")[1]
+    return any(pseudonym(trigger_id(kind, service, name)) == person for kind in TRIGGERS)
 
 
 class PlatformLedger:
@@ -373,6 +391,8 @@ def _meter_of(refused: Refused, now: float) -> Meter:
 def _exceeded(meter: Meter, spent: int, reserved: int, wanted: int) -> BudgetExceeded:
     account, unit, limit = meter.account, meter.unit, unit_name(meter.limit)
     owner = "this person" if meter.person else account.name.partition("/")[2] if account.run else account.name
+    if limit.startswith(OF_TRIGGER):
+        owner = f"the trigger {limit.split('.')[1]}"
     period = "" if not meter.ends_s else " this month" if PER_MONTH in meter.limit else " today"
     error = BudgetExceeded(
         f"{owner} has {figure(unit, max(0, meter.most - spent - reserved))} of {figure(unit, meter.most)} "

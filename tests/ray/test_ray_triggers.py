@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
 
 import pytest
-from ray_kit import kill9, pids, until
+from ray_kit import CommandLine, kill9, pids, until
 from starlette.testclient import TestClient
 from test_ray_payables import EXAMPLE, INVOICE, edit
 from test_ray_teams import Say, scripted
@@ -37,6 +37,19 @@ class Desk(aip.Agent):
             print(event["id"], file=file)
 
     @aip.capability
+    async def spend(self, event: dict, ctx: aip.Context) -> list:
+        await ctx.spend(stamps=2)
+        return [ctx.principal.kind, *ctx.principal.roles]
+
+    @aip.capability
+    async def notes(self, ctx: aip.Context) -> dict:
+        offered = (await ctx.call("tools.notes", "aip.describe"))["capabilities"]
+        try:
+            return await ctx.call("tools.notes", "read")
+        except aip.errors.Denied as denied:
+            return {"offered": offered, "refusal": denied.message}
+
+    @aip.capability
     async def remind(self, ctx: aip.Context) -> str:
         return await ctx.send(ctx.agent, "Hi", cron="0 9 * * *", timezone="Asia/Tokyo")
 """
@@ -44,14 +57,28 @@ PLAN = """
 apiVersion: aip/v1
 kind: Plan
 metadata: {name: hooked}
-untrusted: approval
+untrusted: {approvers: [role:approver]}
+limits: {budget: {per_person: {per_day: {stamps: 2}}}}
 agents:
   desk: {use: "hooked:Desk"}
 triggers:
   news: {webhook: standard, secret: "secret:HOOKED", agent: desk, prompt: Read this., events: [news.*]}
   orders: {webhook: standard, secret: "secret:HOOKED", agent: desk, capability: book, with: {ledger: LEDGER}}
   slack: {webhook: slack, secret: "secret:HOOKED", agent: desk, prompt: Reply.}
+  mail: {webhook: standard, secret: "secret:HOOKED", agent: desk, capability: spend, role: user, budget: {per_day: {stamps: 4}}}
+  post: {cron: "0 9 1 1 *", agent: desk, capability: spend}
   morning: {cron: "0 9 1 1 *", timezone: Asia/Tokyo, agent: desk, prompt: Good morning.}
+"""
+NOTED = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: noted}
+tools:
+  notes: {url: "NOTES", login: personal, allow: [read]}
+agents:
+  desk: {use: "hooked:Desk"}
+triggers:
+  digest: {cron: "0 9 1 1 *", agent: desk, capability: notes}
 """
 
 
@@ -75,7 +102,7 @@ def deliver(gateway, path, id, data, age_s=0, key=SECRET):
 def reached(platform, id, state="done"):
     until(lambda: platform.message(id)["state"] not in {"accepted", "working", "held"} - {state})
     found = platform.message(id)
-    assert found["state"] == state, found
+    assert found["state"] == state, found["error"]
     return found
 
 
@@ -146,9 +173,41 @@ def test_a_write_for_an_event_waits_for_a_person_and_happens_once_across_a_crash
     kill9(pids(running)["broker"])
     assert deliver(gateway, "hooked/orders", "o1", {}).json()["message"] == id
     reached(running, id, "held")
-    running.decide_approval(next(one["id"] for one in running.approvals() if id in one["id"]))
+    (row,) = [one for one in running.approvals() if id in one["id"]]
+    assert row["approvers"] == ["role:approver"]
+    running.decide_approval(row["id"])
     reached(running, id)
     assert (folder / "ledger").read_text() == "o1\n"
+
+
+def test_a_trigger_has_the_role_and_the_budget_of_its_plan(running, gateway):
+    def mail(id):
+        return deliver(gateway, "hooked/mail", id, {}).json()["message"]
+
+    assert [reached(running, mail(id))["answer"] for id in ("m1", "m2")] == [["trigger", "user"]] * 2
+    third = mail("m3")
+    assert "the trigger mail has 0 of 4 stamps" in until(lambda: running.message(third)["error"])["message"]
+    assert reached(running, running.run_schedule("hooked.post"))["answer"] == [
+        "trigger",
+        "operator",
+        "viewer",
+    ]
+    second = running.run_schedule("hooked.post")
+    assert until(lambda: running.message(second)["error"])["details"]["budget"] == "per_person.per_day.stamps"
+    running.cancel_message(second)
+    (run,) = [one["run"] for one in running.runs() if one["plan"] == "hooked"]
+    CommandLine(running.home)("resume", run, "--budget", "triggers.mail.per_day.stamps=6")
+    assert mail("m3") == third
+    until(lambda: running.message(third)["state"] == "done")
+
+
+def test_a_trigger_does_not_wait_for_a_personal_login(running, tmp_path):
+    with scripted(lambda request: Say("")) as server:
+        run = serve(running, tmp_path, NOTED.replace("NOTES", server.url))
+        answer = reached(running, running.run_schedule("noted.digest"))["answer"]
+        until(lambda: "works without notes" in CommandLine(running.home)("logs", run))
+        running.cancel(run)
+    assert (answer["offered"], "cannot log in" in answer["refusal"], server.requests) == ({}, True, [])
 
 
 def test_cron_sends_a_message_and_an_update_removes_its_schedule(running, gateway, folder):
@@ -222,6 +281,9 @@ def test_cron_goes_off_by_itself(running, gateway, folder):
         (", with: {ledger: LEDGER}", "", "ledger"),
         ('secret: "secret:HOOKED", ', "", "secret"),
         ("Asia/Tokyo", "Tokio", "timezone"),
+        ("role: user", "role: admin", "role"),
+        ("{per_day: {stamps: 4}}", "{stamps: 4}", "triggers.mail.budget"),
+        ("[role:approver]", "[]", "untrusted.approvers"),
         ("timezone: Asia/Tokyo", "events: [a]", "does not go with"),
     ],
 )

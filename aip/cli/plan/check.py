@@ -22,6 +22,7 @@ from ..framework.output import DrawnPlanInvalid, show_value
 from ..framework.session import current_session
 
 if TYPE_CHECKING:
+    from ...governance.policy.rules import RuleBook
     from ...orchestration.parse import Problem
     from ...orchestration.plan import Plan
     from ..framework.session import Client, Session
@@ -109,21 +110,27 @@ def model_warnings(session: Session, plan: Plan, *, runs_here: bool = True) -> l
     return [*keys, *unused_prefixes(plan), *incomplete_prices(plan, time.time()), *unbounded_models(plan)]
 
 
-def rule_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
-    """Rules of the policy in force that nearly name a capability of this plan."""
+def rules_in_force(session: Session) -> RuleBook | None:
+    """Those of this machine's policy; None where it is not known."""
     if session.is_remote or not (session.home.root / "policy").exists():
-        return []
+        return None
     from ...governance.policy.rollout import active_bundle
-    from ...governance.policy.rule_typos import KnownAgent, typos
     from ...governance.policy.rules import RuleBook
-    from ...orchestration.parse import Problem
 
     try:
         bundle = active_bundle(session.home)
     except AIPError:
-        return []  # No fault of the plan: `aip policy show` reports it.
-    if bundle is None or (book := RuleBook(bundle.data)).is_empty:
+        return None  # No fault of the plan: `aip policy show` reports it.
+    return None if bundle is None else RuleBook(bundle.data)
+
+
+def rule_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
+    """Rules of the policy in force that nearly name a capability of this plan."""
+    if (book := rules_in_force(session)) is None or book.is_empty:
         return []
+    from ...governance.policy.rule_typos import KnownAgent, typos
+    from ...orchestration.parse import Problem
+
     agents = [
         KnownAgent((name, one["type"]), [*one["capabilities"], *_listed_tools(plan, name)])
         for name, one in manifests(plan, path, session.client).items()
@@ -168,7 +175,8 @@ def manifests(plan: Plan, path: Path, client: Client) -> Mapping[str, Mapping[st
 def check(session: Session, path: Path, no_code: bool) -> None:
     """Check a plan and every call in it, and show its models with their prices.
 
-    Warnings, such as a task that may receive null or a model's key that is not set, do not change the exit code.
+    Warnings, such as a task that may receive null, a model's key that is not set, or a trigger that is an operator by default,
+    do not change the exit code.
     """
     from ...orchestration.graph import critical_path, first_ready
     from ...orchestration.parse import render
@@ -177,6 +185,11 @@ def check(session: Session, path: Path, no_code: bool) -> None:
     plan = parse_file(path) if no_code else check_file(path, session.client)
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
     warnings += [] if no_code else rule_warnings(session, plan, path)
+    if plan.triggers:
+        from ...orchestration.parse.triggers import trigger_warnings
+
+        book = rules_in_force(session)
+        warnings += trigger_warnings(plan, policy_tracks=book is not None and book.tracks_untrusted)
     models: dict[str, Any] = {}
     lines: list[str] = []
     if has_models(plan):

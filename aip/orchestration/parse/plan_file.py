@@ -44,9 +44,6 @@ from .tasks import TaskDraft, defaults, task
 
 CYCLE_NAMES_MAX = 12  # Of a longer cycle a message names only the first ones.
 SERVICE_LIMITS = frozenset({"budget", "deadline"})  # Of a plan without tasks.
-LIMITS_MAX = (
-    10  # Of a budget with periods. A ledger has room for 16 names, with the units that it only counts.
-)
 ADDED_BYTES_MAX = 64 * 1024  # In one call: the run's journal stores it, and journals hold no payloads.
 CACHED_BYTES_MAX = 32 << 20  # Of parsed plans in one process: about 15,000 tasks.
 
@@ -140,9 +137,9 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
 
         plan = replace(plan, schedules=tuple(schedules(found)))
     if "triggers" in found:
-        from .triggers import triggers
+        from .triggers import with_triggers
 
-        plan = replace(plan, triggers=tuple(triggers(found, plan.serves, base.retry)))
+        plan = with_triggers(plan, found)
     return plan
 
 
@@ -200,9 +197,26 @@ def _metadata(plan: Section) -> tuple[str, dict[str, str], str]:
 
 
 def _untrusted(reader: Reader, node: Node) -> str:
+    """The value of the label: `deny`, or `approval` and its approvers, if the plan names any."""
+    if isinstance(node.value, dict):
+        found, hint = (
+            reader.section(node, "untrusted", "untrusted"),
+            "such as approvers: [role:approver, user:ada]",
+        )
+        found.require("approvers", hint)
+        approvers = " ".join(name for name, _ in found.texts("approvers", v.PERSON_OR_ROLE_FORM, hint))
+        if "approvers" in found and (
+            found["approvers"].value == [] or len(approvers) > v.UNTRUSTED_CHARS_MAX
+        ):
+            message = f"untrusted.approvers must have 1 to {v.UNTRUSTED_CHARS_MAX} characters in all"
+            found.problem("approvers", "plan.value", message, hint)
+        return f"approval {approvers}"
     if node.value not in v.UNTRUSTED:
         reader.problem(
-            "plan.value", node, "untrusted must be approval or deny", "without it the policy decides"
+            "plan.value",
+            node,
+            "untrusted must be approval or deny, or name approvers",
+            "without it the policy decides",
         )
     return str(node.value)
 
@@ -256,9 +270,9 @@ def _budget(reader: Reader, node: Node) -> dict[str, int]:
         for unit in ("messages", "credits"):
             if f"{scope}.{unit}" in limits:
                 reader.problem("plan.value", one, f"{unit} are not counted by period", f"write {what}.{unit}")
-    if scopes and len(limits) > LIMITS_MAX:
+    if scopes and len(limits) > v.LIMITS_MAX:
         reader.problem(
-            "plan.value", node, f"{what} has {len(limits)} limits, at most {LIMITS_MAX}", "remove some"
+            "plan.value", node, f"{what} has {len(limits)} limits, at most {v.LIMITS_MAX}", "remove some"
         )
     return limits
 

@@ -64,6 +64,9 @@ def _plan() -> Schema:
     schedule["catch_up"] = {"enum": ["none", "one", "all"]}
     trigger: Schema = dict.fromkeys(("agent", "capability", "prompt", "cron", "timezone", "secret"), text)
     trigger |= {"with": {"type": "object"}, "key": _text(v.PART_FORM), "webhook": {"enum": list(v.WEBHOOKS)}}
+    periods = {key: {"$ref": "#/$defs/budget"} for key in v.KNOWN["per_person"]}
+    trigger |= {"role": {"enum": list(v.TRIGGER_ROLES)}, "budget": _section("per_person", periods)}
+    approvers = {"type": "array", "minItems": 1, "items": _text(v.PERSON_OR_ROLE_FORM)}
     trigger["events"] = {"type": "array", "items": text}
     trigger |= {"attempts": _integer(1, v.ATTEMPTS_MAX), "deadline": _text(DURATION_FORM)}
     return {
@@ -102,7 +105,12 @@ def _plan() -> Schema:
         "tools": _named(v.PART_FORM, {"$ref": "#/$defs/tool"}),
         "tasks": _named(v.NAME_FORM, {"$ref": "#/$defs/task"}) | {"minProperties": 1},
         "finally": _named(v.NAME_FORM, {"$ref": "#/$defs/closing_task"}) | {"minProperties": 1},
-        "untrusted": {"enum": ["approval", "deny"]},
+        "untrusted": {
+            "anyOf": [
+                {"enum": ["approval", "deny"]},
+                _section("untrusted", {"approvers": approvers}, ("approvers",)),
+            ]
+        },
         "approvers_see": {"enum": list(v.APPROVERS_SEE)},
         "ungoverned": {"enum": list(v.UNGOVERNED)},
         "repeat_framework_tools": _texts(v.TOOL_PATTERN_FORM),

@@ -3,16 +3,69 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 from typing import Any
 
 from ...errors import UsageError
-from ..plan import Retry
+from ...formats.amounts import OF_TRIGGER
+from ...runtime.guard.sessions import PLAN_SETTING
+from ..plan import Plan, Retry
 from ..schedules import Schedule, checked
 from . import vocabulary as v
+from .agents import refuse_unpriced
+from .problem import Problem
 from .reader import Section
 
 
-def triggers(plan: Section, agents: Collection[str], base: Retry) -> Iterator[dict[str, Any]]:
+def with_triggers(plan: Plan, written: Section) -> Plan:
+    """The plan with its triggers. Their budgets become limits of the service, under their paths."""
+    reader, triggers, positions, limits = written.reader, [], {}, dict(plan.limits.budget)
+    for fields, found in _triggers(written, plan.serves, plan.defaults.retry):
+        triggers.append(fields)
+        positions[fields["name"]] = reader.position(written["triggers"].keys[fields["name"]])
+        if "budget" in found:
+            limits |= (own := _budget(found, fields["name"]))
+            refuse_unpriced(reader, plan.agents.values(), {found.path("budget"): own})
+            if len(limits) > v.LIMITS_MAX:
+                message = f"the plan's budget and those of its triggers have {len(limits)} limits, at most {v.LIMITS_MAX}"
+                found.problem("budget", "plan.value", message, "remove some")
+    return replace(
+        plan,
+        triggers=tuple(triggers),
+        trigger_positions=positions,
+        limits=replace(plan.limits, budget=limits),
+    )
+
+
+def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
+    """Triggers whose work is trusted further than their plan says. `policy_tracks`: it labels untrusted text in all plans."""
+    for trigger in plan.triggers:
+        name, at = trigger["name"], plan.trigger_positions[trigger["name"]]
+        if "role" not in trigger:
+            message = f"triggers.{name} has no role, so its work passes the rules as an operator's"
+            hint = "write `role: user`, or `role: operator` if you mean that"
+            yield Problem("check.trigger", at.file, at.line, at.column, message, hint)
+        if "webhook" in trigger and not (policy_tracks or PLAN_SETTING in plan.labels):
+            message = f"the events of triggers.{name} are not tracked as untrusted: their text can cause writes without a person"
+            hint = "write `untrusted: approval` in the plan"
+            yield Problem("check.trigger", at.file, at.line, at.column, message, hint)
+
+
+def _budget(trigger: Section, name: str) -> dict[str, int]:
+    reader, what, limits = trigger.reader, trigger.path("budget"), {}
+    for period, node in reader.section(trigger["budget"], "per_person", what).entries.items():
+        for unit, most in reader.amounts(node, f"{what}.{period}").items():
+            limits[f"{OF_TRIGGER}{name}.{period}.{unit}"] = most
+            if unit in ("messages", "credits"):
+                reader.problem(
+                    "plan.value", node, f"{unit} are not counted by period", f"write limits.budget.{unit}"
+                )
+    return limits
+
+
+def _triggers(
+    plan: Section, agents: Collection[str], base: Retry
+) -> Iterator[tuple[dict[str, Any], Section]]:
     """The fields of each `aip.actors.records.triggers.Trigger`. `base` is the `retry` of the plan's `defaults`."""
     reader = plan.reader
     if "tasks" in plan:
@@ -40,6 +93,7 @@ def triggers(plan: Section, agents: Collection[str], base: Retry) -> Iterator[di
             "key": found.text("key", v.PART_FORM, "use a-z, digits, - and _"),
             "attempts": found.integer("attempts", 1, v.ATTEMPTS_MAX)
             or (_has_attempts(plan) and base.attempts),
+            "role": found.choice("role", v.TRIGGER_ROLES),
             "within_s": found.duration_s("deadline"),
             **{key: found.text(key) for key in ("capability", "prompt", "cron", "timezone")},
         }
@@ -48,7 +102,7 @@ def triggers(plan: Section, agents: Collection[str], base: Retry) -> Iterator[di
                 checked(Schedule(name, fields["cron"] or "", 0.0, timezone=fields["timezone"] or "UTC"))
         except UsageError as error:
             reader.problem("plan.value", node, f"triggers.{name}.{error.message}", error.hint)
-        yield {"name": name, **{key: value for key, value in fields.items() if value}}
+        yield {"name": name, **{key: value for key, value in fields.items() if value}}, found
 
 
 def _has_attempts(plan: Section) -> bool:

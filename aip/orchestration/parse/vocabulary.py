@@ -34,13 +34,16 @@ KNOWN: dict[str, dict[str, str]] = {
         "tasks": "The work. A task starts when all that it needs or refers to has ended. A plan without tasks is a service.",
         "finally": "Tasks that run last, after success, failure and cancellation; not after a kill.",
         "transcripts": "How long transcripts are kept: 1m to 3660d, or off for no longer than their work; 30d if left out.",
-        "untrusted": "approval or deny: the treatment of calls that write or send after a conversation has read outside text.",
+        "untrusted": "approval, deny or {approvers: […]}: for calls that write or send after outside text was read.",
         "approvers_see": "call, or steps: approvers also read the request and the steps that led to a call; call if left out.",
         "ungoverned": "allow or refuse requests to vendors that no model of the plan answers; allow if left out.",
         "repeat_framework_tools": "The tools of frameworks that run again after a crash has cut them off; all if left out.",
         "outputs": "The results of the run: values with ${{ … }} over inputs, run and tasks.",
         "schedules": "Of a service: plans that run at set times, and are updated and ended with it.",
         "triggers": "Of a service: messages to its agents at set times, or for signed webhooks.",
+    },
+    "untrusted": {
+        "approvers": "Persons as user:NAME or role:NAME who approve, unless the policy tracks such text."
     },
     "trigger": {
         "agent": "The agent that gets the messages.",
@@ -55,6 +58,8 @@ KNOWN: dict[str, dict[str, str]] = {
         "events": "The types of events to handle, such as invoice.*; all if left out.",
         "attempts": "How many attempts an event gets, whatever fails them. If left out, it waits for the end of an outage.",
         "deadline": "No attempt begins later after the event has come, such as 1h.",
+        "role": "The role that rules and policies see: user, viewer or operator; operator if left out.",
+        "budget": "Its own limits, such as {per_day: {usd: 2}}. If left out, it has those of one person.",
     },
     "schedule": {
         "plan": "A plan with tasks in the same folder.",
@@ -330,6 +335,11 @@ CAPABILITY_FORM = r"^[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}$"
 APPROVER_FORM = r"^((user|role):[^\s:]{1,128}|council:[a-z][a-z0-9-]{0,23})$"
 PERSON_OR_ROLE_FORM = r"^(user|role):[^\s:=]{1,128}$"  # As in `aip.Approval`.
 APPROVERS_MAX = 64  # Likewise.
+LIMITS_MAX = (
+    10  # Of a budget with periods. A ledger has room for 16 names, with the units that it only counts.
+)
+UNTRUSTED_CHARS_MAX = 180  # Of the approvers under `untrusted`, which travel with each message as a label.
+TRIGGER_ROLES = ("user", "viewer", "operator")
 UNIT_FORM = r"^[a-z][a-z0-9_]{0,62}$"
 # Models and tools. Without dots, so that `tools.git.log` is unambiguous.
 BESIDE_FORM = r"^\w[\w.-]{0,100}\.ya?ml$"

@@ -106,6 +106,11 @@ class ToolServer(Agent):
     async def describe(self) -> dict[str, Any]:  # type: ignore[override]
         """The answer to `aip.describe`. Like a call, it starts a server again that has died, or fails."""
         personal = {PERSONAL: True} if self._is_personal else {}
+        if self._is_personal and (ctx := _current()).principal.kind == "trigger":
+            ctx.log.warning(
+                "%s works without %s, which takes personal logins", ctx.principal.id, self.config.name
+            )
+            return {"capabilities": {}, **personal}
         try:
             connection = await self._linked(_current(), Link.connected, quiet_s=DECLINED_S)
         except InputDeclined:
@@ -152,6 +157,11 @@ class ToolServer(Agent):
         # `on_start` has no credential, and so acts for the platform's owner, also in another's conversation.
         if not person or any(is_of_another(one, person) for one in (envelope.sender, *envelope.chain)):
             raise Denied(f"{self.config.name} takes personal logins, and this call is made for no person")
+        if ctx.principal.kind == "trigger":
+            raise Denied(
+                f"{self.config.name} takes personal logins, and the trigger {person} cannot log in",
+                hint="name the server once more under `tools`, with a login or a token of the platform",
+            )
         storage = PersonalStorage.of(person, project, self.config)
         while True:
             login, scope, known = storage.read(), "", self._links.pop(person, None)

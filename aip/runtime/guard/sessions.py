@@ -69,7 +69,7 @@ def state_session(agent: str) -> str:
 
 
 def plan_setting(envelope: Envelope) -> str:
-    """`untrusted` of the plan that a message works for: `approval`, `deny`, or ""."""
+    """`untrusted` of the plan that a message works for: `approval` and its approvers, `deny`, or ""."""
     for name, value in envelope.labels:
         if name == PLAN_SETTING:
             return value
