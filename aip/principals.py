@@ -26,7 +26,7 @@ RESERVED = (*TRIGGERS, APP)  # No issuer has these names.
 ISSUER_CHARS_MAX = 40
 ISSUER = rf"[a-z0-9.-]{{0,{ISSUER_CHARS_MAX}}}"
 
-_ADDRESS = re.compile(r"user:[^@\s]+@[^@\s.]+\.[^@\s]+")  # Not `CLIENT@clients`, as Auth0 calls programs.
+_ADDRESS = re.compile(r"[^@\s]+@[^@\s.]+\.[^@\s]+")  # Not `CLIENT@clients`, as Auth0 calls programs.
 # Only ASCII: Unicode's lower case of the Kelvin sign is `k`, which would make one person of two mailboxes.
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 
@@ -53,7 +53,7 @@ def trigger_id(kind: str, service: str, name: str) -> str:
 
 
 def is_address(id: str) -> bool:
-    return "@" in id and _ADDRESS.fullmatch(id) is not None
+    return "@" in id and _ADDRESS.fullmatch(id.rpartition("/")[2]) is not None
 
 
 def folded(id: str) -> str:

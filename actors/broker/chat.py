@@ -110,8 +110,15 @@ class BrokerChat:
             place, trunk = _place(
                 messages.chats, sender, user, agent, conversation, given, prompt, branch, now
             )
-            if run and not (place or given) and (same := _sent_before(messages, sender, message.key, now)):
-                place = chat_branches.first_again(*same, same[1].id in project.turns.left, now)
+            carried: list[Turn] = []
+            if not (place or given) and (same := _sent_before(messages, sender, message.key, now)):
+                place = (
+                    chat_branches.first_again(*same, same[1].id in project.turns.left, now) if run else None
+                )
+                if not (place or conversation) and (
+                    carried := chat_branches.effects_before(same[0], prompt, now)
+                ):
+                    trunk = same[0]
             if place is None:
                 made = new_id("c", now, broker.rng)
                 # Never the agent of a deleted conversation that had the same id.
@@ -132,7 +139,7 @@ class BrokerChat:
                 conversation=chat.id,
             )
             turn = Turn("", prompt, now, is_detailed=chats.has_model_loop(record.manifest), run=run)
-            known = self._accept(project, place, given[place.known :], turn, addressed)
+            known = self._accept(project, place, given[place.known :], turn, addressed, carried)
             prompts = [prompt, *(one.prompt for one in given[place.known :])]
             project.files.hold(sender, chat.key, prompts, trunk.key if trunk and trunk.user == user else "")
             _give_way(project, known[0], is_front_end=branch, is_named=bool(conversation))
@@ -157,7 +164,13 @@ class BrokerChat:
                 labels.pass_on_common(map(unversioned, origins), to)
 
     def _accept(
-        self, project: ProjectMessages, place: Place, given: Sequence[Exchange], turn: Turn, new: NewMessage
+        self,
+        project: ProjectMessages,
+        place: Place,
+        given: Sequence[Exchange],
+        turn: Turn,
+        new: NewMessage,
+        carried: Sequence[Turn],
     ) -> tuple[Chat, Turn]:
         (message,) = self._store.guard.admit([new])
         if isinstance(message, AIPError):
@@ -165,8 +178,11 @@ class BrokerChat:
         messages, count, now = project.messages, len(place.chat.turns), message.accepted_at
         turn.id, turn.key = message.id, message.key
         turns = [*chats.given_turns(given, now, count + 1), turn]
-        turns[0].back, turn.reach = count - place.after, place.reach and place.reach + len(given)
-        written = messages.chats.send(place.chat, message.recipient, *turns)
+        turns[0].back, turn.reach = (
+            len(carried) + count - place.after,
+            place.reach and place.reach + len(given),
+        )
+        written = messages.chats.send(place.chat, message.recipient, *carried, *turns)
         project.delivery.write(*messages.accept(message), *written)
         project.delivery.write(*messages.surplus())
         return messages.chats.turn(message.id)
@@ -238,6 +254,8 @@ class BrokerChat:
         if turn.state not in OPEN or not (wait or is_at_work):
             outcome = chat_views.outcome(turn, project.turns.output(turn), interrupts)
             end: TurnEvent = {"type": "end", "cursor": at}
+            if repeated := chat_branches.repeated(chat, turn):
+                end["repeated"] = repeated
             found.append({**end, **outcome, "error": doubt or outcome["error"]})
         return found, told
 

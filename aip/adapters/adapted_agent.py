@@ -259,7 +259,7 @@ async def _completed(
                     text = ""
                     if extra := turn.extra_fields.of_calls.get(call["id"]):
                         part["extra"] = extra
-                    if call["name"] in turn.tools and turn.tools[call["name"]].is_effect and turn.is_chat:
+                    if call["name"] in turn.tools and turn.tools[call["name"]].writes and turn.is_chat:
                         part["effect"] = True
                 case {"state": state}:
                     if state == turn.state:

@@ -117,6 +117,7 @@ def show(session: Session, name: str) -> None:
             "expires_at_s": key.expires_at or None,
             "console": bool(key.code),
             "deploys": key.deploys,
+            **({"names_users": True} if key.names_users else {}),
             **({"budget": key.budget, "spent": accounts.used(key.account)} if key.budget else {}),
         }
         for key in page.keys.values()
@@ -144,6 +145,7 @@ def show(session: Session, name: str) -> None:
             write(f"sells    {sold}  {one['agent']}.{one['capability']}  {price} a call{stake}{whom}")
         for key in keys:
             used = "  in a browser" if key["console"] else "  deploys trusted code" * key["deploys"]
+            used += "  names its users" * ("names_users" in key)
             if "budget" in key:
                 used = f"  spent {spending(key['spent'], key['budget'])}"
             write(f"key      {key['id']}  {key['role']}  {key['person']}  {key['state']}{used}")
@@ -265,6 +267,7 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     examples="""
     aip project key acme --role operator --for user:ada --expires 720h
     aip project key acme --role user --for user:bob
+    aip project key acme --role user --for user:shop --names-users
     aip project key acme --role approver --for user:maria
     aip project key acme --role viewer --scope runs
     aip project key acme --may historian.ask --may 'tools.git.*'
@@ -302,6 +305,11 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     help="Make it a key of the model proxy, which may spend this in all, such as usd=50; repeatable.",
 )
 @click.option("--deploy", is_flag=True, help="Let it deploy trusted code. This equals access to the machine.")
+@click.option(
+    "--names-users",
+    is_flag=True,
+    help="Let an application act for any of its users, each a person with their own budget.",
+)
 @click.option("--revoke", default="", metavar="ID", help="Revoke this key, now.")
 def key(
     session: Session,
@@ -314,6 +322,7 @@ def key(
     budget: tuple[tuple[str, int], ...],
     revoke: str,
     deploy: bool = False,
+    names_users: bool = False,
 ) -> None:
     """Create a key for the gateway, which is shown only once, or revoke one."""
     from ..projects import Role
@@ -343,6 +352,11 @@ def key(
             "an approver's key needs a person, whom the receipts name", hint="add --for user:NAME"
         )
     whom = check_member(whom or person())
+    if names_users and (role != "user" or "/" in whom):
+        raise UsageError(
+            "a key that names users needs the role user, and a name without a slash",
+            hint="write --role user --for user:APPLICATION",
+        )
     if may:
         condition(CALL, may)  # Raises for an invalid capability.
     record, shown = mint(
@@ -356,7 +370,7 @@ def key(
         may=may,
     )
     with _store(session).changed(recorder(session)) as page:
-        page.add_key(msgspec.structs.replace(record, deploys=deploy))
+        page.add_key(msgspec.structs.replace(record, deploys=deploy, names_users=names_users))
         uses = page.project(name).uses
     result = {"id": record.id, "key": shown, "project": name, "role": role, "person": whom}
     show_value(session, result, lambda: session.write(shown))

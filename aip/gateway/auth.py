@@ -4,6 +4,7 @@
     Authorization: Bearer eyJ…      a JSON Web Token of a trusted issuer: it names a person, who is a member of one project or of
                                     several; then `AIP-Project: NAME` chooses
     neither of them, and a client certificate (`--client-ca`): the name in it is the person, as in a token
+    AIP-User: NAME                  with the key of an application: the request is one of this user
 
 A request that has none of them may be paid for instead, where something is sold to strangers (`paid_calls.py`). Then there is a
 `Stranger` in `scope["state"]["stranger"]`, and no caller.
@@ -35,7 +36,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Annotated, Any, NamedTuple
 
@@ -51,7 +52,7 @@ from aip.actors.records.run_spec import Submitter
 from ..errors import AIPError, Denied, PlatformUnavailable, UsageError
 from ..principals import folded, person_of_issuer
 from ..projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
-from ..projects.project import MEMBER, id_of, is_key, proven
+from ..projects.project import MEMBER, id_of, is_key, proven, user_of
 from . import end_users
 from .listen import CLIENT_CERTIFICATE
 from .people import People
@@ -100,6 +101,7 @@ class Caller:
     attributes: Mapping[str, Any] = field(default_factory=dict)  # Of the person, for policies.
     capabilities: tuple[str, ...] = ()  # Those that a key is limited to; none: all that the policy allows.
     deploys: bool = False  # It has a deploy key.
+    names_users: bool = False  # It has the key of an application, and has named no user yet.
 
     @property
     def name(self) -> str:
@@ -111,6 +113,16 @@ class Caller:
         """The caller as the person behind a run. A key's role is its own; a member's is looked up as the run goes on."""
         role = str(self.role) if self.key else ""
         return Submitter(self.person, role, dict(self.attributes), self.capabilities)
+
+    def as_user(self, name: object) -> Caller:
+        """The user whom an application names. Raises `NotAllowed` for any other caller, and `UsageError`."""
+        if not self.names_users:
+            raise NotAllowed(
+                "this key or token may not name users",
+                hint="leave out AIP-User, or ask the platform's owner for `aip project key --role user --names-users`",
+                person=self.person,
+            )
+        return replace(self, person=user_of(self.person, name), role=Role.USER, names_users=False)
 
     def may(self, scope: str, role: Role) -> None:
         """Raises `Denied`."""
@@ -227,6 +239,10 @@ class AuthMiddleware:
                 raise
             name, project, person = caller.name, caller.project.name, caller.person
             self._callers.count(name, time.monotonic())
+            if "aip-user" in headers:
+                caller = caller.as_user(
+                    headers["aip-user"].encode("latin-1").decode(errors="surrogateescape")
+                )
         except AIPError as error:
             self._refusals.add(
                 Refusal(error.code, address, name, project, person or error.details.get("person", ""))
@@ -248,7 +264,17 @@ class AuthMiddleware:
         if is_key(credential):
             key = proven(credential, page.keys, self._clock())
             project, person = page.project(key.project), await self._tokens.spelled(key.person)
-            return Caller(person, project, key.role, key.scopes, key.id, key.attributes, key.may, key.deploys)
+            return Caller(
+                person,
+                project,
+                key.role,
+                key.scopes,
+                key.id,
+                key.attributes,
+                key.may,
+                key.deploys,
+                key.names_users,
+            )
         person = await self._tokens.person(credential)
         self._remember(credential)
         return self._member(

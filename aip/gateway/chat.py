@@ -69,6 +69,9 @@ class CallersChat:
         self._service = service
         self._caller = caller
 
+    def of(self, caller: Caller) -> CallersChat:
+        return CallersChat(self._service, caller)
+
     def _client(self) -> ChatClient:
         """The client of a caller who may chat. Routes and mounts check the scopes of keys. Raises `NotAllowed`."""
         caller = self._caller

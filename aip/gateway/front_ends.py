@@ -86,6 +86,10 @@ async def _openai(chat: CallersChat, request: Request) -> ASGIApp:
 
 async def _complete(chat: CallersChat, request: Request) -> ASGIApp:
     asked = completions.read_request(await request.body())
+    name, caller = asked.safety_identifier or asked.user, request.state.caller
+    if caller.names_users and name not in (None, ""):
+        chat = chat.of(caller := caller.as_user(name))
+        asked.safety_identifier = caller.person  # Its spellings are one user.
     is_retry = request.headers.get("x-stainless-retry-count", "0") != "0"
     reply = await completion_turns.begin(chat, asked, idempotency_key(request), is_retry, time.time())
     turn = reply.turns[-1]

@@ -115,6 +115,7 @@ class Tool:
     schema: Mapping[str, Any]
     timeout_s: float | None = None  # Of a call; None: the platform's default.
     is_effect: bool = False
+    writes: bool = False  # It is an effect, or among the `effects` of its tool server.
 
     def outcome_of(self, error: AIPError) -> AIPError:
         """The error that a failed call counts as. A model that read of an effect's time-out would call it under a new key."""
@@ -185,7 +186,10 @@ def offered(found: Iterable[Found]) -> dict[str, Tool]:
                 **schema,
                 "properties": {"prompt": named["prompt"]},
             }  # That of `ask`: links go into the prompt.
-        tools[name] = Tool(name, agent, capability, doc, schema, timeout_s, said.get("effect") is True)
+        is_effect = said.get("effect") is True
+        tools[name] = Tool(
+            name, agent, capability, doc, schema, timeout_s, is_effect, is_effect or "writes" in said
+        )
     if len(tools) > TOOLS_MAX:
         raise UsageError(
             f"tools: too many ({len(tools)}); a model takes at most {TOOLS_MAX}",

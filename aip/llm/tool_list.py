@@ -25,7 +25,13 @@ from .model_tools import Found, Reference, chosen
 SERVERS = "tools."
 START_S_MAX = 60.0  # The wait for a server. It is at most half of the ask's time, too.
 SILENT_S_MAX = 5.0  # The wait for a server that was silent the last time.
-RECORDED = ("doc", "input", "timeout_s", "effect")  # The parts of a description that `offered` reads.
+RECORDED = (
+    "doc",
+    "input",
+    "timeout_s",
+    "effect",
+    "writes",
+)  # The parts of a description that `offered` reads.
 DOWN = (SERVER_LOST, "tool.server_down", "tool.server_unusable", "tool.login_failed", CircuitOpen.code)
 
 

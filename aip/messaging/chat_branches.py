@@ -16,13 +16,14 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ..llm.chat_history import Exchange
-from .chat_log import DONE, OPEN, Chat, Turn, squeezed
+from .chat_log import DONE, GIVEN, OPEN, WAITS, Chat, Output, Turn, squeezed
 from .chats import TAGGED_MAX, Chats, answer_tag, prompt_tag
-from .turn_log import text_of
+from .turn_log import Event, text_of
 
 SEARCHED_TURNS = 4  # The last ones of a history are looked up in the index.
 COMPARED_MAX = 20  # Conversations that are read for one request, the newest.
 REGENERATED_WITHIN_S = 3_600.0
+CARRIED_MAX = 5  # Earlier answers to a first message whose effects the next one is told of.
 
 
 class Place(NamedTuple):
@@ -116,6 +117,47 @@ def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | No
         if has_calls and chat.turns[-1].id == turn.id and (is_cut or turn.state == "held")
         else None
     )
+
+
+def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
+    """The recent effects of a first message, as replaced turns for a new conversation that begins with the same one.
+
+    It may be regenerated, or another person's behind the same key. So it gets neither the agent nor later turns of this one.
+    """
+    found = [
+        (turn.at, events)
+        for place, turn in enumerate(chat.turns)
+        if place < turn.back and turn.prompt == prompt and now - turn.at < REGENERATED_WITHIN_S
+        if (events := _effects(turn))
+    ]
+    return [
+        Turn(f"{GIVEN}{number}", prompt, at, DONE, Output(events), back=number)
+        for number, (at, events) in enumerate(found[-CARRIED_MAX:], 1)
+    ]
+
+
+def repeated(chat: Chat, turn: Turn) -> list[str]:
+    """The tools with an effect that a turn has called, and an answer to the same message at the same place had called before."""
+    if not (called := {one.name for one in _effects(turn)}):
+        return []
+    place = next(at for at, one in enumerate(chat.turns) if one is turn)
+    replaced = (
+        one
+        for at, one in enumerate(chat.turns[:place])
+        if at - one.back == place - turn.back and squeezed(one.prompt) == squeezed(turn.prompt)
+    )
+    return sorted(called & {event.name for one in replaced for event in _effects(one)})
+
+
+def _effects(turn: Turn) -> tuple[Event, ...]:
+    """The calls of effects that a turn has made or may have made, with their results."""
+    events = turn.output.events
+    ids = {one.id for one in events if one.is_effect}
+    ids -= {one.tool_call for one in turn.decisions if one.decision != "approved"}
+    ids -= {one.id for one in events if one.kind == "tool_result" and one.text.startswith("error: ")}
+    if turn.state in WAITS:
+        ids &= {one.id for one in events if one.kind == "tool_result"}
+    return tuple(one for one in events if one.kind != "text" and one.id in ids)
 
 
 def origins(chats: Chats, sender: str, given: Sequence[Exchange]) -> list[set[str]]:

@@ -64,9 +64,11 @@ class Answering:
                 self._has_text |= bool(text)
                 self.log.add_text(text)
             case {"call": {"id": str(id), "name": str(name), "arguments": arguments}}:
-                end = self.log.end
-                self.effects |= {id[:NAME_CHARS_MAX]} if part.get("effect") else set()
-                self.log.add_call(id[:NAME_CHARS_MAX], name[:NAME_CHARS_MAX], _json(arguments), _extra(part))
+                end, is_effect = self.log.end, bool(part.get("effect"))
+                self.effects |= {id[:NAME_CHARS_MAX]} if is_effect else set()
+                self.log.add_call(
+                    id[:NAME_CHARS_MAX], name[:NAME_CHARS_MAX], _json(arguments), _extra(part), is_effect
+                )
             case {"tool": str(name), "result": result}:
                 id, end = str(part.get("id") or "")[:NAME_CHARS_MAX], self.log.end
                 chars = max(LATE_RESULT_CHARS, (OUTPUT_BYTES_MAX - self.log.size_bytes) // 4)

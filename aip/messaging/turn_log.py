@@ -38,6 +38,7 @@ class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: str = ""
     name: str = ""
     extra: bytes = b""  # Of a call: the fields that its model wants back, encoded.
+    is_effect: bool = False  # Of a call: its tool changes the outside.
 
 
 class Cursor(NamedTuple):
@@ -126,7 +127,9 @@ class TurnLog:
             self.finish()
             self._append(Event("text", text))
 
-    def add_call(self, id: str, name: str, arguments: str, extra: bytes = b"") -> None:
+    def add_call(
+        self, id: str, name: str, arguments: str, extra: bytes = b"", is_effect: bool = False
+    ) -> None:
         """Some endpoints count ids from nought in each answer, so a repeated one gets a number."""
         unique = id or "call"
         while self._calls[unique]:
@@ -134,7 +137,7 @@ class TurnLog:
             unique = f"{unique}-{self._calls[unique]}"
         self._calls[unique] = 1
         self._open.setdefault(id, []).append(unique)
-        event = Event("tool_call", arguments, unique, name, extra)
+        event = Event("tool_call", arguments, unique, name, extra, is_effect)
         if self._unrepeated.get(unique) == _shown(event):
             del self._unrepeated[unique]
         else:

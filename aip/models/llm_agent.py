@@ -356,7 +356,7 @@ class LLMAgent(Agent):
                     "arguments": object_in(call.arguments or "{}") or {},
                 }
                 tool = checked[place].tool
-                is_effect = tool and (tool.is_effect or (tool.agent == "" and tool.capability in effects))
+                is_effect = tool and (tool.writes or (tool.agent == "" and tool.capability in effects))
                 yield {
                     "call": told,
                     **({"effect": True} if is_effect else {}),

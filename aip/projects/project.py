@@ -45,8 +45,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from ..errors import Refused, UsageError
-from ..ids import PROJECT
-from ..principals import ISSUER, TRIGGERS, spelled_in
+from ..ids import PROJECT, key_of
+from ..principals import APP, ISSUER, TRIGGERS, folded, person_of_issuer, spelled_in
 from .quota import Quota
 
 DEFAULT = "default"
@@ -160,6 +160,17 @@ def check_member(member: str) -> str:
     return member
 
 
+def user_of(application: str, name: object) -> str:
+    """The person whom an application calls `name`. Raises `UsageError`."""
+    person = person_of_issuer(f"{APP}/{application.removeprefix('user:')}", str(name))
+    if type(name) not in (str, int) or name == "" or not str(name).isprintable() or not MEMBER.match(person):
+        raise UsageError(
+            f"not the name of a user: {name!r:.80}", hint="send a short text without spaces, such as an id"
+        )
+    key_of(person := folded(person))  # Raises if it is too long for the addresses of their messages.
+    return person
+
+
 def check_use(use: str) -> str:
     """The grant in the form in which plans are checked against it. Raises `UsageError`."""
     if not USE.match(use):
@@ -223,6 +234,7 @@ class AccessKey(msgspec.Struct, frozen=True):
     parent: str = ""  # The id of the key with which that code was asked for. This key ends with it.
     budget: dict[str, int] = {}  # For all its calls through the model proxy. Without one it makes none.
     deploys: bool = False  # It may run code outside of sandboxes. Only `aip project key --deploy` sets it.
+    names_users: bool = False  # It is an application's, and may act for any of its users (`user_of`).
 
     @property
     def account(self) -> str:

@@ -191,6 +191,7 @@ def _of_key(old: AccessKey | None, new: AccessKey) -> Iterator[ProjectChange]:
         "expires_at": new.expires_at,
         **({"budget": new.budget} if new.budget else {}),
         **({"deploys": True} if new.deploys else {}),
+        **({"names_users": True} if new.names_users else {}),
     }
     yield ProjectChange("credential.issued", new.person, _where(new.project) | detail)
 

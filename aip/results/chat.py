@@ -61,6 +61,7 @@ class TurnEvent(TypedDict, total=False):
     usage: dict[str, int]
     error: dict[str, Any] | None
     interrupts: list[Interrupt]
+    repeated: list[str]  # Tools with an effect that a regenerated answer has called once more.
 
 
 class TurnView(TurnOutcome):

@@ -10,6 +10,7 @@ from typing import Any
 
 import httpx2
 import jwt
+import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
@@ -75,9 +76,9 @@ def grant(home: Home, members: dict[str, Role], *, is_earlier: bool = False) -> 
 
 
 def key(home: Home, person: str, role: Role = Role.USER, **more: Any) -> str:
-    record, shown = mint(DEFAULT, role, person, time.time(), **more)
+    record, shown = mint(DEFAULT, role, person, time.time())
     with ProjectStore(home).changed(lambda changes: None) as page:
-        page.add_key(record)
+        page.add_key(msgspec.structs.replace(record, **more))
     return shown
 
 
@@ -141,6 +142,17 @@ async def test_capitals_in_an_address_make_no_other_person(
     assert await gateway.who(key(home, "user:ada@EXAMPLE.org")) == f"{name} user"
     for subject in ("ada@example.org", "ADA@example.org"):
         assert await gateway.of(STAFF, subject) == f"{name} operator"
+
+
+async def test_only_an_application_names_users_and_they_are_its_own(home: Home) -> None:
+    grant(home, {"user:ada": Role.ADMIN})
+    gateway, shop = Gateway(home), key(home, "user:shop", names_users=True)
+    assert await gateway.who(shop) == "user:shop user"
+    for name, person in (("ada", "ada"), ("Ada@Example.org", "ada@example.org"), ("../ada", "../ada")):
+        assert await gateway.who(shop, **{"AIP-User": name}) == f"user:app/shop/{person} user"
+    for name in ("", "a b", "x" * 120):
+        assert "name of" in await gateway.who(shop, **{"AIP-User": name})
+    assert "may not name users" in await gateway.who(key(home, "user:ada", Role.ADMIN), **{"AIP-User": "bob"})
 
 
 def test_approvers_exclusion_roles_and_budgets_ignore_capitals_in_an_address(home: Home) -> None:

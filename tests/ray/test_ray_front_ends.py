@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -11,6 +12,7 @@ from typing import Any
 import httpx2
 import pytest
 import pytest_asyncio
+from ray_kit import CommandLine
 
 from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import free_port
@@ -18,13 +20,15 @@ from aip.client import connect
 from aip.gateway.app import application
 from aip.gateway.front_ends import AG_UI, OPENAI
 from aip.gateway.listen import Endpoint
+from aip.messaging.chat_context import STANDS
+from aip.protocols.front_ends.completion_turns import REPEATED
 from aip.settings import Home
 
 ROOT = Path(__file__).parents[2]
 sys.path += [str(ROOT / "scripts"), str(ROOT / "tests" / "conformance")]
 
 from conformance_suites import desk  # noqa: E402  # `scripts` is no package
-from openai_client import NAMES, Scenarios  # noqa: E402
+from openai_client import NAMES, Scenarios, read_in  # noqa: E402
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.asyncio(loop_scope="module")]
 
@@ -54,6 +58,63 @@ async def scenarios(shop: tuple[Home, dict[str, str]]) -> AsyncIterator[Scenario
 @pytest.mark.parametrize("name", NAMES)
 async def test_the_sdk_of_openai_talks_with_an_agent(scenarios: Scenarios, name: str) -> None:
     await getattr(scenarios, name)()
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_a_regenerated_first_message_says_that_it_has_repeated_an_effect(
+    scenarios: Scenarios, stream: bool
+) -> None:
+    async def say(*said: str) -> str:
+        return await (scenarios.rest(await scenarios.stream(*said)) if stream else scenarios.say(*said))
+
+    prompt, note = f"order Z{stream:d}", f"\n\n{REPEATED}order.]"
+    answers = [await say(prompt) for _ in range(3)]
+    assert [one.endswith(note) for one in answers] == [False, True, True]
+    read = read_in(await say(prompt, answers[-1], "And now?"))
+    assert (read.count(STANDS), REPEATED in str(read)) == (2, False)
+    assert sorted(await scenarios.turn_counts(prompt)) == [1, 1, 2]
+
+
+async def test_each_user_of_an_application_is_a_person(
+    shop: tuple[Home, dict[str, str]], scenarios: Scenarios
+) -> None:
+    words = (
+        "project",
+        "key",
+        "default",
+        "--role",
+        "user",
+        "--for",
+        "user:shop",
+        "--names-users",
+        "-o",
+        "json",
+    )
+    headers = {
+        "Authorization": f"Bearer {json.loads(await asyncio.to_thread(CommandLine(shop[0]), *words))['key']}"
+    }
+    async with httpx2.AsyncClient(base_url=scenarios.desk["gateway"], timeout=120, headers=headers) as http:
+
+        async def titles(user: str) -> list[str]:
+            return [
+                one["title"]
+                for one in (await http.get("/v1/chat/conversations", headers={"AIP-User": user})).json()
+            ]
+
+        for user, status in (("uma", 200), (7, 200), ("a b", 400)):
+            asked = {
+                "model": "shop.support",
+                "messages": [{"role": "user", "content": f"I am {user}"}],
+                "user": user,
+            }
+            assert (await http.post("/openai/v1/chat/completions", json=asked)).status_code == status
+        assert (await titles("uma"), await titles("7")) == (["I am uma"], ["I am 7"])
+        for person, status in (("7", 403), ("uma", 200)):
+            erased = await http.delete(
+                f"/v1/conversations/user:app/shop/{person}", headers={"AIP-User": "uma"}
+            )
+            assert erased.status_code == status
+        assert (await titles("uma"), await titles("7")) == ([], ["I am 7"])
 
 
 async def run(

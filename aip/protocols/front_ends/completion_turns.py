@@ -5,6 +5,9 @@
 **Retries.** OpenAI's SDKs send no idempotency key, but they count their attempts. The first attempt makes a new turn under the
 request's digest, and a later one gets that turn. The same request with the count 0, or none, asks for another answer.
 
+**Regenerating** tells the model of the effects of earlier answers, also those of a first message, which begins a new
+conversation. If it repeats one, the answer ends with a note.
+
 **Waits.** The protocol cannot pause. If a turn waits for a person or sleeps, the answer says so and ends with a `Bookmark`. The
 client sends that back in its history, and the next answer begins where this one stopped. After a question, the user's next
 message is its answer and no turn. No message is ever an approval.
@@ -42,7 +45,9 @@ from .host import (
 RETRY_WITHIN_S = 3_600.0  # The SDKs make three attempts of ten minutes at most.
 BREAK = "\n\n"
 ANEW = f"{BREAK}[The answer was interrupted, and begins again.]{BREAK}"
+REPEATED = "[Done once more: an earlier answer to the same message had already called "
 
+_REPEATED = re.compile(rf"(?:{BREAK})?{re.escape(REPEATED)}[^\]\n]{{1,2000}}\]")
 _BOOKMARK = re.compile(
     r"\(aip:([\w.:-]{1,128})/(m-[0-9a-z]{1,40})/([0-9]{1,9})(?:/([0-9a-f]{8}))?\)", re.ASCII
 )
@@ -117,6 +122,9 @@ class Reply:
                 return
             self.usages.append(event["usage"])
             if event["state"] == "done":
+                if event.get("repeated"):
+                    yield f"{REPEATED}{', '.join(event['repeated'])}.]"
+                    yield None
                 continue
             if turn is self.turns[-1]:
                 self.has_failed = True
@@ -132,6 +140,11 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
         users, await texts_with_files(host, [one.content for one in users], True), strict=True
     ):
         message.content = text
+    for message in asked.messages:
+        if (
+            message.role == "assistant"
+        ):  # The note is no part of the turn, by whose text a conversation is found.
+            message.content = _REPEATED.sub("", text_in(message.content))
     *history, last = history_of((one.role, text_in(one.content)) for one in asked.messages)
     text, waited = last["content"], []
     mark = Bookmark.ending(next((one["content"] for one in history[::-1] if one["role"] == "assistant"), ""))

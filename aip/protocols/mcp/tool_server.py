@@ -115,7 +115,13 @@ class ToolServer(Agent):
             connection = await self._linked(_current(), Link.connected, quiet_s=DECLINED_S)
         except InputDeclined:
             return {"capabilities": {}, **personal}
-        return {"protocol": connection.protocol, **connection.catalogue.described(), **personal}
+        described = connection.catalogue.described()
+        for one in described["capabilities"].values():
+            if self.config.has_effects(one["tool"], connection.catalogue.own_name) and not one.get(
+                "named_only"
+            ):
+                one["writes"] = True
+        return {"protocol": connection.protocol, **described, **personal}
 
     async def _before_terms(self, ctx: Context) -> None:
         """Connect before the rules judge a call: they need the schema of this person's tool."""

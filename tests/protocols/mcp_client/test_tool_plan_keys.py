@@ -85,6 +85,7 @@ async def test_effects_are_done_once_for_one_piece_of_work(effects: str) -> None
             await x.platform.call("tools.x/any", "order", fields={"idempotency_key": key})
         assert server.asked == 2
         assert [detail["effect"] for _, detail in x.platform.audit.of("effect.done")] == ["x.order"] * 2
+        assert (await x.describe())["capabilities"]["order"]["writes"]
 
 
 async def test_a_tool_that_is_no_effect_is_asked_each_time() -> None:
