@@ -43,7 +43,7 @@ ALLOWED = (
     ("GET", "/v1/logins"),
     *((method, "/v1/logins/{login}") for method in ("POST", "DELETE")),
     ("POST", "/v1/logins/{login}/code"),
-    ("DELETE", "/v1/conversations/{person:path}"),
+    *(("DELETE", f"/v1/conversations/{name}") for name in ("{person}", "{issuer}/{person:path}")),
     ("GET", "/v1/chat/agents"),
     ("POST", "/v1/chat/turns"),
     ("POST", "/v1/chat/files"),

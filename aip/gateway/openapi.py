@@ -77,6 +77,7 @@ class Operation(Route):
     ) -> None:
         """Without `methods` it is a POST if it has a `body`, else a GET."""
         super().__init__(path, endpoint, methods=methods or (None if body is None else ["POST"]))
+        self.path = self.path_format  # As clients see it, without convertors such as `:path`.
         self.summary = summary
         self.body = body
         self.parameters = parameters
@@ -140,7 +141,7 @@ def document(operations: Iterable[Operation], prefix: str) -> Json:
     for one in operations:
         # Starlette adds HEAD to every GET.
         (method,) = (one.methods or set()) - {"HEAD"}
-        paths.setdefault(prefix + one.path_format, {})[method.lower()] = one.entry()
+        paths.setdefault(prefix + one.path, {})[method.lower()] = one.entry()
         if isinstance(one.body, type):
             bodies.append(one.body)
     _, schemas = models_json_schema(

@@ -26,11 +26,11 @@ async def test_every_route_is_described(http: httpx2.AsyncClient) -> None:
     OpenAPI.model_validate(document)
     for route in (*ROUTES, *KILL_ROUTES):
         (method,) = (route.methods or set()) - {"HEAD"}
-        entry = document["paths"][f"/v1{route.path_format}"][method.lower()]
+        entry = document["paths"][f"/v1{route.path}"][method.lower()]
         assert entry["summary"]
         assert ("requestBody" in entry) is (method in ("POST", "PATCH"))
         named = {one["name"] for one in entry["parameters"] if one["in"] == "path"}
-        assert named == set(re.findall(r"{(\w+)}", route.path_format))
+        assert named == set(re.findall(r"{(\w+)}", route.path))
         assert ("401" in entry["responses"]) is (
             route.path not in ("/health", "/ready", "/credentials/status")
         )
@@ -43,4 +43,4 @@ async def test_the_page_loads_nothing_and_names_every_path(http: httpx2.AsyncCli
     assert answer.headers["content-security-policy"].startswith("default-src 'none'")
     assert not re.search(r"<script|<link|<img|src=|https?://", answer.text)
     for route in (*ROUTES, *KILL_ROUTES):
-        assert f"/v1{route.path_format}" in answer.text
+        assert f"/v1{route.path}" in answer.text
