@@ -1,6 +1,7 @@
 apiVersion: aip/v1
 kind: Plan
 metadata: {name: support}
+untrusted: {approvers: [role:editor]}  # They approve each write after a tool server's text.
 inputs:
   say: {type: string}
 models:
