@@ -24,7 +24,7 @@ from ..governance.audit.signed_log import SignedLog, verifiers
 from ..governance.audit_export import receipt
 from ..governance.audit_export.receipt import DECIDED, VOID, Entry
 from ..ids import name_in_plan, plain_type
-from ..orchestration.run_tasks import APPROVAL_SUFFIX, QUESTION_SUFFIX
+from ..orchestration.run_tasks import QUESTION_SUFFIX
 from ..principals import is_same
 from ..projects import Role
 from ..settings import Home
@@ -34,7 +34,7 @@ LISTED = 50
 LISTED_MAX = 500
 EXAMINED = 1_000  # Entries at a time.
 EXAMINED_MAX = 20_000  # A page ends after so many, whether or not it is full. Its cursor goes on there.
-OF_GATE = "run.decide"  # Also written for approvals of tasks, which have a better entry.
+ANSWERED = "run.decide"  # Also written for approvals, which have a better entry.
 RESOLVED, RESOLUTION_VOID = "effect.resolved", "effect.resolution_void"
 
 _CURSOR = re.compile(r"([0-9]{1,12}\.[0-9]{1,20})-([0-9]{1,18})\Z")
@@ -73,22 +73,23 @@ class Decisions:
         """Decisions, the newest first, and the cursor of the next page, if there may be one."""
         if not 1 <= limit <= LISTED_MAX:
             raise UsageError(f"a page has 1 to {LISTED_MAX} decisions, not {limit}")
-        place, rows = _place(after), dict[object, DecisionRow]()
+        place, rows = _place(after), dict[str, DecisionRow]()
         with AuditIndex(self._home.audit) as index:
             index.catch_up()
             voids = index.search(Query(kinds=(VOID, RESOLUTION_VOID), limit=LIMIT_MAX)).entries
             for _ in range(EXAMINED_MAX // EXAMINED):
                 until = math.nextafter(place[0], math.inf) if place[0] < math.inf else None
-                found = index.search(Query(kinds=(DECIDED, OF_GATE, RESOLVED), until=until, limit=EXAMINED))
+                found = index.search(Query(kinds=(DECIDED, ANSWERED, RESOLVED), until=until, limit=EXAMINED))
                 for entry in found.entries:
                     if (entry["at"], entry["index"]) >= place:
                         continue
                     if self._reads(entry, of_all) and not _is_void(entry, voids):
                         if len(rows) == limit:
                             return [*rows.values()], _cursor(place)
-                        row = self._row(entry)
                         # After a crash an approval may have been decided again, and only that decision counts.
-                        rows.setdefault(row["id"] if row["has_receipt"] else entry["index"], row)
+                        rows.setdefault(
+                            str(detail_of(entry).get("approvals", entry["index"])), self._row(entry)
+                        )
                     place = entry["at"], entry["index"]
                 if found.complete:
                     return [*rows.values()], ""
@@ -101,8 +102,10 @@ class Decisions:
             found = index.search(Query(subject=id.partition("/")[0], kind=DECIDED, limit=LIMIT_MAX)).entries
         path = log_path(self._home.audit)
         log = SignedLog(path)
-        signed = (one for one in found if one["index"] < log.size and self._reads(one, of_all=True))
-        if not any(self._row(one)["id"] == id for one in signed):
+        last = next(
+            (one for one in found if self._row(one)["id"] == id), None
+        )  # A retried gate is decided again.
+        if last is None or last["index"] >= log.size or not self._reads(last, of_all=True):
             raise NotFound(
                 f"you have no receipt for {id[:120]!r}", hint="a new decision is signed within seconds"
             )
@@ -113,7 +116,7 @@ class Decisions:
         caller, work = self._caller, entry["subject"]
         if not is_same(text_of(entry, "by"), caller.person) and not (of_all and caller.role is Role.ADMIN):
             return False
-        if entry["kind"] == OF_GATE and APPROVAL_SUFFIX in text_of(entry, "task"):
+        if entry["kind"] == ANSWERED and QUESTION_SUFFIX not in text_of(entry, "task"):
             return False
         is_of_run = entry["kind"] != RESOLVED and not is_of_message(work)
         if caller.scopes and ("runs" if is_of_run else "agents") not in caller.scopes:
@@ -132,11 +135,9 @@ class Decisions:
         if entry["kind"] == RESOLVED:
             id, kind, agent = text_of(entry, "doubt"), "doubt", entry["subject"]
             decision = "happened" if detail.get("happened") else "did not happen"
-        elif entry["kind"] == OF_GATE:
-            id, agent = f"{entry['subject']}/{text_of(entry, 'task')}", ""
-            kind = "question" if QUESTION_SUFFIX in id else "approval"
-            yes, no = ("answered", "declined") if kind == "question" else ("approved", "denied")
-            decision = yes if detail.get("approve") else no
+        elif entry["kind"] == ANSWERED:
+            id, kind, agent = f"{entry['subject']}/{text_of(entry, 'task')}", "question", ""
+            decision = "answered" if detail.get("approve") else "declined"
         else:
             name = text_of(entry, "task") or text_of(entry, "digest") or entry["index"]
             id, kind, agent = f"{entry['subject']}/{name}", "approval", text_of(entry, "agent")

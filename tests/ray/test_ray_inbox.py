@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ray_kit import CommandLine, until
+from ray_kit import CommandLine, kill9, pids, until
 from test_ray_approvals import People, Person, folder, people  # noqa: F401
 from test_ray_teams import Say, scripted
 
@@ -173,7 +173,8 @@ def test_the_approver_opens_a_file_that_came_with_the_call(payables: Payables, p
     manager, file = payables.manager, aip.File("bill.txt", "Total 900")
     with pytest.raises(aip.errors.ApprovalNeeded) as waits:
         people("otto").sdk.call("inbox.clerk/a", "pay", {"number": "B1", "usd": "900", "document": file})
-    (row,) = manager.sdk.approvals(id=waits.value.details["message_id"])
+    kill9(pids(payables.platform)["broker"])
+    (row,) = until(lambda: manager.sdk.approvals(id=waits.value.details["message_id"]))
     assert (row["condition"], read(manager, f"files/{file.sha256}", row).content) == ("usd > 500", file.data)
     manager.sdk.decide_approval(row["id"], False)
 
@@ -226,4 +227,5 @@ def test_the_approver_of_a_task_reads_its_file_and_its_steps(
     until(lambda: len(manager.http.get("/v1/inbox/history").json()) > 1)
     listed = [(one["id"], one["decision"]) for one in manager.http.get("/v1/inbox/history").json()]
     assert listed == [(gate["id"], "denied"), (row["id"], "approved")]
+    assert until(lambda: read(manager, "receipt", gate).json().get("action")) == "close"
     assert people("max", Role.APPROVER, "rival2").http.get("/v1/inbox/history").json() == []

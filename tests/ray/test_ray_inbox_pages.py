@@ -29,6 +29,7 @@ from test_console_pages import PHONE, WIDE, axe, check_rules  # noqa: F401
 
 expect = sync_api.expect
 OFFICE = """
+import datetime
 from typing import Literal
 
 import pydantic
@@ -51,6 +52,13 @@ class Office(aip.Agent):
     @aip.capability(durable=True)
     async def seat(self, ctx: aip.Context) -> int:
         return await ctx.question("Which table?", int)
+
+    @aip.capability(durable=True)
+    async def collect(self, ctx: aip.Context) -> None:
+        await ctx.wait_for_event("parcel:arrived")
+
+    @aip.capability(approval=aip.Approval("role:admin"))
+    def refund(self, photo: aip.File, day: datetime.date) -> None: ...
 
     @aip.capability(effect=True)
     def wire(self, to: str) -> None:
@@ -219,6 +227,7 @@ def office(payables: Payables, people: Any, tmp_path_factory: pytest.TempPathFac
             admin.http.post(
                 "/v1/messages", json={"target": "office/a", "capability": capability, "message": arguments}
             )
+        admin.sdk.send("office/a", {}, capability="collect")
         payables.ask()
         kinds = {"approval", "question", "doubt", "budget", "failed"}
         until(lambda: kinds <= {one["kind"] for one in admin.sdk.approvals(failed=True)})
@@ -256,6 +265,13 @@ def test_axe_finds_nothing_in_any_kind(
         expect(item).to_contain_text(words)
         check(name)
         page.go_back()
+    assert "parcel:arrived" not in page.content()
+    page.get_by_label("Kind").select_option("event")
+    page.get_by_role("link", name="parcel:arrived").click()
+    expect(item).to_contain_text("No person decides this")
+    check("event")
+    page.go_back()
+    page.get_by_label("Kind").select_option("")
     page.locator(f'[id="wait-{extra["id"]}"]').click()
     expect(item).to_contain_text("Total 800 USD")
     item.get_by_text("Steps that led here").click()
@@ -297,4 +313,23 @@ def test_the_form_changes_what_was_edited_and_nothing_else(office: Any, opened: 
         PARCEL["note"],
         "Fragile",
     ]
+    page.context.close()
+
+
+def test_a_picture_is_shown_and_a_refused_correction_leads_to_its_new_item(office: Any, opened: Any) -> None:
+    page = opened(office, "/console?inbox")
+    arguments = {"photo": aip.File("dent.png", page.screenshot()).model_dump(), "day": "2026-01-15"}
+    office.http.post(
+        "/v1/messages", json={"target": "office/b", "capability": "refund", "message": arguments}
+    )
+    page.get_by_role("link", name="refund").click()
+    item = page.get_by_role("article")
+    expect(item.get_by_role("img", name="dent.png")).to_be_visible()
+    item.get_by_label("day").fill("2026-02-30")
+    item.get_by_role("button", name="Approve with 1 correction").click()
+    expect(item.get_by_role("status")).to_contain_text("The correction was refused")
+    item.get_by_role("link", name="Open it").click()
+    expect(item.get_by_label("day")).to_have_value("2026-01-15")
+    item.get_by_role("button", name="Deny").click()
+    expect(item.get_by_role("region", name="Receipt")).to_contain_text("Not done")
     page.context.close()

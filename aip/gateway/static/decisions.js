@@ -41,6 +41,8 @@ export function receiptOf(app, id, isNew) {
   let found = null
   let tries = isNew ? TRIES_MAX : 1
   let problem = ''
+  /** @type {(receipt: Receipt) => boolean} */
+  const isOfGate = receipt => id.endsWith(`/${receipt.action}`) // A gate of a plan does nothing itself, so it has no outcome.
   const reading = keep(async (/** @type {AbortSignal} */ signal) => {
     if (!tries) return Infinity
     try {
@@ -50,7 +52,7 @@ export function receiptOf(app, id, isNew) {
       if (signal.aborted) throw error
       problem = error.status === 404 ? '' : error.message
     }
-    tries = found && (found.outcome !== NO_OUTCOME || found.approvals.at(-1)?.decision !== 'approve') ? 0 : tries - 1
+    tries = found && (found.outcome !== NO_OUTCOME || isOfGate(found) || found.approvals.at(-1)?.decision !== 'approve') ? 0 : tries - 1
     app.later(0)
     return EVERY_MS
   }, EVERY_MS)
@@ -73,7 +75,7 @@ export function receiptOf(app, id, isNew) {
       return html`<section class="receipt" aria-label="Receipt"><h3>Receipt</h3>${facts([
         ['Action', text(found.action)], ['Asked by', person(found.requester)],
         ['Rule', joined(found.approvals.map(one => one.rule))],
-        ['Decision', found.approvals.map(one => html`<p>${decided(one)}</p>`)], ['Outcome', text(outcome)],
+        ['Decision', found.approvals.map(one => html`<p>${decided(one)}</p>`)], ['Outcome', !isOfGate(found) && text(outcome)],
         ['Verified', `${found.entries.length > 1 ? 'Entries' : 'Entry'} ${found.entries.join(', ')} of the signed audit log`],
       ])}<button @click=${save}>↓ Save the receipt</button></section>`
     },

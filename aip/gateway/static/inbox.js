@@ -123,7 +123,7 @@ export function inboxPage(app) {
     }
     return html`<section class="card outcomes" role="status"><div class="acts"><h2>${count(done.length, 'request')} ${several.words}${
       failed.length ? `, ${number(failed.length)} not` : ''}</h2><button class="quiet" @click=${close}>Close</button></div>
-      <ul>${[...failed, ...done].map(line)}</ul>${done.length ? html`<p class="note">A call's link opens its receipt.</p>` : nothing}</section>`
+      <ul>${[...failed, ...done].map(line)}</ul>${done.length ? html`<p class="note">Open a request for its receipt.</p>` : nothing}</section>`
   }
 
   /** @type {(ids: string[]) => (event: Event) => void} */

@@ -127,7 +127,7 @@ export function waitPane(app, id, then, onward) {
       const edited = approve && changed(fields, edits).length ? {arguments: corrected(wait.arguments, fields, edits)} : null
       await decide(id, {approve, comment: state.comment, ...edited})
       state.sent = edited?.arguments ?? wait.arguments
-      finish(!approve ? 'Denied' : edited ? 'Approved with corrections' : 'Approved', Boolean(wait.message || wait.task.includes('.approval-')))
+      finish(!approve ? 'Denied' : edited ? 'Approved with corrections' : 'Approved', true)
     } catch (/** @type {any} */ error) {
       state.problem = [capital(error.message), capital(error.hint ?? '')].filter(Boolean).join('. ')
     } finally {
