@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,16 +17,33 @@ from ..orchestration.run_lifecycle import ENDED
 from ..projects import Role
 from ..results.runs import RunRow
 from ..settings import Home
-from .openapi import Operation
-from .requests import caller_of, json_response, service_of
+from ..stored_runs.service_activity import PERIOD, PERIODS, activity, health
+from .openapi import Operation, Parameter
+from .requests import bool_parameter, caller_of, json_response, service_of
 
 Json = dict[str, Any]
+
+HEALTHS_MAX = 50  # Further services of a list have none: each costs up to 200 files.
 
 
 async def services(request: Request) -> Response:
     service = service_of(request)
     runs = await service.unfinished_runs(caller_of(request, "runs", Role.VIEWER))
-    return json_response(await asyncio.to_thread(lambda: list(_services(service.home, runs))))
+    found = await asyncio.to_thread(lambda: list(_services(service.home, runs)))
+    for one in found[:HEALTHS_MAX] if bool_parameter(request, "health") else ():
+        one["health"] = await asyncio.to_thread(health, service.home, one["run"], time.time())
+    return json_response(found)
+
+
+async def service_activity(request: Request) -> Response:
+    service, period = service_of(request), request.query_params.get("period", PERIOD)
+
+    def figures(run: str) -> Json:
+        now = time.time()
+        return {**activity(service.home, run, now, period), "health": health(service.home, run, now)}
+
+    caller = caller_of(request, "runs", Role.VIEWER)
+    return json_response(await service.with_run(caller, request.path_params["run"], figures))
 
 
 def _services(home: Home, runs: list[RunRow]) -> Iterator[Json]:
@@ -59,6 +77,21 @@ async def schedules(request: Request) -> Response:
 
 
 SERVICE_ROUTES = [
-    Operation("/services", services, "Services that have not ended, with their agents and models"),
+    Operation(
+        "/services",
+        services,
+        "Services that have not ended, with their agents and models",
+        parameters=[
+            Parameter(
+                "health", f"With the failures among the latest turns of the first {HEALTHS_MAX}", "boolean"
+            )
+        ],
+    ),
+    Operation(
+        "/runs/{run}/activity",
+        service_activity,
+        "Turns, failures, latency and cost of a service over time",
+        parameters=[Parameter("period", f"One of {', '.join(PERIODS)}; {PERIOD} without it")],
+    ),
     Operation("/schedules", schedules, "Schedules of the project"),
 ]

@@ -15,6 +15,7 @@ from ..projects import Role
 from ..rehearsals import KINDS, report
 from ..results.rehearsals import RehearsalCase
 from ..stored_runs.transcript_reader import LISTED, LISTED_MAX, STATES, TranscriptReader, Viewer
+from ..stored_runs.transcript_tree import tree
 from ..stored_runs.transcripts import transcript_reader
 from .auth import Caller
 from .openapi import Operation, Parameter
@@ -67,6 +68,11 @@ async def transcripts(request: Request) -> Response:
 async def transcript(request: Request) -> Response:
     reader, id, whole = _reader(request), request.path_params["id"], bool_parameter(request, "whole")
     return await asyncio.to_thread(lambda: json_response(reader.transcript(id, whole=whole)))
+
+
+async def transcript_tree(request: Request) -> Response:
+    reader, id = _reader(request), request.path_params["id"]
+    return await asyncio.to_thread(lambda: json_response(tree(reader, id)))
 
 
 async def rehearse(request: Request) -> Response:
@@ -144,5 +150,10 @@ TRANSCRIPT_ROUTES = [
         transcript,
         "The attempts and steps of a piece of work, with prompts, answers, approvals and costs",
         parameters=[Parameter("whole", "Each request to a model whole, not only what it adds", "boolean")],
+    ),
+    Operation(
+        "/transcripts/{id}/tree",
+        transcript_tree,
+        "A transcript with the steps and costs of the agents that it has called",
     ),
 ]

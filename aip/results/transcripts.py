@@ -45,6 +45,7 @@ class TranscriptPage(TypedDict):
 
 class StepView(TypedDict):
     number: int
+    parent: int | None  # The step in whose function it was made.
     kind: str
     name: str
     agent: str

@@ -132,8 +132,16 @@ class TranscriptReader:
 
     def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
         """The view of a transcript. Raises `NotFound`, also for one that the viewer may not read."""
+        return self.view(self.readable(id), whole=whole)
+
+    def readable(self, id: str) -> Log:
+        """As `log`, but raises `NotFound`."""
         if (log := self.log(id)) is None:
             raise _unknown(id)
+        return log
+
+    def view(self, log: Log, *, whole: bool = False) -> TranscriptView:
+        """The view of a log that this reader has given."""
         found = view(log, whole=whole)
         found["rating"], found["comment"] = self.rating_of(log.work)
         if self._viewer is not None and not self._viewer.has_tasks:  # Code and logs belong to runs.

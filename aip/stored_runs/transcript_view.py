@@ -147,6 +147,7 @@ def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: str, w
     typed = tree_of(result) if begun.kind in ("step", "effect") else None
     return {
         "number": begun.number,
+        "parent": int(begun.lane[1:]) if begun.lane and begun.lane.startswith("#") else None,
         "kind": begun.kind,
         "name": begun.name,
         "agent": agent_name(begun.target),

@@ -200,7 +200,7 @@ export function chatPage(app) {
     const wanted = new URLSearchParams({message: turn.turn, agent: agentName().split('.').at(-1), limit: 1})
     for (let page = 0; page < TRANSCRIPT_PAGES_MAX; page++) {
       const {transcripts: [row], next} = await get(`/transcripts?${wanted}`)
-      if (row) return get(`/transcripts/${row.id}`)
+      if (row) return get(`/transcripts/${row.id}/tree`)
       if (!next) break
       wanted.set('before', next)
     }

@@ -1,5 +1,6 @@
 // The page of one run: its state and graph, its tasks, and one of them in detail.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
+import {badge, watchActivity} from './activity.js'
 import {follow, get, keep, post} from './api.js'
 import {graph, took} from './graph.js'
 import {
@@ -35,6 +36,7 @@ export function runPage(app, id) {
     state.first ??= Object.keys(tasks).find(name => tasks[name].state === 'failed')
     if (!isDrawn) draw()
     if (hasMoved) report.now()
+    if (hasMoved) activity.moved()
     if (chosen() in change.tasks) detail.now()
     if (hasMoved || chosen() in change.tasks) transcripts.now()
     app.later()
@@ -83,6 +85,8 @@ export function runPage(app, id) {
     return state.run && isService(state.run) ? {filter: {run: id, ...filters()}, isLive: !ENDED.has(state.run.state)} : null
   })
 
+  const activity = watchActivity(app, path, () => state.run && !state.run.rehearsal && isService(state.run))
+
   // The run
 
   const act = verb => () => app.perform(() => post(`${path}/${verb}`))
@@ -98,7 +102,7 @@ export function runPage(app, id) {
     const took_s = run.accepted_at_s && (run.finished_at_s ?? now()) - run.accepted_at_s
     return html`<header class="top">
       <div class="name"><h1>${text(run.plan)}</h1>
-        <span class="state ${tone(run.state)}">${icon(run.state)}${run.state}</span><code>${id}</code></div>
+        ${badge(run.state, activity.health())}<code>${id}</code></div>
       <dl>${states.length || !isService(run) ? html`${figure('Tasks', number(done), `of ${number(states.length)}`)}
         ${figure('Running', number(counts.busy ?? 0))}
         ${figure('Failed', number(counts.bad ?? 0), '', counts.bad > 0)}` : nothing}
@@ -210,7 +214,7 @@ export function runPage(app, id) {
       const hasCalls = isService(run) && !(name in run.tasks)
       const beside = name in run.tasks ? taskView(app, id, name, run.tasks[name], known, found)
         : hasCalls && found?.open ? callView(app, found.open) : result(run)
-      return html`<main id="main">${header(run, states)}${asks(run)}
+      return html`<main id="main">${header(run, states)}${asks(run)}${isService(run) ? activity.view() : nothing}
         ${state.drawing && states.length ? drawing(run, states.length) : nothing}
         <div class="two"><div>${states.length || !isService(run) ? list(run) : nothing}${hasCalls ? callsView(app, found) : nothing}</div>
           ${beside}</div></main>`
@@ -221,12 +225,14 @@ export function runPage(app, id) {
       const panel = document.querySelector('aside')
       if (choice && choice !== state.choice && panel?.getBoundingClientRect().top < 0) panel.scrollIntoView()
       state.choice = choice
+      activity.moved()
       report.now()
       detail.now()
       transcripts.now()
     },
     close() {
       following.stop()
+      activity.stop()
       report.stop()
       detail.stop()
       budgets.stop()

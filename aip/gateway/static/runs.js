@@ -1,8 +1,10 @@
 // The page of all runs: first what waits for a person, then the newest ones.
 import {html, nothing} from './lit-html-3.3.3.js'
+import {failures, fares, watchHealth} from './activity.js'
 import {exactly, get, keep, request} from './api.js'
 import {failure} from './failures.js'
 import {address, bar, command, count, duration, figure, icon, moment, money, now, number, person, question, text, tone} from './parts.js'
+import {quotaFigures} from './spending.js'
 
 const PAGE = 50
 const WAITING = 5 // Of what waits for a person, until more is asked for.
@@ -40,6 +42,7 @@ export function runsPage(app) {
   }
 
   const reading = keep(read, EVERY_MS)
+  const health = watchHealth(app)
   const counting = keep(async signal => {
     state.project = await get('/project?stored=false', {signal})
     app.later()
@@ -52,13 +55,8 @@ export function runsPage(app) {
     reading.now()
   }
 
-  const today = () => {
-    const {use, quota, today: sums} = state.project ?? {}
-    if (!sums) return nothing
-    const limit = quota.usd_a_day
-    return html`<dl>${figure('Spent today', money(sums.spent))}${figure('Reserved', money(sums.reserved))}
-      ${limit === null ? nothing : figure('Quota left', money(Math.max(0, limit - use.usd_a_day)), `of ${money(limit)}`, use.usd_a_day >= limit)}</dl>`
-  }
+  const today = () => (state.project?.today
+    ? html`<dl>${figure('Spent today', money(state.project.today.spent))}${quotaFigures(state.project)}</dl>` : nothing)
 
   const waits = one => {
     const link = one.run ? html`<a href=${address({run: one.run, task: one.task}, '')}>${text(one.plan) || 'its run'}</a> · ` : nothing
@@ -73,11 +71,12 @@ export function runsPage(app) {
 
   const row = run => {
     const ended = run.finished_at_s ?? (tone(run.state) === 'busy' ? now() : null)
+    const error = run.error || failures(health.of(run.run))
     const parts = {good: run.tasks_done, bad: run.tasks_failed}
     return html`<tr>
-      <td><a id="run-${run.run}" href=${address({run: run.run}, '')}>${icon(run.state)}<b>${text(run.plan) || 'a run'}</b>
+      <td><a id="run-${run.run}" href=${address({run: run.run}, '')}>${icon(fares(run.state, health.of(run.run)))}<b>${text(run.plan) || 'a run'}</b>
           <span class="dim">${run.state}</span></a>
-        ${run.error ? html`<div class="error line">${text(run.error)}</div>` : nothing}</td>
+        ${error ? html`<div class="error line">${text(error)}</div>` : nothing}</td>
       <td class="progress">${run.tasks ? html`${bar(parts, run.tasks)}
         <span class="dim">${number(run.tasks_done)} of ${number(run.tasks)}</span>` : nothing}</td>
       <td class="num">${moment(run.accepted_at_s)}</td>
@@ -128,6 +127,7 @@ export function runsPage(app) {
     close() {
       reading.stop()
       counting.stop()
+      health.stop()
     },
   }
 }

@@ -1,7 +1,8 @@
 // The page of services: each with its agents, and a way to their chat.
 import {html, nothing} from './lit-html-3.3.3.js'
+import {badge, watchHealth} from './activity.js'
 import {get, keep} from './api.js'
-import {address, command, icon, joined, moment, money, person, text, tone} from './parts.js'
+import {address, command, joined, moment, money, person, text} from './parts.js'
 
 const EVERY_MS = 3_000
 
@@ -14,6 +15,8 @@ export function servicesPage(app) {
     app.later()
   }, EVERY_MS)
 
+  const health = watchHealth(app)
+
   const agent = ({name, doc, capabilities}) => html`<li>
     <div><b>${text(name)}</b><p class="dim">${text(doc.split('\n\n')[0])}</p></div>
     <p class="names">${capabilities.map(one => html`<code>${text(one)}</code>`)}</p>
@@ -23,10 +26,11 @@ export function servicesPage(app) {
   function service(one) {
     const models = [...new Set(Object.values(one.models))].join(', ')
     const spent = one.usd_micro_max ? `${money(one.usd_micro)} of ${money(one.usd_micro_max)}` : one.usd_micro && money(one.usd_micro)
+    const last_s = health.of(one.run)?.last_at_s
     return html`<section class="card service" aria-label=${text(one.plan)}>
-      <header class="tools"><h2>${text(one.plan)}</h2><span class="state ${tone(one.state)}">${icon(one.state)}${one.state}</span>
-        <span class="dim">${joined([models, spent, `since ${moment(one.accepted_at_s)}`, `by ${person(one.submitted_by)}`])}</span>
-        <a id="run-${one.run}" href=${address({run: one.run}, '')}>Calls and transcripts</a></header>
+      <header class="tools"><h2>${text(one.plan)}</h2>${badge(one.state, health.of(one.run))}
+        <span class="dim">${joined([models, spent, last_s && `last turn ${moment(last_s)}`, `since ${moment(one.accepted_at_s)}`, `by ${person(one.submitted_by)}`])}</span>
+        <a id="run-${one.run}" href=${address({run: one.run}, '')}>Activity and transcripts</a></header>
       ${one.state !== 'serving' && one.reason ? html`<p class="reason">${text(one.reason)}</p>` : nothing}
       <ul aria-label="Agents">${one.agents.map(agent)}</ul></section>`
   }
@@ -40,6 +44,9 @@ export function servicesPage(app) {
       : empty(html`No services yet. A plan without tasks is one: <code>aip init desk --template assistant</code>`)}
       ${command('aip run list --state serving')}</main>`,
     moved: reading.now,
-    close: reading.stop,
+    close() {
+      reading.stop()
+      health.stop()
+    },
   }
 }

@@ -13,6 +13,12 @@ const SHORT = new Intl.NumberFormat('en', {notation: 'compact', maximumSignifica
 const dayOf = row => DAY.format(new Date(row.day))
 const tokens = row => row.input_tokens + row.output_tokens
 
+/** What a project's quota has left, and what it keeps back for the budgets of unfinished runs. Without a quota, nothing is kept back. */
+export function quotaFigures({use, quota: {usd_a_day: limit}, today}) {
+  return limit === null ? nothing : html`${figure('Set aside', money(today.reserved), 'for budgets')}
+    ${figure('Quota left', money(Math.max(0, limit - use.usd_a_day)), `of ${money(limit)}`, use.usd_a_day >= limit)}`
+}
+
 export function spendingPage(app) {
   const state = {found: null, refusal: null, rows: {Person: ROWS, Model: ROWS, Day: ROWS}}
   const query = () => new URLSearchParams(location.search)
@@ -75,9 +81,12 @@ export function spendingPage(app) {
     const line = row => html`<tr><td><a href=${address({run: row.run}, '')}>${text(row.plan)}</a>
         <span class="dim">${text(row.budget.replace(/\.?usd_micro$/, '').replace(/[._]/g, ' ') || 'in all')}</span>
         ${row.state === 'ok' ? nothing : html`<span class="error">${row.state === 'low' ? 'nearly ' : ''}used up${row.people ? ` for ${number(row.people)}` : ''}</span>`}</td>
-      <td class="num">${shown(row, row.spent)}</td><td class="num dim">${shown(row, row.reserved)}</td><td class="num">${shown(row, row.limit)}</td></tr>`
+      <td class="num">${shown(row, row.spent)}</td><td class="num dim wide">${shown(row, row.reserved)}</td>
+      <td class="num">${shown(row, row.spent === null ? null : Math.max(0, row.limit - row.spent - (row.reserved ?? 0)))}</td>
+      <td class="num dim">${shown(row, row.limit)}</td></tr>`
     return rows?.length ? html`<section class="card"><table aria-label="Budgets">
-      <thead><tr><th>Budget</th><th class="num">Spent</th><th class="num">Reserved</th><th class="num">Limit</th></tr></thead>
+      <thead><tr><th>Budget</th><th class="num">Spent</th><th class="num wide">Reserved by calls</th><th class="num">Left</th>
+        <th class="num">Limit</th></tr></thead>
       <tbody>${rows.map(line)}</tbody></table></section>` : nothing
   }
 

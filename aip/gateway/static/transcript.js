@@ -1,7 +1,7 @@
-// Transcripts of durable work: a list of them, and one step by step.
-import {html, nothing} from './lit-html-3.3.3.js'
+// Transcripts of durable work: a list of them, and one as a tree of its steps.
+import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {download, get, keep} from './api.js'
-import {address, command, cost, count, duration, icon, joined, moment, money, now, number, person, text} from './parts.js'
+import {address, command, cost, count, duration, icon, joined, moment, money, now, number, person, text, tone} from './parts.js'
 
 const LISTED = 50
 const EVERY_MS = 3_000
@@ -9,6 +9,7 @@ const FILTERED_EVERY_MS = 15_000 // A filter may read thousands of files.
 const SEARCH_CHARS_MAX = 200
 const STEPS = 200 // Of a transcript, and
 const CHARS = 4_000 // of one text. `Save` gives all.
+const DEPTH_MAX = 8 // Deeper steps are not indented further.
 const ICONS = {open: 'running', interrupted: 'cancelled'}
 const STATES = {
   '': 'All states', tool_failed: 'A tool failed', failed: 'Failed', waiting: 'Waiting', running: 'Running', interrupted: 'Interrupted',
@@ -38,8 +39,9 @@ export function watchTranscripts(app, wanted) {
     const chosen = new URLSearchParams(location.search).get('transcript')
     const row = rows.find(one => one.id === chosen) ?? (asked.opensFirst ? rows.find(one => one.readable) : null)
     const id = row?.id ?? (asked.opensFirst ? null : chosen)
-    const isKnown = row && state.open?.id === id && state.open.updated_at_s === row.updated_at_s
-    const open = isKnown ? state.open : id && await get(`/transcripts/${encodeURIComponent(id)}`, {signal}).catch(error => {
+    // The agents that a running call waits for go on without a change of its own transcript.
+    const isKnown = row && row.state !== 'running' && state.open?.id === id && state.open.updated_at_s === row.updated_at_s
+    const open = isKnown ? state.open : id && await get(`/transcripts/${encodeURIComponent(id)}/tree`, {signal}).catch(error => {
       if (error.status !== 404) throw error // It may have expired, or be another person's.
     })
     Object.assign(state, {key, rows, next: page.next, open, refusal: page.refusal})
@@ -100,7 +102,7 @@ export function callsView(app, found) {
     : 'No transcripts for you. Calls of durable capabilities have one, unless the plan turns them off.'
   return html`<section class="card">${filterBar(app, asked)}
     ${rows.length ? html`<table class="calls"><thead><tr><th>Call</th><th class="wide">For</th><th>Began</th><th class="num">Took</th>
-      <th class="num widest">Steps</th><th class="num widest">Tokens</th><th class="num wide">Cost</th></tr></thead>
+      <th class="num widest">Steps</th><th class="num widest">Tokens</th><th class="num wide">Own cost</th></tr></thead>
       <tbody>${rows.map(row => callRow(row, open))}</tbody></table>`
     : html`<p class="empty">${text(refusal ?? none)}</p>`}
     ${next || isLater ? html`<nav class="pages" aria-label="Pages">
@@ -131,24 +133,62 @@ export function taskTranscripts(app, found) {
     ${open ? steps(app, open) : nothing}`
 }
 
+/** The steps of an answer of `/transcripts/ID/tree`. */
 export function steps(app, open) {
-  const total = open.steps.length
-  const shown = [...open.steps.slice(0, STEPS), ...open.steps.slice(STEPS).filter(one => one.state === 'failed').slice(-STEPS)]
+  const all = withoutWrappers(open.steps)
+  const shown = [...all.slice(0, STEPS), ...all.slice(STEPS).filter(one => one.state === 'failed').slice(-STEPS)]
   const save = () => app.perform(() => download(`/transcripts/${open.id}?whole=true`, `${open.id}.json`))
-  return html`<h3>Steps <span>${joined([total > shown.length && `${shown.length} of ${number(total)}`, ...cost(open.usage)])}</span>
+  const until_s = all.reduce((latest, one) => Math.max(latest, one.ended_at_s ?? one.started_at_s), open.state === 'running' ? now() : open.updated_at_s)
+  const axis = {from_s: all.reduce((first, one) => Math.min(first, one.first_at_s), open.started_at_s), until_s}
+  return html`<div class="tree"><h3>Steps
+      <span>${joined([all.length > shown.length && `${shown.length} of ${number(all.length)}`, ...cost(open.total_usage)])}</span>
       <button class="quiet" aria-label="Save the transcript" @click=${save}>Save</button></h3>
-    <ol class="steps" aria-label="Steps">${shown.map(step)}</ol>
+    ${all.length ? html`<div class="row axis dim" aria-hidden="true"><span></span>
+      <span class="scale"><span>0</span><span>${duration(until_s - axis.from_s)}</span></span>
+      <span class="num">Took</span><span class="num">${open.total_usage.usd_micro ? 'Cost' : 'Tokens'}</span></div>` : nothing}
+    <ol class="steps" aria-label="Steps">${shown.map(one => step(one, axis, open.total_usage.usd_micro > 0))}</ol>
+    ${open.is_partial ? html`<p>Some calls were not followed, because the tree is too large or a transcript is damaged. Their costs are missing.</p>` : nothing}
     ${(open.ungoverned ?? []).map(one => html`<p>Ungoverned${one.is_refused ? ', refused' : ''}: ${text(one.what)}, because ${text(one.why)}</p>`)}
-    ${open.attempts.filter(one => one.parted).map(one => html`<p>Attempt ${one.number}: ${text(one.parted)}</p>`)}`
+    ${open.attempts.filter(one => one.parted).map(one => html`<p>Attempt ${one.number}: ${text(one.parted)}</p>`)}</div>`
 }
 
-function step(one) {
-  const name = [one.agent, one.capability].filter(Boolean).join('.') || one.name
-  const took = one.ended_at_s && duration(one.ended_at_s - one.started_at_s)
-  const facts = [one.dropped && 'dropped by a retry', one.attempt > 1 && `attempt ${one.attempt}`, took, ...cost(one.usage)]
-  return html`<li><details ?open=${one.kind !== 'step' || one.state === 'failed'}>
-    <summary>${picture(one.state)}<b>${text(name)}</b><span class="sr">, ${one.state}</span>
-      <span class="dim">${joined(facts)}</span></summary>
+/** The steps without those that a team puts around the call of a member, each with `hasInner`. */
+function withoutWrappers(all) {
+  const wrappers = [] // The depths of those around the step at hand.
+  return all.flatMap((one, at) => {
+    while (wrappers.at(-1) >= one.depth) wrappers.pop()
+    const next = all[at + 1]
+    const hasInner = next?.depth > one.depth
+    const isWrapper = hasInner && one.kind === 'step' && /(^|\W)child-[0-9a-f]{16}/.test(one.name) && next.state === one.state
+    if (!isWrapper) return {...one, hasInner, depth: one.depth - wrappers.length}
+    wrappers.push(one.depth)
+    return []
+  })
+}
+
+/** The time of a step on the axis of its turn. What precedes the last try of a call that needed a person is a wait. */
+function span(one, ended_s, {from_s, until_s}) {
+  const share = at_s => ((at_s - from_s) / (until_s - from_s || 1)) * 100
+  const part = (name, start_s, end_s) => svg`<rect class="part ${name} ${one.hasInner ? 'around' : ''}" rx="2" height="100%"
+    x="${Math.min(share(start_s), 99)}%" width="${Math.max(1, share(end_s) - share(start_s))}%"/>`
+  const hasWaited = one.approvals.length && !one.hasInner && one.first_at_s < one.started_at_s
+  const name = one.state === 'succeeded' && one.kind === 'model' ? 'busy' : tone(ICONS[one.state] ?? one.state)
+  return html`<svg class="span" width="100%" height="10" aria-hidden="true">${hasWaited ? part('wait', one.first_at_s, one.started_at_s) : nothing}
+    ${part(name, hasWaited ? one.started_at_s : one.first_at_s, ended_s)}</svg>`
+}
+
+function step(one, axis, isPriced) {
+  const name = [one.agent, one.capability].filter(Boolean).join('.') || one.name.replace(/^aip\.(node|callback)\./, '')
+  const ended_s = one.ended_at_s ?? (one.state === 'open' ? axis.until_s : one.started_at_s)
+  const {usd_micro, tokens} = one.total_usage
+  const facts = joined([one.dropped && 'dropped by a retry', one.tries > 1 && `${one.tries} tries`])
+  const rails = Array.from({length: Math.min(one.depth, DEPTH_MAX)}, () => html`<span class="rail"></span>`)
+  return html`<li aria-level=${one.depth + 1}><details ?open=${!one.hasInner && ['failed', 'waiting'].includes(one.state)}>
+    <summary class="row"><span class="what">${rails}${picture(one.state)}<span><b>${text(name)}</b><span class="sr">, ${one.state}</span>${
+        facts ? html` <span class="dim">${facts}</span>` : nothing}</span></span>${span(one, ended_s, axis)}
+      <span class="num">${duration(ended_s - one.first_at_s)}</span>
+      <span class="num dim">${isPriced ? (usd_micro ? money(usd_micro) : nothing) : tokens ? number(tokens) : nothing}</span></summary>
+    ${tokens || one.attempt > 1 ? html`<p class="dim">${joined([...cost(one.total_usage), one.attempt > 1 && `attempt ${one.attempt}`])}</p>` : nothing}
     ${one.kind === 'model' && one.capability !== 'embed' ? chat(one) : [said('With', one.request), one.approvals.map(approval), outcome(one, 'Result')]}
   </details></li>`
 }

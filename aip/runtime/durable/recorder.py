@@ -194,6 +194,7 @@ class Recorder:
             attributes=dict(claims.attributes),
             labels=labels,
             is_private=any(map(conversation_owner, (turn.agent, envelope.sender, *envelope.chain))),
+            is_nested=bool(turn.run) and any(f"/{turn.run}." in caller for caller in envelope.chain),
         )
         attempt, entries = await steps.open(work)
         recorder = cls(turn, steps, clock, id, attempt, entries)

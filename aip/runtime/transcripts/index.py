@@ -16,8 +16,9 @@ import shutil
 import struct
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -46,6 +47,24 @@ class Row(NamedTuple):
     @property
     def id(self) -> str:
         return f"w-{self.raw_id.hex()}"
+
+
+class Span:
+    """Rows of several index files, by their places in them."""
+
+    def __init__(self) -> None:
+        self.parts: list[tuple[Path, range]] = []
+
+    def __len__(self) -> int:
+        return sum(len(places) for _, places in self.parts)
+
+    def row(self, number: int) -> Row:
+        """Raises `FileNotFoundError` if a sweep has removed it."""
+        for path, places in self.parts:
+            if number < len(places):
+                return _rows(path, places[number], 1)[0]
+            number -= len(places)
+        raise IndexError(number)
 
 
 def tag(name: str) -> bytes:
@@ -130,15 +149,22 @@ class TranscriptIndex:
         # The file is not kept open: a merge may have more of them than a process has descriptors.
         with suppress(FileNotFoundError):
             with path.open("rb", buffering=0) as file:
-                end = bisect_left(
-                    range(os.fstat(file.fileno()).st_size // _ROW.size),
-                    until_us + 1,
-                    key=lambda place: int.from_bytes(os.pread(file.fileno(), 8, place * _ROW.size)),
-                )
+                end = _rows_before(file.fileno(), until_us + 1)
             while end:
                 start = max(0, end - ROWS_AT_ONCE)
                 yield from reversed(_rows(path, start, end - start))
                 end = start
+
+    def between(self, key: Key, edges_us: Sequence[int]) -> list[Span]:
+        """The rows of a key from each of these times of filing to the next, found by bisection and not read."""
+        spans = [Span() for _ in edges_us[1:]]
+        for path in (self._path(at, key) for at in self.times()):
+            with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
+                places = [_rows_before(file.fileno(), at_us) for at_us in edges_us]
+                for span, (start, end) in zip(spans, pairwise(places), strict=True):
+                    if end > start:
+                        span.parts.append((path, range(start, end)))
+        return spans
 
     def ids(self, key: Key, due_s: int | None = None) -> list[str]:
         """The works with a key, at one time or at all."""
@@ -160,6 +186,14 @@ class TranscriptIndex:
 
     def drop(self, due_s: int) -> None:
         shutil.rmtree(self._folder / str(due_s))
+
+
+def _rows_before(descriptor: int, at_us: int) -> int:
+    return bisect_left(
+        range(os.fstat(descriptor).st_size // _ROW.size),
+        at_us,
+        key=lambda place: int.from_bytes(os.pread(descriptor, 8, place * _ROW.size)),
+    )
 
 
 def _rows(path: Path, start: int = 0, count: int | None = None) -> list[Row]:

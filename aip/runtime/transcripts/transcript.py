@@ -180,6 +180,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_private: bool = False  # It is, or was asked for by, a conversation of its person.
     roles: tuple[str, ...] = ()  # With `attributes`: of its person at the time, for rehearsals.
     attributes: dict[str, Any] = {}
+    is_nested: bool = False  # An agent of the same run has called for it.
 
 
 class Steps(Protocol):

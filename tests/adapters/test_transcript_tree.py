@@ -1,0 +1,82 @@
+"""W11: a turn's tree has the steps of nested agents, as far as its viewer may read them."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import agents
+import msgspec
+import pytest
+from chat_kit import chat
+
+import aip
+from aip.adapters import openai_agents
+from aip.errors import NotFound
+from aip.runtime.transcripts.files import TranscriptFiles
+from aip.runtime.transcripts.step_log import Log
+from aip.stored_runs import transcript_tree
+from aip.stored_runs.transcript_reader import TranscriptReader, Viewer
+from aip.stored_runs.transcript_tree import tree
+from aip.testing import platform, tool_call
+
+
+class Relay(aip.Agent):
+    @aip.capability(durable=True)
+    async def down(self, levels: int, ctx: aip.Context) -> int:
+        if not levels:
+            return await ctx.step("bottom", lambda: 0)
+        below = f"{ctx.agent.partition('/')[0]}/n{levels}"
+        return int(await ctx.call(below, "down", {"levels": levels - 1})) + 1
+
+
+def filed(state: Path, running: Any) -> list[Log]:
+    logs: list[Log] = [
+        msgspec.structs.replace(one, touched_s=time.time()) for one in running.steps.table.logs.values()
+    ]
+    TranscriptFiles(state).write(logs, time.time())
+    return logs
+
+
+async def test_the_steps_of_a_frameworks_sub_agent_lie_within_its_call(tmp_path: Path) -> None:
+    kind = openai_agents.agent_of(
+        agents.Agent("front", tools=[agents.Agent("payer").as_tool("payer", "Pays.")])
+    )
+    async with chat(kind, tool_call("payer", input="Pay."), "Paid.", "Done.") as talk:
+        await talk.say("Pay A.")
+    (log,) = filed(tmp_path, talk.platform)
+    found = tree(TranscriptReader(tmp_path), log.work.id)
+    steps = [one for one in found["steps"] if one["kind"] != "step"]
+    assert [(one["capability"], one["depth"]) for one in steps] == [
+        ("chat_stream", 0),
+        ("payer", 0),
+        ("chat", 1),
+        ("chat_stream", 0),
+    ]
+
+
+async def test_calls_are_followed_as_far_as_rights_damage_and_limits_allow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with platform(Relay) as running:
+        assert await running.call("relay/a", "down", levels=2) == 2
+    top, middle, bottom = filed(tmp_path, running)
+    files, admin = TranscriptFiles(tmp_path), Viewer("", "user:eve", is_admin=True)
+
+    def shown(viewer: Viewer | None) -> tuple[list[tuple[int, str]], bool]:
+        found = tree(TranscriptReader(tmp_path, viewer), top.work.id)
+        return [(one["depth"], one["transcript"]) for one in found["steps"]], found["is_partial"]
+
+    whole = [*enumerate(one.work.id for one in (top, middle, bottom))]
+    assert shown(None) == shown(admin) == (whole, False)
+    for stranger in (Viewer("", "user:eve"), Viewer("acme", "user:eve", is_admin=True)):
+        with pytest.raises(NotFound):
+            shown(stranger)
+    bottom.work = msgspec.structs.replace(bottom.work, is_private=True)
+    files.write([bottom], time.time())
+    assert (shown(None), shown(admin)) == ((whole, False), (whole[:2], False))
+    files.path(bottom.work.id).write_bytes(b"torn")
+    assert shown(None) == (whole[:2], True)
+    monkeypatch.setattr(transcript_tree, "LOOKS_MAX", 0)
+    assert shown(None) == (whole[:1], True)
