@@ -125,6 +125,7 @@ def test_a_manager_reads_corrects_and_approves_and_others_reach_none_of_it(
     )
     list(chat.events(earlier["conversation"], earlier["turn"]))
     row = payables.ask(conversation=earlier["conversation"])
+    assert (row["rule"], row["condition"]) == ("untrusted.write", "usd > 500")
     invoice = f"files/{INVOICE.sha256}"
 
     opened = read(manager, invoice, row)

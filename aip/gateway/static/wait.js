@@ -43,8 +43,9 @@ export function titleOf(row) {
 
 /** @param {Wait} row */
 function stoppedBy(row) {
-  if (row.rule) return html`the rule <code>${text(row.rule)}</code>`
-  if (row.condition) return html`the tool's condition <code>${text(row.condition)}</code>`
+  const condition = row.condition && html`the tool's condition <code>${text(row.condition)}</code>`
+  if (row.rule) return html`the rule <code>${text(row.rule)}</code>${condition ? html` and ${condition}` : ''}`
+  if (condition) return condition
   return row.kind === 'approval' && row.agent ? 'the tool, which always asks' : ''
 }
 

@@ -137,9 +137,20 @@ class Review:
             labels = self._turn.seen_labels(()) or services.seen_labels(envelope, ())
             doc = sendable((self._spec or self._terms).doc[: approval.DESCRIPTION_CHARS_MAX])
             error.details["approval"] |= {"rule": rule, "is_unlabelled": not labels, "description": doc}
-            error.details["approval"] |= {"condition": needed.when}
+            error.details["approval"] |= {"condition": needed.when or self._own_condition(needed, arguments)}
             error.details["approval"] |= self._offer() if self._can_correct else {}
             raise
+
+    def _own_condition(self, needed: Approval, arguments: Any) -> str:
+        """The condition of the capability's own approval, if it holds and the decision on a rule's demand meets it too."""
+        if (own := self._terms.approval) is None or not own.when or own.approvers != needed.approvers:
+            return ""
+        from ..guard.arguments import plain_values
+
+        with suppress(AIPError):  # It asks then, too.
+            if (holds := self._turn.cell.services.holds) and not holds(own.when, plain_values(arguments)):
+                return ""
+        return own.when
 
     def _offer(self) -> dict[str, Any]:
         """The fields of `Asked` that a correction needs."""
