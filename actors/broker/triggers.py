@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from aip.errors import AIPError, NotFound
+from aip.ids import event_queue
 from aip.principals import trigger_id
 from aip.projects import Role
 from aip.runtime.delivery.peer_identity import PEER
@@ -38,12 +39,15 @@ class BrokerTriggers:
             record, trigger = find(await store.types.records(is_fresh=True), tenant, service, name)
         person = trigger_id("webhook" if trigger.webhook else "cron", service, name)
         id = hashlib.sha256(f"{name} {event['id']}".encode()).hexdigest()[:24]
-        capability, arguments = trigger.call(record.manifest, event)
+        if trigger.delivers:
+            from aip.orchestration.event_names import name_of  # With CEL, which most brokers never need.
+
+            to, capability, arguments = event_queue(name_of(trigger.delivers, event)), "", {"data": event}
+        else:
+            to = f"{record.name}/{trigger.key or f'event-{id}'}"
+            capability, arguments = trigger.call(record.manifest, event)
         async with store.joined() as cell:
-            to, claims = (
-                f"{record.name}/{trigger.key or f'event-{id}'}",
-                Claims(person, Role.named(trigger.role).included, (), tenant),
-            )
+            claims = Claims(person, Role.named(trigger.role).included, (), tenant)
             new = cell.new_message(to, arguments, capability, by=person, person=claims, tenant=tenant, key=id)
         project = store.project(tenant)
         # A repetition may differ, and so may the plan by now.

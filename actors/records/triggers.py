@@ -32,6 +32,7 @@ class Trigger(msgspec.Struct, frozen=True):
     attempts: int = 0
     within_s: float = 0.0
     role: str = "operator"
+    delivers: str = ""  # The name of an outside event, which it sends in place of a message to its agent.
 
     def call(self, manifest: Mapping[str, Any], event: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
         """The capability and its arguments for an event. Raises `UnknownCapability` and `InvalidPayload`."""

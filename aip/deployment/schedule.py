@@ -54,7 +54,8 @@ def of_triggers(plan: Plan, spec: RunSpec, project: str, by: str, now: float) ->
     """Check that each trigger fits its agent, and give the schedules of those with `cron`. Raises `UsageError`."""
     for one in msgspec.convert(plan.triggers, list[Trigger]):
         try:
-            one.call(spec.manifests()[one.agent], {})
+            if not one.delivers:
+                one.call(spec.manifests()[one.agent], {})
             if any(one.name == other.name for other, _ in plan.schedules):
                 raise UsageError("a schedule has the same name", hint="rename one of them")
         except AIPError as error:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import json
 import time
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -11,8 +11,11 @@ from ray_kit import CommandLine, kill9, pids, until
 from starlette.testclient import TestClient
 
 from aip import secret
-from aip.errors import AIPError, Sleeping, UsageError
+from aip.actors.sandboxed import host_features
+from aip.compute.sandbox import Demand
+from aip.errors import Sleeping, UsageError
 from aip.gateway.app import application
+from aip.governance.effects.webhook import signatures
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.project import mint
 
@@ -56,7 +59,12 @@ metadata: {name: orders}
 untrusted: approval
 agents:
   shop: {use: "orders:Shop"}
+  boxed: {use: "orders:Shop", isolation: container}
+triggers:
+  payments: {webhook: standard, secret: "secret:PAYMENTS", delivers: "paid:${{ event.data.order }}"}
 """
+if host_features().missing(Demand()):
+    SERVICE = SERVICE.replace(", isolation: container", "")
 BATCH = """
 apiVersion: aip/v1
 kind: Plan
@@ -77,14 +85,17 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return made
 
 
+@pytest.fixture(scope="module")
+def service(running, folder):
+    secret.keep_in_file("PAYMENTS", SECRET, running.home)
+    list(running.watch(run := running.submit(folder / "service.yaml", {})))
+    yield
+    running.cancel(run)
+
+
 @pytest.fixture
-def shop(platform, folder):
-    secret.keep_in_file("PAYMENTS", SECRET, platform.home)
-    list(platform.watch(run := platform.submit(folder / "service.yaml", {})))
-    yield platform
-    with suppress(AIPError):
-        platform.cancel(run)
-        until(lambda: platform.run(run)["state"] == "cancelled")
+def shop(platform, service):
+    return platform
 
 
 def waits(platform, name):
@@ -119,6 +130,26 @@ def test_events_reach_messages_once_and_across_a_crash(shop):
         assert gateway.post("/v1/events", json={"name": " "}, headers=headers).status_code == 400
         assert gateway.post("/v1/events", json=body, headers=headers).status_code == 202
     assert (answer(shop, ids[1]), answer(shop, late)) == ([3], "cancelled")
+
+
+def test_a_webhook_delivers_an_event_once_also_into_a_sandbox(shop):
+    def post(id, data):
+        at, body = int(time.time()), json.dumps(data).encode()
+        headers = {
+            "webhook-id": id,
+            "webhook-timestamp": str(at),
+            "webhook-signature": signatures(SECRET, id, at, body),
+        }
+        return gateway.post("/hooks/orders/payments", content=body, headers=headers)
+
+    id = shop.send("orders.boxed/a", {"id": "17"}, "order")
+    until(lambda: waits(shop, "paid:17"))
+    with TestClient(application(shop.home, mounts=())) as gateway:
+        first = until(lambda: post("evt-1", {"order": 17}).json().get("message"))
+        assert post("evt-1", {"order": 17}).json()["message"] == first
+        for data in ({}, {"order": None}, {"order": ""}):
+            assert "cannot be named" in post("evt-2", data).text
+    assert (answer(shop, id)["id"], answer(shop, id)["data"]) == ("evt-1", {"order": 17})
 
 
 def test_an_event_continues_its_branch_while_another_waits_for_a_person(shop):

@@ -62,7 +62,9 @@ def _plan() -> Schema:
     schedule = {"plan": _text(v.BESIDE_FORM), "with": {"type": "object"}, "cron": text, "timezone": text}
     schedule["overlap"] = {"enum": ["skip", "queue", "allow"]}
     schedule["catch_up"] = {"enum": ["none", "one", "all"]}
-    trigger: Schema = dict.fromkeys(("agent", "capability", "prompt", "cron", "timezone", "secret"), text)
+    trigger: Schema = dict.fromkeys(
+        ("agent", "capability", "prompt", "cron", "timezone", "secret", "delivers"), text
+    )
     trigger |= {"with": {"type": "object"}, "key": _text(v.PART_FORM), "webhook": {"enum": list(v.WEBHOOKS)}}
     periods = {key: {"$ref": "#/$defs/budget"} for key in v.KNOWN["per_person"]}
     trigger |= {"role": {"enum": list(v.TRIGGER_ROLES)}, "budget": _section("per_person", periods)}
@@ -117,7 +119,10 @@ def _plan() -> Schema:
         "transcripts": {"anyOf": [{"enum": ["off", False]}, _text(DURATION_FORM)]},
         "outputs": _named(v.NAME_FORM, {}),
         "schedules": _named(v.PART_FORM, _section("schedule", schedule, ("plan", "cron"))),
-        "triggers": _named(v.PART_FORM, _section("trigger", trigger, ("agent",))),
+        "triggers": _named(
+            v.PART_FORM,
+            _section("trigger", trigger) | {"anyOf": [{"required": ["agent"]}, {"required": ["delivers"]}]},
+        ),
     }
 
 

@@ -6,15 +6,19 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Any
 
-from ...errors import UsageError
+from ...errors import AIPError, UsageError
 from ...formats.amounts import OF_TRIGGER
+from ...ids import event_queue
 from ...runtime.guard.sessions import PLAN_SETTING
+from ..event_names import parts_of
 from ..plan import Plan, Retry
 from ..schedules import Schedule, checked
 from . import vocabulary as v
 from .agents import refuse_unpriced
 from .problem import Problem
 from .reader import Section
+
+_OF_WORK = ("agent", "capability", "prompt", "with", "key", "attempts", "deadline", "budget")
 
 
 def with_triggers(plan: Plan, written: Section) -> Plan:
@@ -41,7 +45,7 @@ def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
     """Triggers whose work is trusted further than their plan says. `policy_tracks`: it labels untrusted text in all plans."""
     for trigger in plan.triggers:
         name, at = trigger["name"], plan.trigger_positions[trigger["name"]]
-        if "role" not in trigger:
+        if "role" not in trigger and "delivers" not in trigger:
             message = f"triggers.{name} has no role, so its work passes the rules as an operator's"
             hint = "write `role: user`, or `role: operator` if you mean that"
             yield Problem("check.trigger", at.file, at.line, at.column, message, hint)
@@ -74,9 +78,14 @@ def _triggers(
     entries = reader.entries(plan["triggers"], "triggers", v.PART_FORM, "use a-z, digits, - and _")
     for name, node in entries.items():
         found = reader.section(node, "trigger", f"triggers.{name}")
-        found.require("agent", f"name one of: {', '.join(agents)}")
+        if "delivers" in found:
+            _check_delivers(found)
+        else:
+            found.require("agent", f"name one of: {', '.join(agents)}")
         kind, others = (
-            ("cron", ("webhook", "secret", "events")) if "cron" in found else ("webhook", ("timezone",))
+            ("cron", ("webhook", "secret", "events", "delivers"))
+            if "cron" in found
+            else ("webhook", ("timezone",))
         )
         found.require(kind, f"one of {', '.join(v.WEBHOOKS)}; or write `cron`")
         for key in filter(found.__contains__, others):
@@ -85,7 +94,8 @@ def _triggers(
             found.require("secret", "write secret:NAME, and store it: aip secret set NAME")
         has_arguments = "with" in found and reader.is_kind(found["with"], dict, found.path("with"), "a map")
         fields: dict[str, Any] = {
-            "agent": found.choice("agent", agents),
+            # The description of an agent carries each trigger, also one that delivers to none.
+            "agent": next(iter(agents), "") if "delivers" in found else found.choice("agent", agents),
             "webhook": found.choice("webhook", v.WEBHOOKS),
             "secret": "secret" in found and reader.secret(found["secret"], found.path("secret")),
             "events": [text for text, _ in found.texts("events")],
@@ -95,7 +105,7 @@ def _triggers(
             or (_has_attempts(plan) and base.attempts),
             "role": found.choice("role", v.TRIGGER_ROLES),
             "within_s": found.duration_s("deadline"),
-            **{key: found.text(key) for key in ("capability", "prompt", "cron", "timezone")},
+            **{key: found.text(key) for key in ("capability", "prompt", "cron", "timezone", "delivers")},
         }
         try:
             if kind == "cron":
@@ -103,6 +113,17 @@ def _triggers(
         except UsageError as error:
             reader.problem("plan.value", node, f"triggers.{name}.{error.message}", error.hint)
         yield {"name": name, **{key: value for key, value in fields.items() if value}}, found
+
+
+def _check_delivers(trigger: Section) -> None:
+    for key in filter(trigger.__contains__, _OF_WORK):
+        trigger.problem(key, "plan.value", f"{trigger.path(key)} does not go with `delivers`", "leave it out")
+    if not isinstance(text := trigger["delivers"].value, str):
+        return
+    try:
+        event_queue("".join(one if isinstance(one, str) else "x" for one in parts_of(text)))
+    except AIPError as error:
+        trigger.problem("delivers", "plan.value", f"{trigger.path('delivers')}: {error.message}", error.hint)
 
 
 def _has_attempts(plan: Section) -> bool:

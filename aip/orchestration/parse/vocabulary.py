@@ -56,6 +56,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "webhook": "The kind of signature: standard, github, stripe or slack.",
         "secret": "The signing secret: secret:NAME.",
         "events": "The types of events to handle, such as invoice.*; all if left out.",
+        "delivers": "In place of an agent: the name of the outside event that a webhook becomes, with ${{ event.… }}.",
         "attempts": "How many attempts an event gets, whatever fails them. If left out, it waits for the end of an outage.",
         "deadline": "No attempt begins later after the event has come, such as 1h.",
         "role": "The role that rules and policies see: user, viewer or operator; operator if left out.",

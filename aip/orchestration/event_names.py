@@ -1,0 +1,38 @@
+"""The name of the outside event that a webhook delivers: the `delivers` of a trigger, such as `paid:${{ event.data.order }}`."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from ..errors import AIPError, InvalidPayload, UsageError
+from .expression import Expression
+
+_EXPRESSION = re.compile(r"\$\{\{(.*?)\}\}", re.DOTALL)
+
+
+@functools.lru_cache(256)
+def parts_of(template: str) -> tuple[str | Expression, ...]:
+    """Raises `ExpressionInvalid`, and `UsageError` for an expression without an end."""
+    parts = _EXPRESSION.split(template)
+    if any("${{" in text for text in parts[::2]):
+        raise UsageError("an expression has no end", hint="close it with }}")
+    return tuple(Expression(text, ("event",)) if at % 2 else text for at, text in enumerate(parts))
+
+
+def name_of(template: str, event: Mapping[str, Any]) -> str:
+    """Raises `InvalidPayload` for an event that lacks a part of the name: guessed, it might end the wrong wait."""
+    name = ""
+    for part in parts_of(template):
+        try:
+            value = part if isinstance(part, str) else part.evaluate({"event": event})
+        except AIPError as error:
+            raise InvalidPayload(f"this event cannot be named: {error.message}") from None
+        if not isinstance(part, str) and (type(value) not in (str, int) or value == ""):
+            raise InvalidPayload(
+                f"this event cannot be named: {part.text.strip()} is no text or whole number"
+            )
+        name += str(value)
+    return name
