@@ -13,7 +13,7 @@ from typing import Any
 
 from aip.errors import AIPError, ErrorRecord, from_record
 from aip.messaging import Message, NewMessage, State, approvals, views
-from aip.messaging.messages import Progress
+from aip.messaging.states import Progress
 from aip.messaging.wait_index import Audience
 from aip.projects import ProjectStore
 from aip.results.approvals import ApprovalRow, WaitPage

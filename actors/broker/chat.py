@@ -22,7 +22,8 @@ from aip.llm.chat_history import Exchange, exchanges
 from aip.messaging import Messages, NewMessage, QueueFull, State, chat_branches, chat_views, chats
 from aip.messaging.chat_branches import Place
 from aip.messaging.chat_log import OPEN, WAITS, Chat, Turn, size_of
-from aip.messaging.messages import KEPT_S, RETRY_AFTER_S, Progress
+from aip.messaging.messages import KEPT_S, RETRY_AFTER_S
+from aip.messaging.states import Progress
 from aip.messaging.turn_log import Cursor
 from aip.results.chat import ConversationRow, ConversationView, Interrupt, TurnEvent, TurnView
 from aip.runtime import codec

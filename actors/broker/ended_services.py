@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Iterator
 
 from aip.ids import type_of
-from aip.messaging.messages import ENDED, Message, Messages, Progress, State
+from aip.messaging.messages import Messages
+from aip.messaging.states import ENDED, Message, Progress, State
 from aip.runtime.transcripts.lifetime import ServiceEnded
 from aip.settings import Home
 

@@ -7,7 +7,8 @@ from itertools import islice
 
 from aip.ids import is_standing, type_of
 from aip.messaging.chat_log import Chat
-from aip.messaging.messages import ENDED, Messages, State
+from aip.messaging.messages import Messages
+from aip.messaging.states import ENDED, State
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.conversations import HASH_CHARS, conversation_owner

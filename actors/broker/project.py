@@ -23,7 +23,8 @@ from aip.messaging import (
     timers,
     views,
 )
-from aip.messaging.messages import FORM, Line, Written, progress_then
+from aip.messaging.messages import FORM, Written, progress_then
+from aip.messaging.states import Line
 from aip.messaging.wait_index import WaitIndex
 from aip.messaging.webhooks import Webhooks
 from aip.projects import DEFAULT

@@ -12,7 +12,7 @@ from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.addresses import is_url
 from aip.messaging.chats import REMOVED_AT_ONCE_MAX
-from aip.messaging.messages import ENDED, Message, Progress, State
+from aip.messaging.states import ENDED, Message, Progress, State
 from aip.messaging.topics import Subscription
 from aip.results.messages import (
     MessagePage,

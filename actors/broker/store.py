@@ -21,7 +21,8 @@ from aip.messaging import (
     Message,
     NewMessage,
 )
-from aip.messaging.messages import Line, folder
+from aip.messaging.messages import folder
+from aip.messaging.states import Line
 from aip.projects import DEFAULT
 from aip.runtime.delivery.frame_auth import BROKER as CLIENT
 from aip.runtime.delivery.peer_identity import PEER, VISITOR, PeerIdentity

@@ -35,19 +35,8 @@ from ..runtime.guard.approvers import PENDING_HINT, approving_role, check_not_ex
 from ..runtime.guard.correction import Correction
 from ..runtime.guard.question import decode_answers, encode_answers
 from ..runtime.waits import doubt_in, event_in, records
-from .messages import (
-    KEPT_S,
-    RETRY_AFTER_S,
-    Message,
-    Messages,
-    Progress,
-    QueueFull,
-    State,
-    Wait,
-    Written,
-    age_from,
-    unanswered,
-)
+from .messages import KEPT_S, RETRY_AFTER_S, Messages, QueueFull, Written
+from .states import Message, Progress, State, Wait, age_from, unanswered
 from .timers import AHEAD_S_MAX, wakes_at
 
 HELD_MAX = 200_000  # Of one project.

@@ -15,7 +15,8 @@ from ..errors import AIPError, Cancelled, DeadlineExceeded, PlatformUnavailable,
 from ..runtime.backoff import asked_in
 from ..runtime.journal.records import Record
 from . import approvals, retries, timers, views
-from .messages import ENDED, Line, Message, Messages, Progress, State, Written
+from .messages import Messages, Written
+from .states import ENDED, Line, Message, Progress, State
 from .suspects import Suspects
 
 ALARM = "alarm"  # Among the pending work: the wait for the next message that is held or scheduled.

@@ -23,7 +23,7 @@ from .event_ids import is_trigger
 from .retries import person_waits
 
 if TYPE_CHECKING:
-    from .messages import Message, Progress
+    from .states import Message, Progress
 
 FAILED_KEPT_S = 30 * 86_400.0  # Of a dead letter: as long as a transcript, and longer than a holiday.
 STALLED_AFTER_S = 600.0  # A shorter outage needs nobody.

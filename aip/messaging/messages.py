@@ -1,23 +1,4 @@
-"""Messages that AIP has promised to deliver, of one project: their states, their order, and their limits.
-
-    state        left for                                       by
-    accepted     working                                        its turn, and the end of the pause after a failure
-                 cancelled, expired                             a person; seven days
-    working      done                                           the agent's answer
-                 accepted                                       an error that a retry may cure (`retries.py`)
-                 failed, refused                                any other error; the guard
-                 asking                                         a question of the agent
-                 held                                           an approval, or an effect in doubt (`approvals.py`)
-                 scheduled                                      work that sleeps (`timers.py`), or has stalled
-                 cancelled, expired                             a person; an error after seven days, or after its deadline
-    asking       accepted                                       an answer
-                 cancelled, expired                             a person; seven days
-    held         accepted                                       an approval; for durable work also a denial, or its time
-                 refused, expired, cancelled                    a denial; its time; a person
-    scheduled    accepted, cancelled, expired                   its time; a person, or the timer's agent; its deadline
-    done, failed, refused, cancelled, expired                   nothing: each message ends once
-
-A message whose work has begun is also refused, in any open state, when its service ends.
+"""Messages that AIP has promised to deliver, of one project: their order, their limits, and the changes of their states.
 
 `Messages` is pure. Each method that changes something returns journal records, which the caller journals and applies
 (`apply`), so that a restarted process has the state of the last one. Messages that failed are the dead letters (`failures.py`): a
@@ -38,17 +19,14 @@ takes the place of its message in the line, or else the end. That of a chat's tu
 from __future__ import annotations
 
 import heapq
-import math
 import random
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from enum import StrEnum
-from functools import lru_cache
 from itertools import chain, groupby, islice, repeat
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 
@@ -61,26 +39,37 @@ from ..errors import (
     Refused,
     Sleeping,
     UsageError,
-    from_record,
     to_record,
 )
-from ..ids import EVENTS, QUEUE, new_id
-from ..runtime.guard.approval import Asked, Grant
+from ..ids import EVENTS, new_id
+from ..runtime.guard.approval import Asked
 from ..runtime.guard.correction import corrections
-from ..runtime.guard.question import decode_answers, questions_in
+from ..runtime.guard.question import decode_answers
 from ..runtime.journal.pages import Pages
 from ..runtime.journal.records import Form, Lift, Record
-from ..runtime.new_message import Timer as Timer
 from ..runtime.outages import outside_cause
 from ..settings import Home
 from . import topics, webhooks
 from .addresses import unversioned
 from .chat_log import Chat, Decision, Turn, call_of
 from .chats import CHAT, Chats, Stored
-from .event_ids import EventIds, is_trigger
+from .event_ids import EventIds
 from .failures import AGAIN, FAILED_KEPT_S, FRESH, Groups, group_of, needs_person
 from .retries import FAILURES_MAX as FAILURES_MAX
 from .retries import Stalls, cause_of, counted, keeps_place, retry_after
+from .states import (
+    ENDED,
+    NEXT,
+    UNANSWERED,
+    WAITING,
+    Cancels,
+    Line,
+    Message,
+    Progress,
+    State,
+    age_from,
+    unanswered,
+)
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
@@ -99,38 +88,7 @@ RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sen
 FORM = Form((Lift(), Lift(), Lift(), Lift(), Lift(), Lift()))
 
 Written = tuple[int, bytes]
-Line = tuple[str, str]  # Sender and recipient, without their versions; only the recipient for a queue.
 _MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP = 1, 2, 3, 4, 5
-_QUEUE = f"{QUEUE}/"
-
-
-class State(StrEnum):
-    ACCEPTED = "accepted"
-    WORKING = "working"
-    ASKING = "asking"
-    HELD = "held"
-    SCHEDULED = "scheduled"
-    DONE = "done"
-    FAILED = "failed"
-    REFUSED = "refused"
-    CANCELLED = "cancelled"
-    EXPIRED = "expired"
-
-
-_STOPPED = frozenset({State.CANCELLED, State.EXPIRED})
-NEXT: Mapping[State, frozenset[State]] = {
-    State.ACCEPTED: frozenset({State.WORKING, State.REFUSED}) | _STOPPED,
-    State.WORKING: frozenset({State.ACCEPTED, State.ASKING, State.DONE, State.FAILED, State.REFUSED})
-    | {State.HELD, State.SCHEDULED}
-    | _STOPPED,
-    State.ASKING: frozenset({State.ACCEPTED, State.REFUSED}) | _STOPPED,
-    State.HELD: frozenset({State.ACCEPTED, State.REFUSED}) | _STOPPED,
-    State.SCHEDULED: frozenset({State.ACCEPTED, State.SCHEDULED, State.REFUSED}) | _STOPPED,
-    **dict.fromkeys((State.DONE, State.FAILED, State.REFUSED, *_STOPPED), frozenset()),
-}
-_UNANSWERED = State.FAILED, State.REFUSED, State.EXPIRED
-_WAITS = State.HELD, State.ASKING, State.SCHEDULED
-ENDED = frozenset(state for state, following in NEXT.items() if not following)
 
 
 class QueueFull(Refused):
@@ -139,117 +97,6 @@ class QueueFull(Refused):
     code = "refused.queue_full"
     retryable = True
     default_hint = "send again later; `aip messages list` shows what waits"
-
-
-class Cancels(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The message whose work a clean-up cancels."""
-
-    id: str
-    first_due_at: float
-    is_turn: bool
-
-
-class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An accepted message. Only `said` grows, if a protocol shows conversations."""
-
-    id: str
-    sender: str
-    recipient: str
-    capability: str
-    payload: bytes
-    accepted_at: float
-    key: str = ""  # The sender's idempotency key, with the sender's name: the same key is the same message.
-    work: str = ""  # The idempotency key of all attempts, also when a person has sent the message again.
-    tenant: str = ""
-    credential: str = ""
-    budget: str = ""
-    run: str = ""  # The run of the turn that has sent it: its kill orders cover the message.
-    conversation: str = ""  # As the sender calls it.
-    # Whole messages (`aip.Message`), in order: the sender's, and the agent's questions.
-    said: tuple[bytes, ...] = ()
-    keep_s: float = 0.0  # Of an effect that is kept: it is sent again for so long, however often that fails.
-    timer: Timer | None = None
-    session: str = ""  # Of the sending agent's work, whose labels hold for the recipient's (`runtime/guard/sessions.py`).
-    untrusted: str = ""  # The setting of the sending agent's plan.
-    cancels: Cancels | None = None  # Of a clean-up.
-    attempts: int = 0  # A written limit, for errors of any cause.
-    within_s: float = 0.0  # A written deadline: no attempt begins later after its acceptance.
-    event: str = ""  # Of the retry of an event: the key of its first message.
-
-    @property
-    def event_key(self) -> str:
-        """The key under which a redelivery finds it; "" for a message that is no event."""
-        return self.event or (self.key if is_trigger(self.sender) else "")
-
-    @property
-    def retry_of(self) -> str:
-        id, _, how = self.key.rpartition("/")
-        return id if how in (AGAIN, FRESH) else ""
-
-    @property
-    def deadline(self) -> float:
-        return self.accepted_at + self.within_s if self.within_s else math.inf
-
-    @property
-    def work_of(self) -> str:
-        """The id under which agents, transcripts and receipts know the work."""
-        return self.cancels.id if self.cancels else self.id
-
-    @property
-    def first_due_at(self) -> float:
-        if self.cancels:
-            return self.cancels.first_due_at
-        return max(self.accepted_at, self.timer.first_due_at(self.accepted_at) if self.timer else 0.0)
-
-    @property
-    def line(self) -> Line:
-        """A queue is one line, from which consumers take what they can handle."""
-        return _line(self.sender, self.recipient)
-
-    @property
-    def content(self) -> tuple[str, str, bytes]:
-        return unversioned(self.recipient), self.capability, self.payload
-
-
-@lru_cache(10_000)
-def _line(sender: str, recipient: str) -> Line:
-    return "" if recipient.startswith(_QUEUE) else unversioned(sender), unversioned(recipient)
-
-
-class Wait(msgspec.Struct, frozen=True, array_like=True):
-    """One thing that the work of a message waits for, as its error says it."""
-
-    kind: Literal["approval", "question", "doubt", "sleep"]
-    name: str  # The digest of an approval, or the id of an effect in doubt. All questions are one wait.
-    error: ErrorRecord
-    asked_at: float
-    due_at: float
-
-
-class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    state: State
-    at: float  # When the message came into this state.
-    failures: int = 0
-    due_at: float = 0.0  # Of the next attempt, or of the end of the wait for an approval.
-    answers: bytes = b""  # To the agent's questions.
-    answer: bytes = b""  # The agent's.
-    error: ErrorRecord | None = None  # The last one, or the question.
-    lease: str = ""  # Of the consumer that has taken the message from a queue, until `due_at`.
-    approved: tuple[Grant, ...] = ()
-    # The end of its last wait for a time or an approval: its age counts from then.
-    since: float | None = None
-    last: str = ""  # The last message of a timer that repeats.
-    waits: tuple[Wait, ...] = ()  # They stay open while the work runs again.
-    stalls: int = 0  # Attempts that have met an outside cause, and are no `failures`.
-    is_stalled: bool = False  # It waits for the next attempt after such a one.
-    is_dismissed: bool = False  # A person has given this dead letter up.
-    starts: int = 0  # The stalls in code without a record.
-    probes_until: float = 0.0  # Until then, an attempt probes the cause of the last one first.
-
-
-def age_from(message: Message, progress: Progress) -> float:
-    """The time from which the days of a message count."""
-    return progress.since or message.accepted_at
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -315,15 +162,13 @@ class Messages:
         self.chats = Chats()
         self._answered: OrderedDict[str, int] = OrderedDict()  # Turns that are done, with their sizes.
         self._answered_bytes = 0
-        self.claims: dict[
-            tuple[str, str], str
-        ] = {}  # Outside events that are done, by their queue and their wait.
+        # Outside events that are done, by their queue and their wait.
+        self.claims: dict[tuple[str, str], str] = {}
         self.taken: dict[str, None] = {}  # By consumers of queues.
         self.held: dict[str, None] = {}
         self.asking: dict[str, None] = {}
-        self.pending: dict[
-            str, int
-        ] = {}  # Those that wait for people, also while they are at work; their sizes.
+        # Those that wait for people, also while they are at work; their sizes.
+        self.pending: dict[str, int] = {}
         self.pending_bytes = 0  # They have room of their own (`approvals.py`).
         self.by_wait: dict[str, dict[str, None]] = {"doubt": {}, "sleep": {}}  # Some of them, by kind.
         self.on_wait: Callable[[str], None] = lambda id: None  # Its waits may have changed.
@@ -365,7 +210,7 @@ class Messages:
         if self.may_be_durable is None or message.cancels or message.keep_s or not message.line[0]:
             return False
         errors = [one.error for one in progress.waits] or list(filter(None, [progress.error]))
-        if progress.state in _WAITS and any(map(_is_of_durable_work, errors)):
+        if progress.state in WAITING and any(map(_is_of_durable_work, errors)):
             return True
         has_waited = progress.since is not None or bool(progress.answers)
         if progress.state is State.HELD:
@@ -563,7 +408,7 @@ class Messages:
 
     def resume(self, id: str, now: float, **changes: Any) -> Written:
         """Let a message that has waited join its line. One that is there already only takes the changes."""
-        if (known := self._progress[id]).state not in _WAITS:
+        if (known := self._progress[id]).state not in WAITING:
             return self.continued(id, msgspec.structs.replace(known, **changes))
         if known.is_stalled:  # Its age goes on.
             return self.move(id, State.ACCEPTED, now, due_at=0.0, is_stalled=True, **changes)
@@ -827,7 +672,7 @@ class Messages:
             self.taken.pop(id, None)
         if progress.waits or progress.state in (State.HELD, State.ASKING) or id in self.pending:
             self._place_pending(message, progress)
-        if progress.state in _WAITS or id in self.held or id in self.asking or id in self.scheduled:
+        if progress.state in WAITING or id in self.held or id in self.asking or id in self.scheduled:
             self._place_waiting(message, progress)
             self.on_wait(id)
         if progress.state in (State.ACCEPTED, State.WORKING) or keeps_place(message, progress):
@@ -865,7 +710,7 @@ class Messages:
     def _place_ended(self, message: Message, progress: Progress) -> None:
         id = message.id
         if (
-            progress.state in _UNANSWERED
+            progress.state in UNANSWERED
             and needs_person(message, progress)
             and not any(f"{id}/{how}" in self._by_key for how in (AGAIN, FRESH))
         ):
@@ -877,7 +722,7 @@ class Messages:
     def _place_waiting(self, message: Message, progress: Progress) -> None:
         """Keep track of a message that begins or ends a wait outside its line."""
         id = message.id
-        for state, ids in zip(_WAITS, (self.held, self.asking, self.scheduled), strict=True):
+        for state, ids in zip(WAITING, (self.held, self.asking, self.scheduled), strict=True):
             if progress.state is state:
                 ids[id] = None
             else:
@@ -956,18 +801,7 @@ def _decisions(turn: Turn, before: Progress, after: Progress) -> Iterator[Decisi
 
 def _is_timed(progress: Progress) -> bool:
     """Whether a message waits outside its line until `due_at`."""
-    return progress.state in _WAITS and (progress.state is not State.ASKING or bool(progress.waits))
-
-
-def unanswered(wait: Wait, answers: Mapping[str, Any]) -> Wait | None:
-    """A wait without the questions that have an answer; None if no question is left."""
-    if wait.kind != "question":
-        return wait
-    asked = questions_in(from_record(wait.error))
-    left = [one for one in asked if one.id not in answers and one.name not in answers]
-    details = {**wait.error.details, "questions": msgspec.to_builtins(left)}
-    error = msgspec.structs.replace(wait.error, details=details)
-    return msgspec.structs.replace(wait, error=error) if left else None
+    return progress.state in WAITING and (progress.state is not State.ASKING or bool(progress.waits))
 
 
 def _timer_key(message: Message) -> tuple[str, str]:
@@ -989,6 +823,6 @@ def _size(message: Message, progress: Progress | None = None) -> int:
     size_bytes = OVERHEAD_BYTES + len(message.payload) + len(message.credential)
     if message.said:
         size_bytes += sum(map(len, message.said))
-    if progress and (progress.waits or progress.state is State.HELD or progress.state in _UNANSWERED):
+    if progress and (progress.waits or progress.state is State.HELD or progress.state in UNANSWERED):
         size_bytes += len(_encode((progress.error, progress.waits)))
     return size_bytes + len(progress.answer) + len(progress.answers) if progress else size_bytes

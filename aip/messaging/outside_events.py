@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from .messages import Messages, State
+from .messages import Messages
+from .states import State
 
 
 def unclaimed(messages: Messages, queue: str, until_s: float) -> Iterator[str]:

@@ -13,7 +13,8 @@ from __future__ import annotations
 import random
 
 from ..errors import AIPError, Refused
-from .messages import Messages, State, Written
+from .messages import Messages, Written
+from .states import State
 
 LEASE_S, LEASE_S_MAX = 60.0, 43_200.0
 TAKEN_MAX = 100  # By one request.

@@ -37,7 +37,7 @@ from .addresses import is_url
 from .bugs import is_repeated_bug
 
 if TYPE_CHECKING:
-    from .messages import Message, Progress
+    from .states import Message, Progress
 
 FAILURES_MAX = 5  # The attempts after which a message is a dead letter.
 BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # 1, 4, 16 and 60 s: the restart of a process fits into it.

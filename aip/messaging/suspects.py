@@ -23,7 +23,7 @@ from typing import Any
 
 from ..errors import AgentLost
 from ..ids import type_of
-from .messages import Message, Progress
+from .states import Message, Progress
 
 APART_S = 15.0  # A process restarts within it, and a short turn ends.
 LOOK_S = 0.05

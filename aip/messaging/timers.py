@@ -17,7 +17,9 @@ import msgspec
 from ..errors import ErrorRecord, Sleeping, UsageError
 from ..formats.cron import check_cron
 from ..ids import new_id
-from .messages import ENDED, RETRY_AFTER_S, Message, Messages, QueueFull, State, Timer, Written
+from ..runtime.new_message import Timer
+from .messages import RETRY_AFTER_S, Messages, QueueFull, Written
+from .states import ENDED, Message, State
 
 TIMERS_MAX = 10_000  # That one agent has set. All of a project count towards its `SIZE_BYTES_MAX`.
 AHEAD_S_MAX = 366 * 86_400.0

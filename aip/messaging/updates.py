@@ -14,7 +14,8 @@ from collections.abc import Callable
 import msgspec
 
 from ..errors import Undelivered
-from .messages import ENDED, Messages, Progress, State
+from .messages import Messages
+from .states import ENDED, Progress, State
 
 UPDATES_MAX = 10_000  # Of one message, for a watcher that reads more slowly than the agent writes.
 UNWATCHED_S = 60.0  # A watcher asks for more at once, unless its own reader is slow.

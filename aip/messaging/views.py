@@ -30,7 +30,8 @@ from ..runtime.guard.waiting import shown as shown_of
 from ..runtime.waits import combined
 from .approvals import asked_in, waits_of
 from .failures import FAILED_KEPT_S, STALLED_AFTER_S, is_chosen
-from .messages import ENDED, KEPT_S, Message, Messages, Progress, State, Wait, age_from
+from .messages import KEPT_S, Messages
+from .states import ENDED, Message, Progress, State, Wait, age_from
 from .topics import Subscription
 from .wait_index import asks, open_waits
 from .webhooks import Webhook

@@ -27,7 +27,8 @@ from ..runtime.guard.waiting import Reader, WaitQuery, asked_in
 from ..runtime.waits import event_in, records
 from .approvals import waits_of
 from .event_ids import is_trigger
-from .messages import Message, Messages, Progress, State, Wait
+from .messages import Messages
+from .states import Message, Progress, State, Wait
 from .timers import wakes_at
 
 Entry = tuple[float, str]  # The time at which it was asked, and the id of its row.

@@ -13,7 +13,7 @@ from vendor_kit import running, vendors
 import aip
 from aip.errors import AIPError, to_record
 from aip.messaging import State, retries
-from aip.messaging.messages import Progress
+from aip.messaging.states import Progress
 from aip.models.errors import Rejected, Unreachable
 from aip.runtime.outages import PROBE
 from aip.runtime.turns.probe import PROMPT

@@ -44,7 +44,6 @@ from aip.memory.contents import Contents
 from aip.memory.items import Item, Relation
 from aip.messaging import Message, Messages, Webhook, approvals, messages
 from aip.messaging.chats import Chat, Output, Turn, given_turns
-from aip.messaging.messages import Timer
 from aip.messaging.topics import Subscription
 from aip.messaging.turn_log import Event
 from aip.orchestration import platform_ledger
@@ -60,6 +59,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
 from aip.runtime.journal.records import Form, Record
 from aip.runtime.journal.state_journal import JournaledState, replay
+from aip.runtime.new_message import Timer
 from aip.runtime.spending import Charge
 from aip.runtime.state import checkpoint, sleepers
 from aip.runtime.state.checkpoint import CheckpointTable

@@ -11,7 +11,8 @@ import pytest
 
 from aip.errors import AgentFailed, AIPError, Denied, InputNeeded
 from aip.messaging import ENDED, Delivery, Message, Messages, State
-from aip.messaging.messages import _PROGRESS, Progress, _progress
+from aip.messaging.messages import _PROGRESS, _progress
+from aip.messaging.states import Progress
 from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal
 
