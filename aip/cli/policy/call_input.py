@@ -32,10 +32,11 @@ def input_of_call(session: Session, bundle: Bundle, call: str, arguments: str, i
         raise UsageError(f"--args is not a JSON object: {error}", hint="""such as '{"usd": 600}'""") from None
     name = f"user:{getpass.getuser()}"
     roles = config_of(bundle.data).get("members", {}).get("principals", {}).get(name, ())
-    person = {"id": name, "kind": "person", "issuer": "", "roles": [OWNER_ROLE, *roles], "attributes": {}}
+    person = {"id": name, "roles": [OWNER_ROLE, *roles], "attributes": {}}
     concern = RuleBook(bundle.data).concern((agent,), capability, False, is_untrusted)
     rules = concern.rules + (concern.exemptions if is_untrusted and concern.writes else ())
-    results, failure = evaluate(rules, {"args": given, "person": person}, is_validated=False)
+    scope = {"args": given, "person": {**person, "kind": "person", "issuer": ""}}
+    results, failure = evaluate(rules, scope, is_validated=False)
     if not session.machine and (failure or not rules):
         session.say(text.line(failure or f"no rule on arguments applies to {call}"))
     return {
