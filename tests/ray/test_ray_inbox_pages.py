@@ -159,7 +159,7 @@ def test_a_manager_follows_a_notification_reads_the_invoice_corrects_and_approve
     item = page.get_by_role("article")
     for words in (
         "cleo",
-        "usd > 500",
+        "the rule untrusted.write",
         "Pay an invoice in full.",
         ASKED,
         "<img src=x onerror=alert(1)>",
@@ -210,7 +210,7 @@ def test_several_are_decided_at_once_and_a_late_one_is_told(payables: Payables, 
 
 
 @pytest.fixture(scope="module")
-def office(payables: Payables, people: Any, tmp_path_factory: pytest.TempPathFactory) -> Any:
+def office(payables: Payables, people: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     """An admin for whom one of each kind waits."""
 
     def prepare() -> Any:
@@ -233,7 +233,18 @@ def office(payables: Payables, people: Any, tmp_path_factory: pytest.TempPathFac
         until(lambda: kinds <= {one["kind"] for one in admin.sdk.approvals(failed=True)})
         return admin
 
-    return outside(prepare)
+    def clear() -> None:
+        for row in admin.sdk.approvals(all=True, kinds=["approval", "question", "event", "doubt", "budget"]):
+            if row["kind"] == "doubt" and row["capability"] == "wire" and row["requested_by"] == "user:adam":
+                admin.sdk.resolve_effect(row["id"], True)
+            elif row["worker"] in ("office", "inbox.clerk"):
+                payables.platform.cancel_message(row["message"])
+            elif row["plan"] == "thrift":
+                payables.platform.cancel(row["run"])
+        admin.http.post("/v1/messages/dismiss", json={"agent": "office"})
+
+    yield (admin := outside(prepare))
+    outside(clear)
 
 
 @pytest.mark.nightly

@@ -64,6 +64,13 @@ tools:
 agents:
   clerk: {use: "aip.models:LLMAgent", config: {model: writer, tools: [tools.notes]}}
 """
+GATE = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: letters}
+tasks:
+  sure: {gate: {question: "Send the letters?"}}
+"""
 RUN = """
 apiVersion: aip/v1
 kind: Plan
@@ -193,6 +200,15 @@ def typed(company: Company, *words: str, **options: Any) -> subprocess.Popen[str
     return subprocess.Popen(
         [sys.executable, "-P", "-m", "aip.cli", *words], env=environment, text=True, **streams
     )
+
+
+def test_the_link_of_a_notification_opens_its_item_after_sign_on(company: Company) -> None:
+    run = company.submit(GATE)
+    until(lambda: company.platform.run(run)["gates"])
+    page = company.signed_on("ada", f"?project=default&approval={run}%2Fsure")
+    expect(page.get_by_role("article").get_by_role("heading", name="Send the letters?")).to_be_visible()
+    page.get_by_role("article").get_by_role("button", name="Approve").click()
+    expect(page.get_by_role("region", name="Receipt")).to_contain_text("Approved by ada@example.org")
 
 
 def test_a_deep_link_outlives_sign_on_and_a_restart_and_sign_out_ends_the_key(company: Company) -> None:
