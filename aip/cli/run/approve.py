@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -136,13 +137,15 @@ def _lines(row: Json) -> Iterator[str]:
         ("project", text.line(row.get("project", ""))),
         (
             "approvers",
-            text.line(", ".join(row["approvers"])) + ("" if row.get("mine", True) else " (not you)"),
+            text.line(", ".join(row["approvers"]))
+            + ("" if row.get("mine", True) or row["kind"] == "event" else " (not you)"),
         ),
         ("expires", text.moment(row["expires_at_s"])),
         ("renews", text.moment((row.get("status") or {}).get("renews_at_s"))),
         ("next", how_to_raise(row["run"], row.get("status")) if row["kind"] == "budget" else ""),
         ("latest", " ".join(row["failure"]["messages"][:IDS_SHOWN]) if "failure" in row else ""),
         ("next", text.line(how_to_retry(row["failure"])) if row["kind"] == "failed" else ""),
+        ("next", text.line(f"aip event {shlex.quote(row['name'])}") if row["kind"] == "event" else ""),
         ("next", how_to_resolve(row["id"]) if row["kind"] == "doubt" else ""),
     )
     yield from (f"  {title:<9}  {value.strip()}" for title, value in fields if value)
@@ -194,7 +197,11 @@ def _find(session: Session, platform: PlatformAPI, address: RunAddress) -> Json:
         return _only(session, f"message {id}", held)
     run = address.find(platform)
     view = platform.run(run)
-    rows = [of_gate(run, gate) for gate in view.get("gates") or () if address.task or "event" not in gate]
+    rows = [
+        of_gate(run, {**gate, "mine": True})
+        for gate in view.get("gates") or ()
+        if address.task or "event" not in gate
+    ]
     if address.task is not None:
         check_task(view, address.task)
         for row in rows:
