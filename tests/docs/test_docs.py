@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import click
 import pytest
+from pydantic import BaseModel
 
 from aip import errors, testing
 from aip.agent import manifest
@@ -171,7 +172,9 @@ def defined_in(block: Block) -> dict[str, Any]:
 
 @pytest.mark.parametrize("block", [b for b in blocks("python") if "Agent):" in b.text], ids=str)
 def test_every_agent_in_the_documents_works(block: Block) -> None:
-    agents = [one for one in defined_in(block).values() if isinstance(one, type)]
+    agents = [
+        one for one in defined_in(block).values() if isinstance(one, type) and not issubclass(one, BaseModel)
+    ]
     assert agents
     assert [agent for agent in agents if not manifest(agent)["capabilities"]] == []
 
@@ -286,7 +289,7 @@ def test_every_key_of_a_plan_is_in_the_reference_plan() -> None:
     # That plan runs another, so it cannot have limits by period.
     plan += next(block.text for block in blocks("yaml") if block.document.name == "budgets.md")
     plan += next(block.text for block in blocks("yaml") if block.document.name == "deploy.md")  # A service.
-    plan += next(block.text for block in blocks("yaml") if block.document.name == "triggers.md")
+    plan += "".join(block.text for block in blocks("yaml") if block.document.name == "triggers.md")
     used = set(re.findall(r"([\w$]+):", re.sub(r" #.*", "", plan)))
     assert {key for keys in KNOWN.values() for key in keys} - used == set()
 

@@ -40,6 +40,10 @@ class Shop(aip.Agent):
     async def ship(self) -> str:
         return "shipped"
 
+    @aip.capability
+    async def ask(self, event: dict, ctx: aip.Context) -> int:
+        return await ctx.question("How many?", int)
+
     @aip.capability(effect=True)
     async def thank(self) -> None:
         pass
@@ -61,6 +65,7 @@ agents:
   shop: {use: "orders:Shop"}
   boxed: {use: "orders:Shop", isolation: container}
 triggers:
+  asks: {webhook: standard, secret: "secret:PAYMENTS", agent: shop, capability: ask, role: user}
   payments: {webhook: standard, secret: "secret:PAYMENTS", delivers: "paid:${{ event.data.order }}"}
 """
 if host_features().missing(Demand()):
@@ -102,6 +107,13 @@ def waits(platform, name):
     return [row for row in platform.approvals(all=True, kinds=["event"]) if row["name"] == name]
 
 
+def key_of(platform, role):
+    record, key = mint(DEFAULT, role, "user:ada", time.time())
+    with ProjectStore(platform.home).changed(lambda changes: None) as page:
+        page.add_key(record)
+    return {"Authorization": f"Bearer {key}"}
+
+
 def answer(platform, id):
     return until(lambda: (view := platform.message(id))["state"] == "done" and view)["answer"]
 
@@ -121,11 +133,8 @@ def test_events_reach_messages_once_and_across_a_crash(shop):
     kill9(pids(shop)["broker"])
     CommandLine(shop.home)("event", "paid:A", "--data", '{"usd": 2}')
     assert (answer(shop, ids[0]), len(waits(shop, "paid:A"))) == ({"usd": 2}, 1)
-    record, key = mint(DEFAULT, Role.OPERATOR, "user:ada", time.time())
-    with ProjectStore(shop.home).changed(lambda changes: None) as page:
-        page.add_key(record)
     with TestClient(application(shop.home, mounts=())) as gateway:
-        body, headers = {"name": "paid:A", "data": [3]}, {"Authorization": f"Bearer {key}"}
+        body, headers = {"name": "paid:A", "data": [3]}, key_of(shop, Role.OPERATOR)
         assert gateway.post("/v1/events", json=body).status_code == 401
         assert gateway.post("/v1/events", json={"name": " "}, headers=headers).status_code == 400
         assert gateway.post("/v1/events", json=body, headers=headers).status_code == 202
@@ -150,6 +159,20 @@ def test_a_webhook_delivers_an_event_once_also_into_a_sandbox(shop):
         for data in ({}, {"order": None}, {"order": ""}):
             assert "cannot be named" in post("evt-2", data).text
     assert (answer(shop, id)["id"], answer(shop, id)["data"]) == ("evt-1", {"order": 17})
+
+
+def test_an_operator_answers_the_question_of_a_triggers_work(shop):
+    event = {"id": "q", "type": "asked", "data": {}}
+    id = shop.get(shop.broker.trigger("", "orders", "asks", event))
+    (row,) = until(lambda: shop.approvals(id=id))
+    for role, status in ((Role.VIEWER, 403), (Role.APPROVER, 404), (Role.OPERATOR, 200)):
+        with TestClient(application(shop.home, mounts=())) as gateway:
+            body = {"approve": True, "answer": 3}
+            assert (
+                gateway.post(f"/v1/approvals/{row['id']}", json=body, headers=key_of(shop, role)).status_code
+                == status
+            )
+    assert answer(shop, id) == 3
 
 
 def test_an_event_continues_its_branch_while_another_waits_for_a_person(shop):
