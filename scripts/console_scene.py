@@ -47,6 +47,7 @@ Json = dict[str, Any]
 Outcome = tuple[float, Any, int]
 
 CODE = "0" * 64  # The folder of the agents' code.
+SPENT_USD_MICRO = 1_840_000
 
 
 def no_artifacts(ref: ArtifactRef) -> Any:
@@ -62,6 +63,10 @@ class Scene:
         self.live: dict[str, RunMachine] = {}  # Runs at work, by id.
         self.version = 0
         self.record = SimpleNamespace(platform_id="scene")
+        self.orchestrator = SimpleNamespace(
+            project_use=lambda tenant: {"usd_a_day": SPENT_USD_MICRO},
+            money_today=lambda tenant: {"spent": SPENT_USD_MICRO, "reserved": 0},
+        )
         self._index = RunIndex(home)
         self._stored = StoredRuns(home)
         home.make()
@@ -173,9 +178,9 @@ class Scene:
     def _failures(self, chosen: Any, project: str | None = None) -> list[Any]:
         return []
 
-    def ask(self, name: str, method: str, /, **arguments: Any) -> Any:
-        """The audit log, and the project's use."""
-        return {"usd_a_day": 1_840_000} if method == "project_use" else None
+    def get(self, answer: Any) -> Any:
+        """The answers of `orchestrator` are ready at once."""
+        return answer
 
     # The gateway
 
@@ -184,6 +189,7 @@ class Scene:
         """The link that opens the console, while the gateway's app is served."""
         app = application(self.home, [Endpoint("127.0.0.1", port)])
         app.state.service.platform = self
+        app.state.service.record = lambda changes: None  # A scene has no audit log.
         loop = asyncio.new_event_loop()
         begun, over = threading.Event(), asyncio.Event()
 

@@ -15,7 +15,7 @@ from ..errors import Corrupt, InvalidPayload
 from ..runtime.transcripts.step_log import Log
 from ..runtime.transcripts.transcript import StepBegun, Transcript, Work, decode_entry, party, work_id
 from .transcript_reader import TranscriptReader
-from .transcript_view import UNITS
+from .transcript_view import UNITS, WAIT_CODES
 
 Json = dict[str, Any]
 
@@ -60,13 +60,15 @@ class _Walk:
         left = [(step, depth) for step in within[None]]
         while left:
             step, at = left.pop()
-            called = self._called(log.work, records[step["number"]].begun, agents_deep)
+            record = records[step["number"]]
+            called = self._called(log.work, record.begun, agents_deep)
+            waits = (one.at_s for one in record.earlier if one.error and one.error.code in WAIT_CODES)
             yield {
                 **step,
                 "transcript": log.work.id,
                 "called": called[0].work.id if called else None,
                 "depth": at,
-                "first_at_s": min([step["started_at_s"], *(one["asked_at_s"] for one in step["approvals"])]),
+                "first_at_s": min([step["started_at_s"], *waits]),
                 "total_usage": dict.fromkeys(UNITS, 0),
             }
             if called:

@@ -37,7 +37,7 @@ VERSION = 1
 UNITS = ("input_tokens", "output_tokens", "cached_tokens", "cache_write_tokens", "tokens", "usd_micro")
 # Of the whole requests to models in one view: they grow with the square of a loop's length.
 WHOLE_BYTES_MAX = 256 * 2**20
-_WAITS = (ApprovalNeeded.code, InputNeeded.code, Sleeping.code)
+WAIT_CODES = (ApprovalNeeded.code, InputNeeded.code, Sleeping.code)
 
 
 @dataclass(slots=True)
@@ -111,7 +111,7 @@ def summary(log: Log, transcript: Transcript | None = None) -> TranscriptSummary
 def _is_failed_tool(step: Step) -> bool:
     """A step within another one does not count: the outer one has failed too, or has handled the error."""
     is_tool = step.begun.kind != "model" and not (step.begun.lane or "").startswith("#")
-    return bool(is_tool and step.ended and step.ended.error and step.ended.error.code not in _WAITS)
+    return bool(is_tool and step.ended and step.ended.error and step.ended.error.code not in WAIT_CODES)
 
 
 def _attempt(transcript: Transcript, index: int) -> Json:
@@ -141,7 +141,7 @@ def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: str, w
     else:
         request = codec.as_json(transcript.request(step))
     error = ended.error if ended else None
-    waits = error is not None and error.code in _WAITS
+    waits = error is not None and error.code in WAIT_CODES
     state = "open" if ended is None else "waiting" if waits else "failed" if error else "succeeded"
     result = result_of(begun, ended) if ended else None
     typed = tree_of(result) if begun.kind in ("step", "effect") else None

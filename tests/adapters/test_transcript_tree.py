@@ -10,6 +10,7 @@ import agents
 import msgspec
 import pytest
 from chat_kit import chat
+from test_approvals_and_handoffs import PAYER
 
 import aip
 from aip.adapters import openai_agents
@@ -54,6 +55,23 @@ async def test_the_steps_of_a_frameworks_sub_agent_lie_within_its_call(tmp_path:
         ("chat", 1),
         ("chat_stream", 0),
     ]
+
+
+async def test_a_step_that_has_waited_begins_with_its_wait_and_so_does_the_call_around_it(
+    tmp_path: Path,
+) -> None:
+    kind = openai_agents.agent_of(agents.Agent("front", tools=[PAYER.as_tool("payer", "Pays.")]))
+    async with chat(
+        kind, tool_call("payer", input="Pay."), tool_call("pay", order="A"), "Paid.", "Done."
+    ) as talk:
+        await talk.say("Pay A.")
+    (log,) = filed(tmp_path, talk.platform)
+    steps = {one["capability"]: one for one in tree(TranscriptReader(tmp_path), log.work.id)["steps"]}
+    assert (
+        steps["payer"]["first_at_s"]
+        <= steps["pay"]["first_at_s"]
+        == steps["pay"]["approvals"][0]["asked_at_s"]
+    )
 
 
 async def test_calls_are_followed_as_far_as_rights_damage_and_limits_allow(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -203,7 +204,7 @@ def test_a_viewer_has_no_button_that_is_refused(browser: Any, scene: Scene, port
         page.locator(f"#run-{run}").click()
         page.get_by_label("Source").wait_for()
         names = {button.inner_text() for button in page.get_by_role("button").all()}
-        assert names <= {"Copy", "Save"}
+        assert names <= {"Copy", "Save", "Sign out"}
 
 
 def test_all_of_it_works_by_keyboard(browser: Any, scene: Scene, link: str) -> None:
@@ -273,7 +274,7 @@ def test_axe_finds_nothing(
     page.locator(f"#run-{run}").wait_for()
     check("runs")
     page.locator(f"#run-{run}").click()
-    page.get_by_label("Log").wait_for()
+    assert re.fullmatch(r"[\d:]+ read 41 of 107 wheels\n", page.get_by_label("Log").inner_text())
     if size is WIDE:
         page.locator("a.box").first.wait_for()
     check("run")

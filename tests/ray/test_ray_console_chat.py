@@ -360,9 +360,9 @@ def test_a_call_is_corrected_in_the_chat_and_from_the_link_of_a_notification(
     say(page, "refund C3")
     (row,) = until(lambda: [one for one in running.approvals() if one["arguments"] == {"flag": "C3"}])
     page.goto(f"{link.partition('#')[0]}?project=default&approval={row['id']}")
-    page.get_by_role("button", name="Correct…").click()
-    correct('{"flag": "C4"}')
-    expect(page.get_by_text("This request no longer waits")).to_be_visible()
+    page.get_by_role("textbox", name="flag").fill("C4")
+    page.get_by_role("button", name="Approve with 1 correction").click()
+    expect(page.get_by_role("heading", name="Approved with corrections")).to_be_visible()
     until(lambda: "C4" in str(running.message(row["message"])))
 
 

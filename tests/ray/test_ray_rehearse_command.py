@@ -2,6 +2,7 @@
 
 import json
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from click.testing import CliRunner
 
 sys.path.append(str(Path(__file__).parents[1] / "gateway"))
 from ray_kit import CommandLine
-from test_console_pages import axe, check_rules  # noqa: F401
+from test_console_pages import PHONE, axe, check_rules  # noqa: F401
 from test_ray_console import CHROMIUM, HOSTILE, link, page, sync_api  # noqa: F401
 from test_ray_rehearsal_engine import desk, people  # noqa: F401
 
@@ -110,7 +111,10 @@ def test_the_console_shows_the_report_and_the_turns_as_text(desk, page, link, ax
     for usd in range(1, 27):
         desk.say(f"{usd} {HOSTILE}")
     desk.edit("Help", "Double")
-    desk.rehearse(noise=20, meanwhile=lambda run: page.goto(f"{link.partition('#')[0]}?run={run}"))
+    with ThreadPoolExecutor(1) as thread:  # Playwright runs an event loop in this one.
+        run = thread.submit(desk.platform.rehearse, desk.plan, noise=20).result()
+    page.goto(f"{link.partition('#')[0]}?run={run}")
+    assert [*desk.platform.watch(run)][-1]["state"] == "succeeded"
     report, turns = page.get_by_role("region", name="Report"), page.locator(".case")
     sync_api.expect(report).to_contain_text("pay_back: 26 calls are made with other arguments (usd)")
     sync_api.expect(turns.first).to_contain_text("<img src=x")
@@ -119,3 +123,6 @@ def test_the_console_shows_the_report_and_the_turns_as_text(desk, page, link, ax
     page.get_by_role("link", name="Next").click()
     sync_api.expect(turns).to_have_count(1)
     check_rules(page, axe, "rehearsal")
+    page.emulate_media(color_scheme="dark")
+    page.set_viewport_size(PHONE)
+    check_rules(page, axe, "rehearsal on a phone")

@@ -34,7 +34,7 @@ export function runsPage(app) {
       wanted.set('until_s', day + 86_400)
     }
     const [answer, waiting] = await Promise.all([
-      request(`/runs?${wanted}`, {signal}), request(`/approvals?all=true&failed=true&limit=${state.shown}&id=${encodeURIComponent(asked.get('approval') ?? '')}`, {signal}),
+      request(`/runs?${wanted}`, {signal}), request(`/approvals?all=true&failed=true&limit=${state.shown}`, {signal}),
     ])
     const total = ({headers}) => Number(headers.get('AIP-Total'))
     Object.assign(state, {runs: await answer.json(), total: total(answer), waiting: exactly(await waiting.text()), allWaiting: total(waiting)})
@@ -106,8 +106,6 @@ export function runsPage(app) {
       const typed = [...states, ...['search', 'by'].map(name => [name, asked.get(name)])].filter(([, value]) => value)
       return html`<main id="main">
         <header class="top"><h1>Runs</h1>${today()}</header>
-        ${asked.get('approval') && state.runs ? html`<p class="dim">${state.waiting.length ? 'This link shows one request.' : 'This request no longer waits, or you may not see it.'}
-          <a href=${address({approval: ''})}><u>Show all</u></a></p>` : nothing}
         ${state.waiting.length ? html`<section class="waiting" aria-label="Waiting for you">${state.waiting.map(waits)}
           ${state.allWaiting > state.waiting.length ? html`<button class="more quiet" @click=${more}>
             ${number(state.allWaiting - state.waiting.length)} more that wait</button>` : nothing}</section>` : nothing}

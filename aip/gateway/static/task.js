@@ -86,5 +86,5 @@ function files(app, path, found) {
 }
 
 const log = lines => lines.length ? html`<h3>Log ${lines.length === LINES ? html`<span>last ${LINES} lines</span>` : nothing}</h3>
-  <pre class="log" tabindex="0" aria-label="Log">${lines.map(line =>
+  <pre tabindex="0" aria-label="Log">${lines.map(line =>
     html`<span class="dim">${clock(line.at)}</span> ${text(line.text)}\n`)}</pre>` : nothing

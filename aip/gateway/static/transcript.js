@@ -141,7 +141,7 @@ export function steps(app, open) {
   const until_s = all.reduce((latest, one) => Math.max(latest, one.ended_at_s ?? one.started_at_s), open.state === 'running' ? now() : open.updated_at_s)
   const axis = {from_s: all.reduce((first, one) => Math.min(first, one.first_at_s), open.started_at_s), until_s}
   return html`<div class="tree"><h3>Steps
-      <span>${joined([all.length > shown.length && `${shown.length} of ${number(all.length)}`, ...cost(open.total_usage)])}</span>
+      <span>${joined([all.length > shown.length && `${shown.length} of ${number(all.length)}`, ...cost(open.total_usage), share(open)])}</span>
       <button class="quiet" aria-label="Save the transcript" @click=${save}>Save</button></h3>
     ${all.length ? html`<div class="row axis dim" aria-hidden="true"><span></span>
       <span class="scale"><span>0</span><span>${duration(until_s - axis.from_s)}</span></span>
@@ -151,6 +151,10 @@ export function steps(app, open) {
     ${(open.ungoverned ?? []).map(one => html`<p>Ungoverned${one.is_refused ? ', refused' : ''}: ${text(one.what)}, because ${text(one.why)}</p>`)}
     ${open.attempts.filter(one => one.parted).map(one => html`<p>Attempt ${one.number}: ${text(one.parted)}</p>`)}</div>`
 }
+
+/** Lists and the chat show what an agent has used itself. */
+const share = ({usage: own, total_usage: all}) => own.tokens !== all.tokens
+  && `its own: ${all.usd_micro ? money(own.usd_micro) : count(own.tokens, 'token')}`
 
 /** The steps without those that a team puts around the call of a member, each with `hasInner`. */
 function withoutWrappers(all) {
@@ -166,12 +170,12 @@ function withoutWrappers(all) {
   })
 }
 
-/** The time of a step on the axis of its turn. What precedes the last try of a call that needed a person is a wait. */
+/** The time of a step on the axis of its turn. A step that has none within it has waited from `first_at_s` to its last try. */
 function span(one, ended_s, {from_s, until_s}) {
-  const share = at_s => ((at_s - from_s) / (until_s - from_s || 1)) * 100
+  const percent = at_s => ((at_s - from_s) / (until_s - from_s || 1)) * 100
   const part = (name, start_s, end_s) => svg`<rect class="part ${name} ${one.hasInner ? 'around' : ''}" rx="2" height="100%"
-    x="${Math.min(share(start_s), 99)}%" width="${Math.max(1, share(end_s) - share(start_s))}%"/>`
-  const hasWaited = one.approvals.length && !one.hasInner && one.first_at_s < one.started_at_s
+    x="${Math.min(percent(start_s), 99)}%" width="${Math.max(1, percent(end_s) - percent(start_s))}%"/>`
+  const hasWaited = !one.hasInner && one.first_at_s < one.started_at_s
   const name = one.state === 'succeeded' && one.kind === 'model' ? 'busy' : tone(ICONS[one.state] ?? one.state)
   return html`<svg class="span" width="100%" height="10" aria-hidden="true">${hasWaited ? part('wait', one.first_at_s, one.started_at_s) : nothing}
     ${part(name, hasWaited ? one.started_at_s : one.first_at_s, ended_s)}</svg>`
