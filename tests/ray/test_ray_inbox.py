@@ -1,4 +1,4 @@
-"""The inbox over REST: a clerk asks for a payment of examples/payables, a manager decides it, and others reach none of it (Q21)."""
+"""Q21 over REST: a clerk asks for a payment of examples/payables, a manager decides it, and others reach none of it."""
 
 # ruff: noqa: F811
 
