@@ -10,16 +10,21 @@ share of its interval, and the figures are marked `is_estimate`.
 
 from __future__ import annotations
 
+import json
+import os
 import random
+import re
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice, zip_longest
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from ..at_rest.lines import line_opener
 from ..errors import Cancelled, Corrupt, InvalidPayload, UsageError
 from ..ids import levels_below
 from ..runtime.transcripts import lifetime
@@ -27,6 +32,7 @@ from ..runtime.transcripts.files import TranscriptFiles
 from ..runtime.transcripts.index import Row
 from ..runtime.transcripts.transcript import Transcript, decode_entry
 from ..settings import Home
+from . import LOG_FILE
 from .transcript_view import summary
 
 Json = dict[str, Any]
@@ -39,6 +45,11 @@ READ_BYTES_MAX = 32 * 2**20
 HEALTH_TURNS = 50
 HEALTH_READ_MAX = 4 * HEALTH_TURNS
 HEALTH_BYTES_MAX = 8 * 2**20
+CALLS_WINDOW_S = 3_600
+CALLS_BYTES_MAX = 256 * 2**10
+_FAILED_CALL = re.compile(
+    r"\S+ failed( \(.*\))?: .* \[[\w.]+\]", re.DOTALL
+)  # As `actors/runs/run.py` logs it.
 CODES_MAX = 5
 CODE_CHARS_MAX = 80
 
@@ -105,7 +116,10 @@ class _Files:
 
 
 def health(home: Home, run: str, now: float) -> Json:
-    """How many of the latest `turns` that have succeeded or failed have `failed`. This is never an estimate."""
+    """How many of the latest `turns` that have succeeded or failed have `failed`. This is never an estimate.
+
+    `failed_calls` is the least number of calls from outside that have failed in the last hour.
+    """
     files, outcomes, last_at_s = _Files(home, now), Counter[str](), None
     for row in islice(files.index.newest(("run", run), 2**63), HEALTH_READ_MAX):
         if (work := files.work(row)) and work.outcome in ("succeeded", "failed"):
@@ -118,7 +132,29 @@ def health(home: Home, run: str, now: float) -> Json:
         "failed": outcomes["failed"],
         "last_at_s": last_at_s,
         "damaged": files.damaged,
+        "failed_calls": _failed_calls(home.runs / run / LOG_FILE, now - CALLS_WINDOW_S),
     }
+
+
+def _failed_calls(path: Path, since_s: float) -> int:
+    """The failed calls at the end of a service's log. It also has those without a transcript: refused, or not durable."""
+    try:
+        with path.open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - CALLS_BYTES_MAX))
+            lines = file.read().splitlines(keepends=True)
+    except FileNotFoundError:
+        return 0
+    opened, count = line_opener(path), 0
+    for line in lines:
+        with suppress(ValueError, Corrupt):  # The first one may be cut.
+            told = json.loads(opened(line))
+            count += (
+                isinstance(told, dict)
+                and told.get("level") == "ERROR"
+                and told["at"] >= since_s
+                and bool(_FAILED_CALL.match(told["text"]))
+            )
+    return count
 
 
 def activity(home: Home, run: str, now: float, period: str = PERIOD) -> Json:

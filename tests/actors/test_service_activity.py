@@ -82,7 +82,13 @@ def test_each_turn_counts_once_in_the_interval_of_its_end(tmp_path: Path) -> Non
     assert not found["is_estimate"]
     assert not any(word in str(found) for word in ("private", "ada"))
     assert activity(home, RUN, T0, "7d")["total"]["failed"] == 3
-    assert health(home, RUN, T0) == {"turns": 5, "failed": 3, "last_at_s": T0, "damaged": 0}
+    assert health(home, RUN, T0) == {
+        "turns": 5,
+        "failed": 3,
+        "last_at_s": T0,
+        "damaged": 0,
+        "failed_calls": 0,
+    }
 
     files.path(latest[1].work.id).write_bytes(b"torn")
     assert activity(home, RUN, T0)["damaged"] == health(home, RUN, T0)["damaged"] == 1

@@ -13,11 +13,12 @@ from starlette.testclient import TestClient
 from aip import secret
 from aip.actors.sandboxed import host_features
 from aip.compute.sandbox import Demand
-from aip.errors import Sleeping, UsageError
+from aip.errors import AIPError, Sleeping, UsageError
 from aip.gateway.app import application
 from aip.governance.effects.webhook import signatures
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.project import mint
+from aip.stored_runs.service_activity import health
 
 pytestmark = pytest.mark.ray
 
@@ -194,3 +195,12 @@ def test_events_reach_the_tasks_of_a_run_that_works_or_rests(platform, folder):
     platform.send_event("paid:T3", 3)
     until(lambda: platform.run(run)["state"] == "succeeded")
     assert platform.result(run) == {"paid": [1, 2, 3]}
+
+
+def test_a_call_that_fails_without_a_transcript_shows_in_the_health_of_its_service(shop):
+    (run,) = [one["run"] for one in shop.runs() if one["plan"] == "orders"]
+    before = health(shop.home, run, time.time())["failed_calls"]
+    with pytest.raises(AIPError):
+        shop.call("orders.shop/a", "thank", {"unknown": 1})
+    assert health(shop.home, run, time.time())["failed_calls"] == before + 1
+    assert health(shop.home, run, time.time() + 7_200)["failed_calls"] == 0

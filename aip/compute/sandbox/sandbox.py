@@ -25,7 +25,8 @@ import itertools
 import logging
 import random
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -421,7 +422,7 @@ def inspect_sandboxed(
 
     Raises `PlanInvalid` for an entry that cannot be loaded, `HostFeatureMissing` or `ImageUnavailable` before anything is run.
     """
-    return asyncio.run(_inspect(folder.resolve(), entries, features, demand, rng, image))
+    return _finished(_inspect(folder.resolve(), entries, features, demand, rng, image))
 
 
 async def _inspect(
@@ -466,7 +467,15 @@ def inspect_for_playback(
         return found
 
     played.require(features, Demand(), "a rehearsal")
-    return asyncio.run(inspect())
+    return _finished(inspect())
+
+
+def _finished(work: Coroutine[Any, Any, dict[str, dict[str, Any]]]) -> dict[str, dict[str, Any]]:
+    """As `asyncio.run`, also where a loop runs already, as in a notebook."""
+    if asyncio._get_running_loop() is None:
+        return asyncio.run(work)
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, work).result()
 
 
 def _formed(entry: str, given: dict[str, Any]) -> dict[str, Any]:

@@ -7,7 +7,7 @@ const EVERY_MS = 15_000
 const PERIODS = {'1h': 'Last hour', '24h': 'Last 24 hours', '7d': 'Last 7 days', '30d': 'Last 30 days'}
 const FAILING_SHARE = 0.05 // From here on failures are red. Below it they are still named.
 
-/** @typedef {{turns: number, failed: number, last_at_s: number | null, damaged: number}} Health */
+/** @typedef {{turns: number, failed: number, last_at_s: number | null, damaged: number, failed_calls: number}} Health */
 /** @typedef {{at_s: number, turns: number, failed: number, p50_s: number | null, p95_s: number | null, usd_micro: number, tokens: number}} Interval */
 
 /** The state whose icon a run gets. A service has a tick only if its latest turns are known, and none of them has failed.
@@ -16,12 +16,13 @@ const FAILING_SHARE = 0.05 // From here on failures are red. Below it they are s
 export function fares(state, health) {
   if (state !== 'serving') return state
   if (health?.failed && health.failed >= health.turns * FAILING_SHARE) return 'failed'
-  return health?.turns && !health.failed && !health.damaged ? 'serving' : 'unknown'
+  return health?.turns && !health.failed && !health.damaged && !health.failed_calls ? 'serving' : 'unknown'
 }
 
 /** @param {Health} [health] */
 export const failures = health => joined([
   health?.failed && `${number(health.failed)} of the last ${count(health.turns, 'turn')} failed`,
+  !health?.failed && health?.failed_calls && `${count(health.failed_calls, 'call')} failed in the last hour`,
   health?.damaged && `${count(health.damaged, 'transcript')} cannot be read`,
 ])
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -40,8 +39,7 @@ class Exits(aip.Agent):
 async def test_an_exit_in_a_sandbox_fails_that_call_alone(tmp_path: Path) -> None:
     (tmp_path / "exits.py").write_text(CODE)
     entry = "exits:Exits"
-    with ThreadPoolExecutor(1) as pool:
-        found = pool.submit(inspect_sandboxed, tmp_path, [entry], here(), Demand(), random.Random(1)).result()
+    found = inspect_sandboxed(tmp_path, [entry], here(), Demand(), random.Random(1))  # Within a running loop.
     kind = stranger("exits", entry=entry, code_root=str(tmp_path), manifest=found[entry])
     async with aip.testing.platform(kind) as p:
         before = await p.call("exits/a", "pid")
