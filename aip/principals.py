@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 import string
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Literal
 
 Kind = Literal["person", "trigger", "agent", ""]
@@ -27,6 +27,7 @@ ISSUER_CHARS_MAX = 40
 ISSUER = rf"[a-z0-9.-]{{0,{ISSUER_CHARS_MAX}}}"
 
 _ADDRESS = re.compile(r"[^@\s]+@[^@\s.]+\.[^@\s]+")  # Not `CLIENT@clients`, as Auth0 calls programs.
+_WORD = re.compile(r"[\w.@:+/%=-]+")
 # Only ASCII: Unicode's lower case of the Kelvin sign is `k`, which would make one person of two mailboxes.
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 
@@ -74,3 +75,21 @@ def spelled_in(ids: Collection[str], id: str) -> str:
         return id
     wanted = folded(id)
     return next((one for one in ids if len(one) == len(id) and folded(one) == wanted), id)
+
+
+def address_parts(texts: Iterable[str]) -> tuple[str, ...]:
+    """The addresses in the texts of a policy, and their beginnings and ends, also in patterns. The shortest come first."""
+    words = {word.rstrip(".") for text in texts for word in _WORD.findall(text.replace("\\", ""))}
+    parts = (word for word in words if "@" in word or word.startswith("user:"))
+    return tuple(sorted(parts, key=lambda part: (len(part), part)))
+
+
+def spellings_by(parts: Iterable[str], id: str) -> list[str]:
+    """The spellings in which an id has these `address_parts`. The last has as many of them as it can."""
+    found = [id]
+    lower = id.translate(_LOWER)
+    for part in parts if is_address(id) else ():
+        if (at := lower.find(part.translate(_LOWER))) >= 0:
+            spelled = found[-1][:at] + part + found[-1][at + len(part) :]
+            found += [spelled] * is_same(spelled, id)
+    return [*dict.fromkeys(reversed(found))][::-1]

@@ -28,7 +28,7 @@ from aip.orchestration.budget import (
     LeaseReturn,
     Reservation,
 )
-from aip.orchestration.platform_ledger import USD, Account, Terms, Used, pseudonym
+from aip.orchestration.platform_ledger import USD, Account, Terms, Used, former_pseudonym, pseudonym
 from aip.runtime.batcher import Batcher
 from aip.runtime.spending import Charge
 from aip.runtime.turns.turn import CURRENT
@@ -58,6 +58,7 @@ class Reserve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r"):
     # For the platform's ledger: the pseudonym, and the plan's account unless a project pays.
     person: str = ""
     shared: Account | None = None
+    former: str = ""  # The person's pseudonym in an earlier version.
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="u"):
@@ -254,7 +255,9 @@ class LedgerClient:
                     answer = await asked[0].reserve(hold)
             if answer is not None and answer.code == SHARED:
                 shared, answer = msgspec.convert(answer.details[SHARED], Account), None
-                hold = msgspec.structs.replace(hold, person=pseudonym(person), shared=shared)
+                hold = msgspec.structs.replace(
+                    hold, person=pseudonym(person), shared=shared, former=former_pseudonym(person)
+                )
             if answer is None and (is_project or hold.shared):
                 asked.append(self._platform)
                 answer = await self._platform.reserve(hold)

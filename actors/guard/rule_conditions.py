@@ -9,6 +9,7 @@ from aip.errors import AIPError
 from aip.governance.policy.bundle import Bundle
 from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.rules import Rule, RuleBook
+from aip.principals import address_parts, spellings_by
 
 ROOTS = ("args", "person")
 PERSON = ("id", "kind", "issuer", "roles", "attributes")
@@ -44,7 +45,7 @@ def evaluate(
     for rule in rules:
         try:
             results[rule.name] = all(
-                holds_strictly(text, scope, is_validated=is_validated) is wanted
+                holds_strictly(text, _as_spelled_in(text, scope), is_validated=is_validated) is wanted
                 for text, wanted in ((rule.when, True), (rule.unless, False))
                 if text
             )
@@ -52,3 +53,11 @@ def evaluate(
             results[rule.name] = None
             failure = failure or f"the rule {rule.name} cannot be evaluated: {error.message[:400]}"
     return results, failure
+
+
+def _as_spelled_in(condition: str, scope: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Give the person's address the capitals that the condition has for it."""
+    person = scope.get("person") or {}
+    if "@" not in person.get("id", ""):
+        return scope
+    return {**scope, "person": {**person, "id": spellings_by(address_parts([condition]), person["id"])[-1]}}

@@ -322,7 +322,7 @@ def _is_probe(amounts: Amounts) -> bool:
 
 def _hold_of(hold: Reserve) -> Hold:
     account = hold.shared or Account("", payer=hold.account, tenant=_tenant_of(hold.account))
-    return Hold(hold.name, account, hold.amounts, hold.person)
+    return Hold(hold.name, account, hold.amounts, hold.person, hold.former)
 
 
 def _tenant_of(account: str) -> str:

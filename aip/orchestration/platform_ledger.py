@@ -54,6 +54,7 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="h"):
     account: Account
     amounts: dict[str, int]
     person: str = ""  # A `pseudonym`.
+    former: str = ""  # Their `former_pseudonym`.
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True, tag="s"):
@@ -138,7 +139,16 @@ _snapshot = msgspec.msgpack.Decoder(
 
 def pseudonym(person: str) -> str:
     """A person in the sums of budgets. These outlast an erasure until their period ends, or it would renew the budget."""
-    return hashlib.sha256(folded(person).encode(errors="surrogatepass")).hexdigest()[:24]
+    return _digest(folded(person))
+
+
+def former_pseudonym(person: str) -> str:
+    """That under which an earlier version counted an address with capitals; "" for any other person."""
+    return _digest(person) if folded(person) != person else ""
+
+
+def _digest(person: str) -> str:
+    return hashlib.sha256(person.encode(errors="surrogatepass")).hexdigest()[:24]
 
 
 def plan_account(tenant: str, plan: str, run: str, limits: Mapping[str, int]) -> Account:
@@ -241,6 +251,8 @@ class PlatformLedger:
         found = None
         for meter in meters(hold.account, hold.person, now, quota):
             spent, reserved, wanted = self.spent(meter), self.reserved(meter), hold.amounts.get(meter.unit, 0)
+            if meter.person and hold.former:
+                spent += self.spent(meter._replace(person=hold.former))
             if meter.person and not spent and len(self._period(meter.ends_s).spent) >= SUMS_MAX:
                 raise BulkheadFull(f"this period has {SUMS_MAX:,} budgets of people, the limit")
             if spent + wanted > meter.most:

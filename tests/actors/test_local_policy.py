@@ -720,3 +720,25 @@ async def test_labels_that_an_agent_adds_stay_with_the_run(policy: LocalPolicy, 
     with pytest.raises(UsageError, match="the limit"):
         policy.data_labels(CALL, [f"label-{number}" for number in range(64)])
     assert policy.data_labels(CALL, []) == ["secret"]
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        'input.principal.id == "user:Ada.Lane@example.test"',
+        'endswith(input.principal.id, "Lane@Example.test")',
+        'startswith(input.principal.id, "user:Ada")',
+    ],
+)
+async def test_rego_finds_an_address_whatever_its_capitals(
+    policy: LocalPolicy, home: Home, condition: str
+) -> None:
+    await serving(policy, home, f'{{"allow": ({condition}) == false, "of": "user:ada.lane@example.test"}}')
+    for person, allowed in (("bob", True), ("ada.lane", False), ("ADA.LANE", False), ("eve", True)):
+        assert passes(policy, credential=credential(policy, f"user:{person}@example.test")) is allowed
+
+
+async def test_rego_allows_an_address_whatever_its_capitals(policy: LocalPolicy, home: Home) -> None:
+    await serving(policy, home, '{"allow": input.principal.id == "user:Ada@example.test"}')
+    for person, allowed in (("bob", False), ("ada", True), ("ADA", True)):
+        assert passes(policy, credential=credential(policy, f"user:{person}@example.test")) is allowed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import time
 from pathlib import Path
@@ -19,7 +20,14 @@ from aip.agent.context import Principal
 from aip.errors import Denied, UsageError
 from aip.gateway.app import application
 from aip.messaging.messages import folder
-from aip.orchestration.platform_ledger import pseudonym
+from aip.orchestration.platform_ledger import (
+    Hold,
+    PlatformLedger,
+    Settle,
+    former_pseudonym,
+    plan_account,
+    pseudonym,
+)
 from aip.principals import is_same
 from aip.projects import DEFAULT, Project, ProjectStore, Role
 from aip.projects.project import check_member, mint
@@ -197,3 +205,14 @@ def test_an_id_tells_kind_and_issuer(id: str, kind: str, issuer: str) -> None:
 def test_a_trigger_gets_no_key_and_no_membership() -> None:
     with pytest.raises(UsageError):
         check_member("user:webhook/desk.orders")
+
+
+def test_what_an_address_with_capitals_has_spent_before_the_upgrade_counts() -> None:
+    ada, ledger = "user:Ada@Example.org", PlatformLedger()
+    account = plan_account("", "desk", "r-1", {"per_person.per_day.tokens": 10})
+    ledger.change(Hold("old", account, {"tokens": 6}, hashlib.sha256(ada.encode()).hexdigest()[:24]), 0)
+    ledger.change(Settle("old", {"tokens": 6}), 0)
+    holds = (
+        Hold("new", account, {"tokens": count}, pseudonym(ada), former_pseudonym(ada)) for count in (4, 5)
+    )
+    assert [ledger.refusal(one, 0) is None for one in holds] == [True, False]

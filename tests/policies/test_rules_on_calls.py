@@ -15,6 +15,7 @@ from aip.agent import turn_of
 from aip.errors import ApprovalNeeded, Denied, InvalidPayload
 from aip.governance.policy import rollout
 from aip.governance.policy.decision import Decision
+from aip.governance.policy.rules import Rule
 from aip.memory import Memory
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.conversations import conversation_key
@@ -328,3 +329,18 @@ def test_a_service_keeps_persons_apart_and_a_chat_outlasts_its_run():
     assert session("user:ada", "team") == session("user:bob", "team")
     assert session("user:ada", chat) == session("user:ada", chat, "r-2")
     assert session("user:ada", chat) != session("user:ada", conversation_key("user:ada", "2"))
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "person.id == 'user:Ada.Lane@example.test'",
+        "person.id in ['user:Eve@example.test', 'user:ADA.lane@example.test']",
+        "person.id.endsWith('Lane@Example.test')",
+    ],
+)
+def test_a_condition_finds_an_address_whatever_its_capitals(condition):
+    rules = [Rule(name="r", capability=("x",), when=condition, then="deny")]
+    for name, holds in (("ada.lane", True), ("Ada.LANE", True), ("bob", False)):
+        scope = {"args": {}, "person": {"id": f"user:{name}@example.test"}}
+        assert rule_conditions.evaluate(rules, scope, True) == ({"r": holds}, "")

@@ -31,7 +31,7 @@ from .decision import Decision, Reason, denial, is_fault
 from .decision_cache import DecisionCache
 from .engine import PolicyEngine, decide
 from .input import Input
-from .spellings import decide_tool
+from .spellings import decide_person, decide_tool, spellings_of_person
 
 REASONS_SHOWN = 3  # In the message of the error; all of them are in its details.
 PASSED_MAX = 16_384  # Facts kept: pairs of types times what they ask of each other, at some 500 bytes each.
@@ -78,7 +78,9 @@ class ActivePolicy:
     def of_person(self, person: str) -> bytes:
         """The part of a person's id that the rules in force depend on: equal values mean equal decisions."""
         active = self._active
-        return person.encode() if active is None else active.cache.of_person(person)
+        if active is None:
+            return person.encode()
+        return b"".join(map(active.cache.of_person, spellings_of_person(active.bundle, person)))
 
     def activate(self, engine: PolicyEngine) -> None:
         """Decide by this engine from now on. `load_gate.prepare` has made it ready."""
@@ -91,7 +93,13 @@ class ActivePolicy:
         active = self._active
         if active is None:
             return denial("no policy is in force", id=id, engine="none")
-        return decide_tool(active.bundle, input, lambda one: self._decide_as_spelled(active, one, id))
+
+        def for_one_person(asked: Input | dict[str, Any]) -> Decision:
+            return decide_tool(active.bundle, asked, lambda one: self._decide_as_spelled(active, one, id))
+
+        if isinstance(input, Input) and "@" in input.principal.id:
+            return decide_person(active.bundle, input, for_one_person)
+        return for_one_person(input)
 
     @staticmethod
     def _decide_as_spelled(active: _Active, input: Input | dict[str, Any], id: str) -> Decision:

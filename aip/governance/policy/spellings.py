@@ -1,4 +1,4 @@
-"""Decisions that hold under every spelling of a tool (`aip/formats/spelling.py`). Pure.
+"""Decisions that hold under every spelling of a tool (`aip/formats/spelling.py`), and of an e-mail address. Pure.
 
 Rules compare texts, and a policy may say `get-sum` where a message says `get_sum`. Two steps close that gap, without a change to
 any rule, so they also hold for policies that are stored already:
@@ -9,6 +9,7 @@ any rule, so they also hold for policies that are stored already:
 A spelling counts if its decision differs from that for a name which no rule has. Among those that count, a denial wins, and
 the obligations of all are owed. So a grant of `get_sum` allows `get-sum`, although nothing grants that text, and a rule against
 `get-sum` denies `get_sum`, although nothing forbids that text. Most capabilities have one spelling, and cost one decision.
+A person's address is decided alike, in each spelling that the bundle has for it or for a part of it (`decide_person`).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Any
 import msgspec
 
 from ...formats.spelling import identity, normal_name
+from ...principals import address_parts, is_address, spellings_by
 from ...runtime.envelope import OWN
 from .bundle import Bundle
 from .decision import Decision
@@ -29,6 +31,7 @@ from .lexer import strings
 
 NAME_CHARS_MAX = 256  # Longer texts of a bundle are no names: MCP allows a tool 128 characters.
 BUNDLES_KEPT = 8
+PEOPLE_KEPT = 4_096
 _UNNAMED = "\N{NO-BREAK SPACE}"  # A capability that no rule names.
 _LISTS = frozenset({"capabilities", "actions"})  # Keys of the shipped policy's configuration.
 _DOMAIN = ".*"
@@ -41,8 +44,33 @@ def decide_tool(bundle: Bundle, input: Any, decide: Callable[[Any], Decision]) -
     if len(names) == 1:
         return decide(input)
     decisions = [decide(_asking_for(input, name)) for name in names]
-    unnamed = _outcome(decide(_asking_for(input, _UNNAMED)))
-    counting = [one for one in decisions if _outcome(one) != unnamed] or decisions[:1]
+    return _strictest(decisions, decide(_asking_for(input, _UNNAMED)))
+
+
+def decide_person(bundle: Bundle, input: Input, decide: Callable[[Input], Decision]) -> Decision:
+    """The decision on an input, whatever capitals it and the bundle have in the address of its person."""
+
+    def decide_for(id: str) -> Decision:
+        return decide(
+            msgspec.structs.replace(input, principal=msgspec.structs.replace(input.principal, id=id))
+        )
+
+    ids = spellings_of_person(bundle, input.principal.id)
+    if len(ids) == 1:
+        return decide(input)
+    # The same address, with capitals that the bundle does not have.
+    before, _, address = ids[-1].rpartition("/" if "/" in ids[-1] else ":")
+    unnamed = ids[-1][: len(before) + 1] + address.swapcase()
+    return _strictest([decide_for(id) for id in ids], decide_for(unnamed))
+
+
+@lru_cache(PEOPLE_KEPT)
+def spellings_of_person(bundle: Bundle, id: str) -> list[str]:
+    return spellings_by(_address_parts(bundle), id) if is_address(id) else [id]
+
+
+def _strictest(decisions: list[Decision], unnamed: Decision) -> Decision:
+    counting = [one for one in decisions if _outcome(one) != _outcome(unnamed)] or decisions[:1]
     if denied := next((one for one in counting if not one.allow), None):
         return denied
     owed: list[dict[str, Any]] = []
@@ -79,11 +107,19 @@ def _completed(value: Any, spellings: Mapping[str, tuple[str, ...]], key: str = 
 def _spellings(bundle: Bundle) -> Mapping[str, tuple[str, ...]]:
     """The texts in the rules and the data of a bundle, by their identity as names of tools."""
     found: defaultdict[str, set[str]] = defaultdict(set)
-    in_rules = (text for module in bundle.served for text, _ in strings(module.text))
-    for text in {*in_rules, *_texts(bundle.data)}:
+    for text in _all_texts(bundle):
         if 0 < len(text) <= NAME_CHARS_MAX and "*" not in text:
             found[identity(text)].add(text)
     return {name: tuple(sorted(texts)) for name, texts in found.items()}
+
+
+@lru_cache(BUNDLES_KEPT)
+def _address_parts(bundle: Bundle) -> tuple[str, ...]:
+    return address_parts(_all_texts(bundle))
+
+
+def _all_texts(bundle: Bundle) -> set[str]:
+    return {*(text for module in bundle.served for text, _ in strings(module.text)), *_texts(bundle.data)}
 
 
 def _texts(value: Any) -> Iterator[str]:
