@@ -47,6 +47,7 @@ from aip.governance.policy import opa_client
 from aip.memory import reranker
 from aip.memory import settings as memory_settings
 from aip.memory.embedding import load
+from aip.projects import names
 from aip.results.approvals import BudgetStatus
 from aip.runtime.guard.waiting import budget_warning
 from aip.runtime.journal.disk import open_journals
@@ -143,6 +144,7 @@ class Facts:
         tuple[str, str, str], ...
     ] = ()  # Agent, what and why of recent requests, the latest first.
     audit_problem: str = ""
+    undecided_names: str = ""
     silent: tuple[tuple[str, float], ...] = ()  # Processes of the running platform, each with its seconds.
 
 
@@ -178,6 +180,7 @@ def examine(facts: Facts) -> list[Finding]:
         _headquarters(facts),
         _embedding(facts),
         _other_rays(facts),
+        *_names(facts),
     ]
 
 
@@ -252,6 +255,12 @@ def _settings(facts: Facts) -> Finding:
         return Finding("settings", Status.OK, "aip.yaml is valid, or does not exist")
     hint = "correct it: no platform starts with it, and a running one keeps its former settings"
     return Finding("settings", Status.FAIL, facts.settings_problem, hint)
+
+
+def _names(facts: Facts) -> list[Finding]:
+    return (
+        [Finding("people", Status.WARN, facts.undecided_names, names.CURE)] if facts.undecided_names else []
+    )
 
 
 def _signers(facts: Facts) -> Finding:
@@ -534,6 +543,7 @@ def gather(home: Home) -> Facts:
         parts=growth.measure(home, time.time()),
         is_linux=is_linux(),
         silent=tuple(frozen.silent_processes(home.platform / "health").items()) if record else (),
+        undecided_names=_undecided_names(home),
         **_ledger_of(home),
         **ungoverned_of(home, time.time()),
     )
@@ -551,6 +561,13 @@ def ungoverned_of(home: Home, now_s: float) -> dict[str, Any]:
     except (AIPError, OSError, ValueError) as error:
         return {"audit_problem": str(error)}
     return {"ungoverned": tuple(sorted(found, key=found.__getitem__, reverse=True))}
+
+
+def _undecided_names(home: Home) -> str:
+    try:
+        return names.names_file(home).current().undecided()
+    except (AIPError, OSError) as error:
+        return str(error)
 
 
 def _ledger_of(home: Home) -> dict[str, Any]:

@@ -78,6 +78,7 @@ def up(
     """
     from ..gateway.listen import Endpoint
     from ..gateway.opening import Opening, open_gateway
+    from ..projects.names import CURE, names_file
     from ..protocols.mcp import sdk_version  # noqa: F401
 
     if client_ca and not cert:
@@ -85,6 +86,8 @@ def up(
     endpoint = Endpoint(host, port, _absolute(cert), _absolute(cert_key), _absolute(client_ca))
     warn_of_plain_http(session, endpoint)
     open_gateway(session.home, Opening(endpoint, replicas, serve_port or 0))
+    if undecided := names_file(session.home).current().undecided():
+        session.say(f"warning: {undecided}: {CURE}")
     url = endpoint.url
     show_value(session, {"url": url, "replicas": replicas}, lambda: session.write(url))
     session.say(f"next  aip project key default --role operator   and   aip login {url} --key KEY")

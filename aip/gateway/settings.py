@@ -23,6 +23,7 @@ FILE_NAME = "gateway.yaml"
 APP = "aip.gateway.app:replica"  # Each replica builds it.
 FILE_BYTES_MAX = 2**20
 ATTRIBUTES_MAX = 32  # They travel with every message that a call causes.
+EARLIER_MAX = 1_000
 LISTED_MAX = 32  # Audiences, and scopes, of one issuer. The scopes are sent in a header.
 PUBLIC_MAX = 1_000  # Types that strangers see. Each has paths of its own in every replica.
 ORIGINS_MAX = 100  # Each request of a page is compared with them.
@@ -89,6 +90,10 @@ class Issuer(_Section):
     issuer: Annotated[str, Field(min_length=1)]
     # In the names of its people, `user:NAME/SUBJECT`; "" for `user:SUBJECT`. Issuers with one name have the same people.
     name: Annotated[str, Field(pattern=f"^{ISSUER}$"), AfterValidator(_issuer_name)] | None = None
+    # Subjects that are this issuer's in a home of a version without such names; patterns, for those that are undecided.
+    earlier_people: Annotated[
+        tuple[Annotated[str, Field(min_length=1)], ...], Field(max_length=EARLIER_MAX)
+    ] = ()
     # A token has to be for one of these. Clients that log in by themselves ask for the URL of their protocol.
     audience: Annotated[
         tuple[Annotated[str, Field(min_length=1)], ...],

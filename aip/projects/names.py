@@ -9,16 +9,16 @@ The plain names pass on only where all issuers are replaced at once, as when a g
 Their names are listed once: those of members and keys when the gateway starts, those of conversations on first need.
 
     an address with capitals        stays the spelling of that person
-    a name, with several issuers    goes to the first of these issuers that presents it, for good. If it had a role above `user`,
-                                    an issuer that only admits end users does not get it.
+    a name, with several issuers    goes to the one issuer that can have admitted its person (`earlier_names.py`). If there are
+                                    several, it goes to none, until gateway.yaml says whose it is (`earlier_people`).
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Sequence
+from fnmatch import fnmatchcase
 from urllib.parse import urlsplit
 
 import msgspec
@@ -26,21 +26,14 @@ import msgspec
 from ..errors import UsageError
 from ..principals import ISSUER_CHARS_MAX, RESERVED, folded, person_of_issuer
 from ..settings import Home
-from .project import Role
+from .earlier_names import UNDECIDED, Evidence, Trusted, holders, holders_of_others
 from .project_store import Page
 from .shared_file import SharedFile
 
 FILE_NAME = "names.json"
-ANY, STAFF = "*", "!"  # In place of an issuer's name: those that may still take a name.
 HASH_CHARS = 8
-
-
-class Trusted(NamedTuple):
-    """An issuer of gateway.yaml."""
-
-    url: str
-    name: str | None = None  # As the owner has chosen it; "" for the plain names.
-    has_staff: bool = True  # False: it is set up to admit end users.
+SHOWN_MAX = 20
+CURE = "list their subjects, or '*', under `earlier_people` of their issuer in gateway.yaml; then restart the gateway"
 
 
 class Names(msgspec.Struct):
@@ -48,13 +41,15 @@ class Names(msgspec.Struct):
     began_at: float = 0.0  # When a gateway first recorded them.
     # Of an earlier home:
     sharing: tuple[str, ...] = ()  # The names of its issuers, if it had several.
-    unlisted: dict[str, bool] | None = (
-        None  # Until `list_earlier`: its members and keys, and whether they are staff.
-    )
+    unlisted: list[str] | None = None  # Until `list_earlier`: the people who were known without the broker.
+    admitting: dict[str, str] = {}  # By tenant: the holder of the names that only its conversations have.
     spellings: dict[str, list[str]] = {}  # By folded address, if one of them has capitals.
-    shared: dict[str, str] = {}  # By folded name: the name of the issuer that has it, `ANY` or `STAFF`.
+    shared: dict[str, str] = {}  # By folded name: the name of the issuer that has it, or `UNDECIDED`.
+    claimed: dict[str, list[str]] = {}  # By issuer's name: its `earlier_people`.
 
-    def settle(self, trusted: Sequence[Trusted], page: Page, owner: str, now: float) -> None:
+    def settle(
+        self, trusted: Sequence[Trusted], page: Page, earlier: Callable[[], Evidence], now: float
+    ) -> None:
         """Name the issuers of a gateway that starts. Raises `UsageError`."""
         before, is_upgrade = dict(self.issuers), not self.began_at and page.is_earlier
         self.began_at = self.began_at or now
@@ -81,12 +76,19 @@ class Names(msgspec.Struct):
         } | in_use
         self.sharing = tuple(renamed.get(name, name) for name in self.sharing)
         self.shared = {person: renamed.get(name, name) for person, name in self.shared.items()}
+        self.admitting = {tenant: renamed.get(name, name) for tenant, name in self.admitting.items()}
+        self.claimed = {}
+        for one in trusted:
+            self.claimed.setdefault(in_use[one.url], []).extend(one.earlier_people)
         if is_upgrade:
-            roles = [(owner, Role.ADMIN), *((key.person, key.role) for key in page.keys.values())]
-            roles += (member for project in page.all() for member in project.members.items())
-            staff = {folded(person) for person, role in roles if role is not Role.USER}
-            self.unlisted = {person: folded(person) in staff for person, _ in roles}
-            self.sharing = tuple(self.issuers[one.url] for one in trusted) if len(trusted) > 1 else ()
+            evidence, named = earlier(), {one: in_use[one.url] for one in trusted}
+            self.unlisted = sorted({one.person for one in evidence.admissions})
+            if len(trusted) > 1:
+                self.sharing = tuple(in_use.values())
+                self.shared, self.admitting = (
+                    holders(named, evidence),
+                    holders_of_others(named, evidence, page),
+                )
 
     def _unused_name(self, url: str) -> str:
         host = re.sub(r"[^a-z0-9.-]+", "-", (urlsplit(url).hostname or url).lower())
@@ -94,41 +96,57 @@ class Names(msgspec.Struct):
         is_taken = name in RESERVED or name in self.issuers.values()
         return f"{name}-{hashlib.sha256(url.encode()).hexdigest()[:HASH_CHARS]}" if is_taken else name
 
-    def list_earlier(self, with_conversations: Iterable[str]) -> None:
-        """Complete the names of an earlier home, by those who began a conversation before `began_at`."""
+    def list_earlier(self, with_conversations: Iterable[tuple[str, str]]) -> None:
+        """Complete the names of an earlier home, by the tenants and people of conversations from before `began_at`."""
         if self.unlisted is None:
             return
-        earlier, self.unlisted = dict.fromkeys(with_conversations, False) | self.unlisted, None
-        with_capitals = {folded(person) for person in earlier if folded(person) != person}
-        for person, is_staff in earlier.items():
+        earlier, known, self.unlisted = list(with_conversations), self.unlisted, None
+        people = dict.fromkeys((*(person for _, person in earlier), *known))
+        with_capitals = {folded(person) for person in people if folded(person) != person}
+        for person in people:
             if (name := folded(person)) in with_capitals:
                 self.spellings.setdefault(name, []).append(person)
-            if self.sharing and self.shared.get(name) != STAFF:
-                self.shared[name] = STAFF if is_staff else ANY
+        others: dict[str, str] = {}
+        for tenant, person in earlier if self.sharing else ():
+            holder = self.admitting.get(tenant, UNDECIDED)
+            if others.setdefault(folded(person), holder) != holder:
+                others[folded(person)] = UNDECIDED
+        self.shared = others | self.shared
 
     def spelled(self, person: str) -> str:
         """The spelling under which a person's data is stored."""
         known = self.spellings.get(folded(person))
         return folded(person) if not known else person if person in known else known[0]
 
-    def can_take(self, issuer: Trusted, subject: str, trusted: Sequence[Trusted]) -> bool:
-        """Whether the subject has the name of an earlier home that no issuer has taken, and this one may."""
-        holder = self.shared.get(folded(f"user:{subject}"))
-        if holder not in (ANY, STAFF) or self.issuers.get(issuer.url) not in self.sharing:
-            return False
-        others_have_staff = any(
-            one.has_staff and self.issuers.get(one.url) in self.sharing for one in trusted
-        )
-        return holder == ANY or issuer.has_staff or issuer.name == "" or not others_have_staff
+    def holder(self, person: str) -> str:
+        """The name of the issuer that has a plain name, or `UNDECIDED`."""
+        if (found := self.shared.get(name := folded(person))) is None:
+            return ""
+        named = {
+            issuer for issuer, all in self.claimed.items() if name in (folded(f"user:{one}") for one in all)
+        }
+        if not named and found == UNDECIDED:
+            named = {
+                issuer
+                for issuer, patterns in self.claimed.items()
+                if any(fnmatchcase(name, folded(f"user:{one}")) for one in patterns)
+            }
+        return found if not named else named.pop() if len(named) == 1 else UNDECIDED
 
-    def take(self, issuer: Trusted, subject: str) -> None:
-        self.shared[folded(f"user:{subject}")] = self.issuers[issuer.url]
+    def undecided(self) -> str:
+        """Says which earlier names no issuer has; "" if there are none. `CURE` is the hint."""
+        found = sorted(person for person in self.shared if self.holder(person) == UNDECIDED)
+        more = f" and {len(found) - SHOWN_MAX:,} more" if len(found) > SHOWN_MAX else ""
+        shown = ", ".join(found[:SHOWN_MAX])
+        return (
+            shown
+            and f"an earlier version did not record the issuer of {shown}{more}, so no token has their roles and chats"
+        )
 
     def person(self, url: str, subject: str) -> str:
         """The name of an issuer's subject."""
         issuer, plain = self.issuers[url], person_of_issuer("", subject)
-        holder = self.shared.get(folded(plain), "")
-        return self.spelled(plain if holder == issuer else f"user:{issuer}/{subject}")
+        return self.spelled(plain if self.holder(plain) == issuer else f"user:{issuer}/{subject}")
 
     def forget(self, person: str) -> None:
         self.spellings.pop(folded(person), None)

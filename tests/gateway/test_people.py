@@ -19,6 +19,7 @@ from aip.actors.runs.people import roles_of
 from aip.agent.context import Principal
 from aip.errors import Denied, UsageError
 from aip.gateway.app import application
+from aip.governance.audit import log_path
 from aip.messaging.messages import folder
 from aip.orchestration.platform_ledger import (
     Hold,
@@ -30,6 +31,7 @@ from aip.orchestration.platform_ledger import (
 )
 from aip.principals import is_same
 from aip.projects import DEFAULT, Project, ProjectStore, Role
+from aip.projects.names import names_file
 from aip.projects.project import check_member, mint
 from aip.runtime.guard.approvers import approving_role, check_not_excluded
 from aip.settings import Home
@@ -41,7 +43,7 @@ CUSTOMERS = {"issuer": "https://shop.example", "role": "user"}
 
 
 class Gateway:
-    def __init__(self, home: Home, *issuers: dict[str, str], chatted: tuple[str, ...] = ()) -> None:
+    def __init__(self, home: Home, *issuers: dict[str, Any], chatted: tuple[str, ...] = ()) -> None:
         """`chatted`: the people of whom the broker has conversations."""
         keys = home.root / "keys.json"
         keys.write_text(
@@ -119,17 +121,53 @@ async def test_one_issuer_keeps_the_plain_names_when_it_moves_and_may_share_them
 async def test_the_people_of_an_earlier_home_keep_their_names_and_no_other_issuer_gets_them(
     home: Home,
 ) -> None:
-    grant(home, {"user:1": Role.ADMIN, "user:2": Role.OPERATOR}, is_earlier=True)
-    gateway = Gateway(home, STAFF, PARTNERS, CUSTOMERS, chatted=("user:1", "user:3"))
-    assert await gateway.of(CUSTOMERS, "1") == "user:shop.example/1 user"
-    assert await gateway.of(STAFF, "1") == "user:1 admin"
-    assert await gateway.of(PARTNERS, "2") == "user:2 operator"
-    assert await gateway.of(CUSTOMERS, "3") == "user:3 user"
-    assert await gateway.of(CUSTOMERS, "4") == "user:shop.example/4 user"
+    grant(home, {"user:1": Role.ADMIN, "user:2": Role.USER}, is_earlier=True)
+    gateway = Gateway(home, CUSTOMERS, STAFF, chatted=("user:1", "user:2", "user:3"))
+    for subject in "124":
+        assert await gateway.of(CUSTOMERS, subject) == f"user:shop.example/{subject} user"
+    assert await gateway.of(STAFF, "3") == "user:/3 is not a member of any project"
     gateway = Gateway(home, {**CUSTOMERS, "name": "customers"}, PARTNERS, STAFF)
-    assert await gateway.of(CUSTOMERS, "3") == "user:3 user"
-    for issuer, subject, name in ((PARTNERS, "1", "id.example/1"), (STAFF, "2", "/2"), (STAFF, "3", "/3")):
-        assert await gateway.of(issuer, subject) == f"user:{name} is not a member of any project"
+    assert await gateway.of(PARTNERS, "1") == "user:id.example/1 is not a member of any project"
+    for issuer, subject, role in ((STAFF, "1", "admin"), (STAFF, "2", "user"), (CUSTOMERS, "3", "user")):
+        assert await gateway.of(issuer, subject) == f"user:{subject} {role}"
+    assert not names_file(home).current().undecided()
+
+
+@pytest.mark.parametrize(("first", "customer"), [(0, "user:8"), (500, "user:shop.example/8")])
+async def test_the_audit_log_tells_of_staff_whose_keys_are_gone(
+    home: Home, first: int, customer: str
+) -> None:
+    grant(home, {}, is_earlier=True)
+    entry = {"index": first, "kind": "credential.issued", "subject": "user:7", "detail": {"role": "operator"}}
+    home.audit.mkdir(exist_ok=True)
+    log_path(home.audit).write_text(json.dumps(entry) + "\n")
+    gateway = Gateway(home, STAFF, CUSTOMERS, chatted=("user:7", "user:8"))
+    assert await gateway.of(CUSTOMERS, "7") == "user:shop.example/7 user"
+    assert await gateway.of(CUSTOMERS, "8") == f"{customer} user"
+    assert (await gateway.of(STAFF, "7")).startswith("user:7 ")
+
+
+async def test_an_earlier_name_that_two_issuers_may_have_waits_for_the_owners_word(home: Home) -> None:
+    grant(home, {"user:1": Role.ADMIN, "user:2": Role.VIEWER}, is_earlier=True)
+    gateway = Gateway(home, STAFF, PARTNERS)
+    for issuer in (PARTNERS, STAFF):
+        assert "not a member" in await gateway.of(issuer, "1")
+    assert "user:1, user:2" in names_file(home).current().undecided()
+    gateway = Gateway(home, {**STAFF, "earlier_people": ["*"]}, {**PARTNERS, "earlier_people": ["2"]})
+    assert [await gateway.of(STAFF, "1"), await gateway.of(PARTNERS, "2")] == [
+        "user:1 admin",
+        "user:2 viewer",
+    ]
+    assert "not a member" in await gateway.of(STAFF, "2")
+    assert not names_file(home).current().undecided()
+
+
+async def test_a_key_of_single_sign_on_tells_its_issuer(home: Home) -> None:
+    grant(home, {"user:1": Role.ADMIN}, is_earlier=True)
+    key(home, "user:1", Role.ADMIN, code="digest")
+    gateway = Gateway(home, STAFF, {**PARTNERS, "console": {"client_id": "aip"}})
+    assert "not a member" in await gateway.of(STAFF, "1")
+    assert await gateway.of(PARTNERS, "1") == "user:1 admin"
 
 
 async def test_an_issuer_that_is_added_after_the_upgrade_gets_no_earlier_name(home: Home) -> None:
@@ -216,3 +254,10 @@ def test_what_an_address_with_capitals_has_spent_before_the_upgrade_counts() -> 
         Hold("new", account, {"tokens": count}, pseudonym(ada), former_pseudonym(ada)) for count in (4, 5)
     )
     assert [ledger.refusal(one, 0) is None for one in holds] == [True, False]
+
+
+async def test_a_customer_who_has_signed_on_keeps_an_earlier_name(home: Home) -> None:
+    grant(home, {}, is_earlier=True)
+    key(home, "user:5", code="digest")
+    gateway = Gateway(home, *({**one, "console": {"client_id": "aip"}} for one in (STAFF, CUSTOMERS)))
+    assert await gateway.of(CUSTOMERS, "5") == "user:5 user"
