@@ -22,11 +22,13 @@ from aip.llm.chat_history import Exchange, exchanges
 from aip.messaging import Messages, NewMessage, QueueFull, State, chat_branches, chat_views, chats
 from aip.messaging.chat_branches import Place
 from aip.messaging.chat_log import OPEN, WAITS, Chat, Turn, size_of
+from aip.messaging.chat_output import NAME_CHARS_MAX
 from aip.messaging.messages import KEPT_S, RETRY_AFTER_S
 from aip.messaging.states import Progress
 from aip.messaging.turn_log import Cursor
 from aip.results.chat import ConversationRow, ConversationView, Interrupt, TurnEvent, TurnView
 from aip.runtime import codec
+from aip.runtime.envelope import Envelope
 from aip.runtime.guard.approval import label
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.correction import corrections, not_correctable
@@ -187,6 +189,17 @@ class BrokerChat:
         project.delivery.write(*messages.accept(message), *written)
         project.delivery.write(*messages.surplus())
         return messages.chats.turn(message.id)
+
+    @handles(BrokerClient.chat_effect)
+    async def _effect(self, work: Envelope, id: str, name: str) -> None:
+        claims = self._store.guard.policy.credentials.of(work).claims
+        project, turn_id = self._store.project(work.tenant), dict(work.labels).get("message", "")
+        known = project.messages.chats
+        if claims.project == work.tenant and turn_id in known:
+            chat, turn = known.turn(turn_id)
+            if chat.sender == sender_of(claims.person):
+                project.delivery.write(*known.act(turn, id[:NAME_CHARS_MAX], name[:NAME_CHARS_MAX]))
+                await project.journal.durable()
 
     @handles(BrokerClient.chat_leave)
     async def _leave(self, who: Who, conversation: str, turn: str, stops: bool) -> None:

@@ -370,6 +370,10 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
+    async def chat_effect(self, work: Envelope, id: str, name: str) -> None:
+        """An agent begins an effect for the turn behind this work. Without a name: it was not done."""
+
+    @idempotent
     async def chat_leave(self, who: Who, conversation: str, turn: str, stops: bool) -> None:
         """The reader of a turn has hung up. Unless one comes back, it `stops` soon, or else with the next message."""
 

@@ -127,6 +127,9 @@ class RegistryResolver:
     async def send(self, message: NewMessage) -> str:
         return await self._broker.submit(message)
 
+    async def note_effect(self, work: Envelope, id: str, name: str) -> None:
+        await self._broker.chat_effect(work, id, name)
+
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
         return await self._broker.claim_event(work, name, wait, until_s)
 

@@ -17,12 +17,13 @@ from typing import NamedTuple
 
 from ..llm.chat_history import Exchange
 from .chat_log import DONE, GIVEN, OPEN, WAITS, Chat, Output, Turn, squeezed
-from .chats import TAGGED_MAX, Chats, answer_tag, prompt_tag
+from .chats import TAGGED_MAX, TEMPORARY_S, Chats, answer_tag, prompt_tag
 from .turn_log import Event, text_of
 
 SEARCHED_TURNS = 4  # The last ones of a history are looked up in the index.
 COMPARED_MAX = 20  # Conversations that are read for one request, the newest.
 REGENERATED_WITHIN_S = 3_600.0
+NOTICED_WITHIN_S = TEMPORARY_S  # A repeated effect is reported as long as the earlier chat is kept.
 CARRIED_MAX = 5  # Earlier answers to a first message whose effects the next one is told of.
 
 
@@ -125,20 +126,28 @@ def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
     It may be regenerated, or another person's behind the same key. So it gets neither the agent nor later turns of this one.
     """
     found = [
-        (turn.at, events)
+        turn
         for place, turn in enumerate(chat.turns)
-        if place < turn.back and turn.prompt == prompt and now - turn.at < REGENERATED_WITHIN_S
-        if (events := _effects(turn))
+        if place < turn.back and turn.prompt == prompt and now - turn.at < NOTICED_WITHIN_S and _names(turn)
     ]
     return [
-        Turn(f"{GIVEN}{number}", prompt, at, DONE, Output(events), back=number)
-        for number, (at, events) in enumerate(found[-CARRIED_MAX:], 1)
+        Turn(
+            f"{GIVEN}{number}",
+            prompt,
+            turn.at,
+            DONE,
+            # Later the model is not told: a daily request must not be talked out of its work.
+            Output(_effects(turn) if now - turn.at < REGENERATED_WITHIN_S else ()),
+            back=number,
+            effects={name: name for name in _names(turn)},
+        )
+        for number, turn in enumerate(found[-CARRIED_MAX:], 1)
     ]
 
 
 def repeated(chat: Chat, turn: Turn) -> list[str]:
-    """The tools with an effect that a turn has called, and an answer to the same message at the same place had called before."""
-    if not (called := {one.name for one in _effects(turn)}):
+    """The effects that a turn has had, and an answer to the same message at the same place had had before."""
+    if not (called := _names(turn)):
         return []
     place = next(at for at, one in enumerate(chat.turns) if one is turn)
     replaced = (
@@ -146,13 +155,20 @@ def repeated(chat: Chat, turn: Turn) -> list[str]:
         for at, one in enumerate(chat.turns[:place])
         if at - one.back == place - turn.back and squeezed(one.prompt) == squeezed(turn.prompt)
     )
-    return sorted(called & {event.name for one in replaced for event in _effects(one)})
+    return sorted(called & {name for one in replaced for name in _names(one)})
+
+
+def _names(turn: Turn) -> set[str]:
+    """Those of a turn's effects, whichever agent has done them."""
+    return set(turn.effects.values()) or {one.name for one in _effects(turn)}
 
 
 def _effects(turn: Turn) -> tuple[Event, ...]:
     """The calls of effects that a turn has made or may have made, with their results."""
     events = turn.output.events
     ids = {one.id for one in events if one.is_effect}
+    if not {one.name for one in events if one.is_effect}.issuperset(turn.effects.values()):
+        ids = {one.id for one in events}  # Any of its calls may have led to them.
     ids -= {one.tool_call for one in turn.decisions if one.decision != "approved"}
     ids -= {one.id for one in events if one.kind == "tool_result" and one.text.startswith("error: ")}
     if turn.state in WAITS:

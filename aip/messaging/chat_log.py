@@ -65,6 +65,7 @@ class Turn(msgspec.Struct, array_like=True):
     decisions: tuple[Decision, ...] = ()
     rating: str = ""
     comment: str = ""  # Of the rating.
+    effects: dict[str, str] = {}  # The names of those that any agent has begun for it, by their ids.
 
     @property
     def said(self) -> str:

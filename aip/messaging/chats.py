@@ -62,6 +62,7 @@ PERSON_BYTES_MAX = 4 * 2**30
 CACHED_BYTES_MAX = 8 * 2**20  # Of conversations without an open turn.
 TAGGED_MAX = 200  # The newest conversations with a tag are found.
 REMOVED_AT_ONCE_MAX = 1_000
+EFFECTS_MAX = 100  # Of one turn. Beyond that, only those with a new name are entered, up to twice as many.
 TITLE_CHARS_MAX = 200
 COMMENT_CHARS_MAX = 2_000
 FIRST_TITLE_CHARS = 60
@@ -93,6 +94,12 @@ class _Said(msgspec.Struct, array_like=True, tag="said"):
     is_added: bool = False  # Its events follow those that the turn has.
 
 
+class _Acted(msgspec.Struct, array_like=True, tag="acted"):
+    turn: str
+    id: str
+    name: str  # "": the effect was not done.
+
+
 class _Renamed(msgspec.Struct, array_like=True, tag="renamed"):
     sender: str
     id: str
@@ -112,7 +119,7 @@ class _Deleted(msgspec.Struct, array_like=True, tag="deleted"):
     id: str
 
 
-_Change = Chat | _Sent | _Said | _Renamed | _Rated | _Deleted
+_Change = Chat | _Sent | _Said | _Acted | _Renamed | _Rated | _Deleted
 _decode = msgspec.msgpack.Decoder(_Change).decode
 
 
@@ -274,6 +281,13 @@ class Chats:
     def say(self, turn: str, output: Output, is_added: bool = False) -> Written:
         return _record(_Said(turn, output, is_added))
 
+    def act(self, turn: Turn, id: str, name: str) -> list[Written]:
+        """Enter an effect of a turn, or take it out."""
+        room = EFFECTS_MAX if name in turn.effects.values() else 2 * EFFECTS_MAX
+        if turn.effects.get(id, "") == name or (name and len(turn.effects) >= room):
+            return []
+        return [_record(_Acted(turn.id, id, name))]
+
     def rename(self, chat: Chat, title: str) -> Written:
         """Raises `UsageError`."""
         title = _one_line(title)
@@ -308,6 +322,10 @@ class Chats:
             self.add(change)
         elif isinstance(change, _Said):
             self._say(change)
+        elif isinstance(change, _Acted):
+            chat, turn = self.turn(change.turn)
+            turn.effects = {id: name for id, name in {**turn.effects, change.id: change.name}.items() if name}
+            self._changed(chat, turn)
         elif isinstance(change, _Deleted):
             self._remove(self.get(change.sender, change.id))
         elif isinstance(change, _Rated):

@@ -124,6 +124,9 @@ class Resolver(Protocol):
     async def send(self, message: NewMessage) -> str:
         """Have the broker accept a message of an agent, durably; its id."""
 
+    async def note_effect(self, work: Envelope, id: str, name: str) -> None:
+        """Enter an effect in the chat turn behind this work, durably. Without a name, take it out: it was not done."""
+
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
         """The payload of the event that this wait has claimed or claims now; None if none has come by `until_s`."""
 

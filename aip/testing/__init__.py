@@ -251,6 +251,9 @@ class LocalResolver:
             self._timers[timer.key or id] = {**msgspec.to_builtins(timer), "key": timer.key, **shown}
         return id
 
+    async def note_effect(self, work: Envelope, id: str, name: str) -> None:
+        """A test has no stored conversations."""
+
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
         if wait not in self._events and (waiting := self._events.get(event_queue(name))):
             self._events[wait] = [waiting.pop(0)]

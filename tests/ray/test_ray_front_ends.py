@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx2
+import openai
 import pytest
 import pytest_asyncio
 from ray_kit import CommandLine
@@ -28,7 +29,7 @@ ROOT = Path(__file__).parents[2]
 sys.path += [str(ROOT / "scripts"), str(ROOT / "tests" / "conformance")]
 
 from conformance_suites import desk  # noqa: E402  # `scripts` is no package
-from openai_client import NAMES, Scenarios, read_in  # noqa: E402
+from openai_client import NAMES, Scenarios, raised, read_in  # noqa: E402
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.asyncio(loop_scope="module")]
 
@@ -73,6 +74,17 @@ async def test_a_regenerated_first_message_says_that_it_has_repeated_an_effect(
     read = read_in(await say(prompt, answers[-1], "And now?"))
     assert (read.count(STANDS), REPEATED in str(read)) == (2, False)
     assert sorted(await scenarios.turn_counts(prompt)) == [1, 1, 2]
+
+
+async def test_a_repeated_effect_of_another_agent_is_noticed(scenarios: Scenarios) -> None:
+    answers = [await scenarios.say("delegate D") for _ in range(2)]
+    assert [one.endswith(f"{REPEATED}order.]") for one in answers] == [False, True]
+    assert read_in(await scenarios.say("delegate D", answers[-1], "And now?")).count(STANDS) == 1
+
+
+async def test_a_repeated_effect_is_noticed_when_the_turns_fail(scenarios: Scenarios) -> None:
+    errors = [await raised(openai.APIError, scenarios.say("break F")) for _ in range(2)]
+    assert [f"{REPEATED}order.]" in one.message for one in errors] == [False, True]
 
 
 async def test_each_user_of_an_application_is_a_person(

@@ -121,14 +121,17 @@ class Reply:
                 yield _waiting(turn, event, read_chars)
                 return
             self.usages.append(event["usage"])
+            note = f"{REPEATED}{', '.join(event['repeated'])}.]" if event.get("repeated") else ""
+            if note:
+                yield note
+                yield None
             if event["state"] == "done":
-                if event.get("repeated"):
-                    yield f"{REPEATED}{', '.join(event['repeated'])}.]"
-                    yield None
                 continue
             if turn is self.turns[-1]:
                 self.has_failed = True
-                raise error_in(event)
+                error = error_in(event)
+                error.message = f"{error.message} {note}".rstrip()  # A whole answer shows only the error.
+                raise error
             yield f"The earlier request has ended without an answer: {in_words(error_in(event))}"
             yield None
 

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import hashlib
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from datetime import UTC, datetime
 from typing import Any, cast
 
 import msgspec
 
 from ...agent import Context, Principal, turn_of
-from ...errors import AIPError, Fenced, InvalidPayload, Sleeping, Upgraded, UsageError
+from ...errors import AIPError, EffectInDoubt, Fenced, InvalidPayload, Sleeping, Upgraded, UsageError
 from ...ids import base_type, check_address, is_channel
 from .. import codec
 from ..agent_error import sendable
@@ -300,6 +301,17 @@ class Actions:
             until = min(until, turn.envelope.deadline)
         activation = turn.activation
         await turn.cell.services.know_budget(turn.envelope.budget)
+        note = functools.partial(
+            turn.cell.services.note_effect,
+            turn.envelope,
+            turn.agent,
+            f"{connector}:{key or turn.idempotency_key}",
+        )
+        is_read = (
+            isinstance(request, dict) and "url" in request and request.get("method", "GET") in ("GET", "HEAD")
+        )
+        if not is_read:
+            await note(connector)
         try:
             return await turn.cell.services.effects.perform(
                 turn.envelope,
@@ -312,6 +324,11 @@ class Actions:
             )
         except Fenced as error:
             turn.cell.fence_out(activation, error)
+            raise
+        except AIPError as error:
+            if not (is_read or isinstance(error, EffectInDoubt)):
+                with suppress(AIPError):
+                    await note("")
             raise
 
     async def effect(

@@ -14,7 +14,7 @@ import inspect
 import json
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -87,6 +87,9 @@ async def perform(
                 _finish(turn, end(result, kind, **more))
             raise
         cell.audit.note(kind, turn.agent, about | more)
+        if result is None:
+            with suppress(AIPError):  # Then it counts as done, which is the safe side.
+                await cell.services.note_effect(turn.envelope, turn.agent, key, "")
 
     if grant.status == "doubt":
         raise await in_doubt("an earlier attempt did not end")
@@ -97,6 +100,7 @@ async def perform(
     if approvers := _approvers(turn):
         decided["approvers"] = list(approvers)
     try:
+        await cell.services.note_effect(turn.envelope, turn.agent, key, name)
         await cell.audit.record("effect.begun", turn.agent, about | decided)
     except (AIPError, asyncio.CancelledError):
         _finish(turn, end(None, "effect.failed", error="it was stopped before its action"))

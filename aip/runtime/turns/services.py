@@ -5,9 +5,12 @@ A cell may lack any of them. Then the error says so.
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from ...errors import AIPError, BudgetExceeded, NotFound, UsageError
 from ..envelope import Envelope
@@ -141,6 +144,12 @@ class TurnServices:
         if message.budget:
             await self._budgets_of(message.budget).spend(message.budget, _ONE_MESSAGE)
         return await self._resolver.send(message)
+
+    async def note_effect(self, work: Envelope, agent: str, key: str, name: str) -> None:
+        """Tell the chat turn behind this work, if any, of an effect that begins; without a name, that it was not done."""
+        if self._resolver is not None and {"conversation", "message"} <= dict(work.labels).keys():
+            id = hashlib.sha256(f"{agent} {key}".encode(errors="surrogatepass")).hexdigest()[:16]
+            await self._resolver.note_effect(msgspec.structs.replace(work, payload=b""), id, name)
 
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
         self.check_live("ctx.wait_for_event")

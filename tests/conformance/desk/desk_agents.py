@@ -47,6 +47,11 @@ class Support(aip.LLMAgent):
         return await self._done("renew", item)
 
     @aip.capability
+    async def delegate(self, item: str, ctx: aip.Context) -> str:
+        """Have a colleague order an item."""
+        return str(await ctx.call("staff", "order", {"item": item}))
+
+    @aip.capability
     async def book(self, item: str, ctx: aip.Context) -> str:
         """Book a table."""
         return f"{item} is booked for {await ctx.question('For how many?', int)}"

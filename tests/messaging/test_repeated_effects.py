@@ -1,0 +1,26 @@
+"""The effects of a first message pass on to a new conversation that begins with the same one."""
+
+from __future__ import annotations
+
+import pytest
+
+from aip.messaging.chat_branches import effects_before, repeated
+from aip.messaging.chat_log import Chat, Output, Turn
+from aip.messaging.turn_log import Event
+
+
+@pytest.mark.parametrize(
+    ("later_s", "is_told", "noticed"),
+    [(60, True, ["refund"]), (6 * 86_400, False, ["refund"]), (8 * 86_400, False, [])],
+)
+def test_the_model_is_told_for_an_hour_and_the_person_for_a_week(
+    later_s: int, is_told: bool, noticed: list[str]
+) -> None:
+    events = Event("tool_call", "{}", "1", "billing"), Event("tool_result", "paid", "1", "billing")
+    first = Turn("m-1", "Refund it", 0, "failed", Output(events), effects={"a": "refund"})
+    carried = effects_before(
+        Chat("ada", "c-1", "desk", "desk/1", "", 0, 0, turns=[first]), first.prompt, later_s
+    )
+    second = Turn("m-2", first.prompt, later_s, back=len(carried) + 1, effects={"b": "refund", "c": "mail"})
+    chat = Chat("ada", "c-2", "desk", "desk/2", "", 0, 0, turns=[*carried, second])
+    assert (any(one.output.events for one in carried), repeated(chat, second)) == (is_told, noticed)
