@@ -286,6 +286,9 @@ def test_messages_that_were_accepted(folder: Path) -> None:
         assert [states.pop(id) for id in ("m-6", "m-7", "m-8")] == ["held", "accepted", "scheduled"]
         assert [grant.by for grant in held.get("m-7")[1].approved] == ["user:ada", "role:editor"]
         assert held.next_due() == (87_422.0, "m-8")
+    if states.pop("m-11", None):
+        assert held.claims == {("queue/aip.event.paid", "w1"): "m-11"}
+        assert held.chats.get("client/eve", "c-1").turns[1].effects == {"e-1": "refund"}
     if states.pop("m-10", None):
         clean_up = held.clean_up_of("m-10")
         assert clean_up is not None
@@ -304,7 +307,7 @@ def test_messages_that_were_accepted(folder: Path) -> None:
     (line,) = held.lines()
     following = held.head(line)
     assert following is not None
-    assert (following[0].id, following[1].failures) == ("m-2", 1)
+    assert (following[0].id, following[1].failures + following[1].stalls) == ("m-2", 1)
     if folder.name != "broker-1":
         assert [one.url for one in held.webhooks.of("m-5")] == ["https://hooks.example.com/aip"]
         assert [one.to for one in held.topics.of("topic/news")] == ["queue/orders"]

@@ -360,12 +360,16 @@ def letters(journal: Journal) -> None:
     keep(*held.accept(Message("m-9", "client/eve", to, "ask_stream", b"\x80", 1_023.0)))
     keep(*held.chats.send(chat, to, Turn("m-9", "A story", 1_023.0)))
     keep(held.chats.say("m-9", Output((Event("text", "Once"),), {"tokens": 3})))
+    keep(*held.chats.act(held.chats.turn("m-9")[1], "e-1", "refund"))
     keep(*held.cancel("m-9", 1_024.0))
     keep(held.chats.rename(chat, "Stories"))
     held.may_be_durable = lambda _: True
     keep(*held.accept(Message("m-10", "client/eve", to, "book", b"\x80", 1_025.0)))
     keep(held.begin("m-10", 1_026.0))
     keep(*held.cancel("m-10", 1_027.0))
+    keep(*held.accept(Message("m-11", "client/eve", "queue/aip.event.paid", "", b"\x80", 1_028.0)))
+    keep(held.move("m-11", messages.State.WORKING, 1_029.0, lease="w1"))
+    keep(held.done("m-11", b"", 1_029.0))
 
 
 def strangers(journal: Journal) -> None:
