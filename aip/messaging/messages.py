@@ -84,7 +84,7 @@ KEPT_S = 7 * 86_400.0  # From acceptance until a message expires, and from its e
 RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sender.
 
 # The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers, 4 chats,
-# 5 several waits of one message, 6 conversations with branches, in pages, 7 clean-ups, 8 the effects of turns, and outside events.
+# 5 several waits of one message, 6 conversations with branches, in pages, 7 clean-ups, 8 outside events and turns' effects.
 FORM = Form((Lift(),) * 7)
 
 Written = tuple[int, bytes]
