@@ -69,15 +69,16 @@ class Vendor(ThreadingHTTPServer):
         self.ports: list[int] = []
 
     def callers(self, cluster: Platform) -> Counter[str]:
-        cells = {
-            name: psutil.Process(pid)
-            for name, pid in pids(cluster).items()
-            if name.startswith("cell-") and pid
-        }
+        cells = {}
+        for name, pid in pids(cluster).items():
+            with suppress(psutil.NoSuchProcess):  # That of an earlier run may end just now.
+                cells |= (
+                    {name: psutil.Process(pid).net_connections()} if name.startswith("cell-") and pid else {}
+                )
         return Counter(
             name
-            for name, cell in cells.items()
-            for one in cell.net_connections()
+            for name, connections in cells.items()
+            for one in connections
             if one.laddr.port in self.ports and one.raddr[1:] == (self.server_port,)
         )
 

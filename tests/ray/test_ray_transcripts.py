@@ -81,7 +81,7 @@ def test_a_service_shows_its_calls_until_their_person_is_erased(platform, home, 
         assert [one["preview"][:16] for one in found] == ["hello Yew Street"]
 
         opened(page, link, f"run={run}")
-        calls = page.locator("tbody tr")
+        calls = page.locator("tbody tr").filter(has=page.get_by_role("link"))
         sync_api.expect(calls).to_contain_text(["tess", "boss.ask"])
         assert "0 of 0" not in page.locator("main").inner_text()
         calls.first.get_by_role("link").click()
