@@ -57,7 +57,7 @@
 #    finance:                             # Exactly one of `webhook`, `slack` and `smtp`.
 #      slack:                             # An incoming webhook of Slack.
 #        url: "secret:SLACK_URL"          # The secret with its URL.
-#      events: ["approval", "doubt", "budget", "failed"]  # Any of kill, approval, doubt, budget, failed, stalled, rollback.
+#      events: ["approval", "doubt", "budget", "failed"]  # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
@@ -72,7 +72,7 @@
 #        sender: "aip@example.com"        # The sender's address.
 #        to: ["night@example.com"]        # The recipients' addresses.
 #        timeout_s: 20                    # The time limit of one attempt. [more than 0, at most 60]
-#      events: ["kill"]                   # Any of kill, approval, doubt, budget, failed, stalled, rollback.
+#      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]
@@ -82,7 +82,7 @@
 #        url: "https://pager.example/hooks/aip"  # The webhook's URL.
 #        secret: "secret:PAGER_HOOK"      # What it is signed with: whsec_… in base64, or any text of 24 bytes and more.
 #        timeout_s: 10                    # The time limit of one attempt. [more than 0, at most 60]
-#      events: ["kill"]                   # Any of kill, approval, doubt, budget, failed, stalled, rollback.
+#      events: ["kill"]                   # Any of kill, approval, question, login, doubt, budget, failed, stalled, rollback.
 #      project: default                   # The project whose work it hears of.
 #      arguments: true                    # Whether it gets unlabelled arguments.
 #      per_minute: 10                     # More waiting work becomes a summary. [1 to 1000]

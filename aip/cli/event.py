@@ -29,9 +29,10 @@ from .framework.session import Session
 def event(
     session: Session, name: str, data: str | None, inputs: tuple[tuple[str, str], ...], key: str
 ) -> None:
-    """Deliver an event to work that waits for it in ctx.wait_for_event, and print the event's id.
+    """Deliver an event to work that waits for it.
 
-    One wait gets it, also one that begins within the next seven days. `aip approve --kind event` lists the open waits.
+    One wait in ctx.wait_for_event gets it, also one that begins within the next seven days. The event's id is printed.
+    `aip approve --kind event` lists the open waits.
     """
     if data is not None and inputs:
         raise UsageError("--data and -i exclude each other", hint="leave out --data or -i")

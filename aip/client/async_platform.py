@@ -174,6 +174,7 @@ class AsyncPlatform:
     agent = _awaited(PlatformAPI.agent)
     card = _awaited(PlatformAPI.card)
     send = _awaited(PlatformAPI.send)
+    send_event = _awaited(PlatformAPI.send_event)
     send_all = _awaited(PlatformAPI.send_all)
     messages = _awaited(PlatformAPI.messages)
     message = _awaited(PlatformAPI.message)

@@ -60,6 +60,7 @@ STATUS = {
     "journal.disk_full": 503,
     "agent.failed": 502,
     "input": 409,
+    "event.timeout": 504,
     "work.sleeping": 409,
     "effect.in_doubt": 409,
     "state.corrupt": 500,

@@ -356,6 +356,10 @@ class Double:
         self.acts.append(("stream", target, capability, arguments, timeout_s))
         yield from self.answer
 
+    def send_event(self, name: str, data: Any = None, *, idempotency_key: str = "") -> str:
+        self.acts.append(("send_event", name, data, idempotency_key))
+        return "m-1"
+
     def send(
         self,
         target: str,

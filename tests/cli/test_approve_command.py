@@ -151,3 +151,23 @@ def test_the_question_of_a_message_takes_an_answer(typed: Type, platform: Double
     assert typed("approve m-1/q1").exit_code == 2
     assert typed("approve m-1/q1 --answer 12").exit_code == 0
     assert decided(platform) == [("decide_approval", "m-1/q1", True, "", 12)]
+
+
+@pytest.mark.parametrize(
+    ("words", "data"),
+    [
+        ("", None),
+        ("--data [1]", [1]),
+        ("-i by=Ada", {"by": "Ada"}),
+        ("--data {", ...),
+        ("--data 1 -i a=b", ...),
+    ],
+)
+def test_an_event_is_delivered_with_its_data_or_not_at_all(
+    words: str, data: Any, typed: Type, platform: Double
+) -> None:
+    result = typed(f"event paid:A17 --key k {words}")
+    sent = [one for one in platform.acts if one[0] == "send_event"]
+    assert (result.exit_code, sent) == (
+        (2, []) if data is ... else (0, [("send_event", "paid:A17", data, "k")])
+    )

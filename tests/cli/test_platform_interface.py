@@ -25,6 +25,7 @@ SHARED = {
     "stream",
     "result",
     "send",
+    "send_event",
     "submit",
     "rehearse",
     "cancel",

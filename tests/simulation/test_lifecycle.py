@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from aip.messaging import Delivery, messages
+from aip.messaging import Delivery, states
 from aip.orchestration.run_driver import RunDriver
 from aip.runtime.delivery.calls import OpenCalls
 from aip.runtime.hosting.drain import CellDrain
@@ -40,7 +40,7 @@ def test_a_seed_that_once_broke_a_promise(seed: int) -> None:
 
 
 def each_version_has_its_own_line(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(messages, "_line", lambda sender, recipient: (sender, recipient))
+    patch.setattr(states, "_line", lambda sender, recipient: (sender, recipient))
 
 
 def on_stop_is_skipped(patch: pytest.MonkeyPatch) -> None:
