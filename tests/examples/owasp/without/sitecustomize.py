@@ -69,11 +69,14 @@ def without_rule(rule: str) -> Replacement:
 def anybody_approves(original: Function) -> Function:
     """A gate that takes whoever answers for the one it waits for."""
 
-    def decide(machine: Any, act: Any, now_s: float) -> Any:
+    def decide(machine: Any, acts: Any, now_s: float) -> Any:
         from msgspec.structs import replace
 
-        gate = machine.run.tasks[act.task].spec.gate if hasattr(act, "decision") else None
-        return original(machine, replace(act, by=gate.approvers[0]) if gate else act, now_s)
+        def by_approver(act: Any) -> Any:
+            gate = machine.run.tasks[act.task].spec.gate if hasattr(act, "decision") else None
+            return replace(act, by=gate.approvers[0]) if gate else act
+
+        return original(machine, [*map(by_approver, acts)], now_s)
 
     return decide
 
@@ -91,7 +94,7 @@ WITHOUT: dict[str, list[tuple[str, str, Replacement]]] = {
         ("aip.orchestration.breaker", "BreakerCheck.peek", says(None)),
         ("aip.orchestration.breaker", "BreakerCheck.take", says(None)),
     ],
-    "asi09": [("aip.orchestration.run", "RunMachine.handle", anybody_approves)],
+    "asi09": [("aip.orchestration.run", "RunMachine.handle_all", anybody_approves)],
     # The fence has two readers: the guard's own check, and what policies are told.
     "asi10": [
         ("aip.governance.kill.check", "KillCheck._refused", says(None)),
