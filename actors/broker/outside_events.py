@@ -1,7 +1,7 @@
 """Gives outside events to the work that waits for them (`aip/messaging/outside_events.py`), and wakes that work.
 
 A message that waits is in the index of waits. A run with a process asks for its events by itself, and one that rests is revived.
-Nothing of that is journaled: a new broker looks at all events that are unclaimed.
+The journal has no record of that: a new broker looks at all events that are unclaimed.
 """
 
 from __future__ import annotations

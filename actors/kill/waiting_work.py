@@ -38,7 +38,7 @@ class WaitingWork:
         self._after, self._whole_at = "", 0.0
 
     async def read(self, is_due: Callable[[Waiting], bool]) -> tuple[list[Waiting], bool, str]:
-        """What waits, whether that is all, and the error of a source that could not be read."""
+        """The open waits, whether they are all, and the error of a source that could not be read."""
         if time.monotonic() >= self._whole_at:
             self._held, self._after = [], ""
         is_whole, self._held = not self._after, list(filter(is_due, self._held))

@@ -141,9 +141,8 @@ class Erasure:
                 self.erased["log_lines"] += erase_lines(home.runs, run, name)
         with self._trying("the audit log"):
             self._erase_audit(vault, reason)
-        if (
-            not self.kept and names_file(home).current().began_at
-        ):  # What is kept, such as a role, stays theirs.
+        # The name stays while a kept record, such as a role, needs it.
+        if not self.kept and names_file(home).current().began_at:
             with self._trying("their name"), names_file(home).changed() as names:
                 names.forget(person)
 
