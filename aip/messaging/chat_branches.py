@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ..llm.chat_history import Exchange
+from ..runtime.new_message import IN_BACKGROUND
 from .chat_log import DONE, GIVEN, OPEN, WAITS, Chat, Output, Turn, squeezed
 from .chats import TAGGED_MAX, TEMPORARY_S, Chats, answer_tag, prompt_tag
 from .turn_log import Event, text_of
@@ -146,7 +147,10 @@ def effects_before(chat: Chat, prompt: str, now: float) -> list[Turn]:
 
 
 def repeated(chat: Chat, turn: Turn) -> list[str]:
-    """The effects that a turn has had, and an answer to the same message at the same place had had before."""
+    """The effects that a turn has had, and an answer to the same message at the same place had had before.
+
+    Work that a turn has only started may do anything, so it matches every effect of the other turn.
+    """
     if not (called := _names(turn)):
         return []
     place = next(at for at, one in enumerate(chat.turns) if one is turn)
@@ -155,7 +159,10 @@ def repeated(chat: Chat, turn: Turn) -> list[str]:
         for at, one in enumerate(chat.turns[:place])
         if at - one.back == place - turn.back and squeezed(one.prompt) == squeezed(turn.prompt)
     )
-    return sorted(called & {name for one in replaced for name in _names(one)})
+    before = {name for one in replaced for name in _names(one)}
+    if any(name.endswith(IN_BACKGROUND) for name in called - before):
+        return sorted(before)
+    return sorted(name for name in before if name in called or name.endswith(IN_BACKGROUND))
 
 
 def _names(turn: Turn) -> set[str]:

@@ -8,6 +8,10 @@ from __future__ import annotations
 
 import msgspec
 
+IN_BACKGROUND = (
+    " in the background"  # Ends the name of work that a chat's turn has started, among its effects.
+)
+
 
 class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The time of a message, as its sender gives it. One that `cancels` is delivered nowhere."""

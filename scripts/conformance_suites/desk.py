@@ -4,6 +4,7 @@ The model goes by the last prompt, and numbers its answers, so that no two are t
 
     order X, refund X, renew X, book X   says a word, calls that tool, and tells its result
     delegate X                           likewise; another agent orders it
+    start HOW                            likewise; the tool only starts work, by `send`, `timer`, `tell` or `spawn`
     ship X                               likewise; the tool acts, and then waits for `POST /go/X`
     break X, stall X                     orders X; then the endpoint refuses, or waits for `POST /go/X`
     count X                              the words w1 to w40; after w20 it waits for `POST /go/X`
@@ -44,6 +45,7 @@ TOOLS = {
     "book": "book",
     "ship": "ship",
     "delegate": "delegate",
+    "start": "start",
     "break": "order",
     "stall": "order",
 }

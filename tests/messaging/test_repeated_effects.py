@@ -24,3 +24,21 @@ def test_the_model_is_told_for_an_hour_and_the_person_for_a_week(
     second = Turn("m-2", first.prompt, later_s, back=len(carried) + 1, effects={"b": "refund", "c": "mail"})
     chat = Chat("ada", "c-2", "desk", "desk/2", "", 0, 0, turns=[*carried, second])
     assert (any(one.output.events for one in carried), repeated(chat, second)) == (is_told, noticed)
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "noticed"),
+    [
+        (["ask in the background"], ["refund"], ["ask in the background"]),
+        (["refund"], ["ask in the background"], ["refund"]),
+        (["ask in the background", "mail"], ["ask in the background"], ["ask in the background"]),
+        (["ask in the background"], [], []),
+        (["refund"], ["mail"], []),
+    ],
+)
+def test_work_that_was_only_started_matches_any_effect(
+    before: list[str], now: list[str], noticed: list[str]
+) -> None:
+    first = Turn("m-1", "Refund it", 0, "done", effects={name: name for name in before})
+    second = Turn("m-2", "Refund it", 1, back=2, effects={name: name for name in now})
+    assert repeated(Chat("ada", "c-1", "desk", "desk/1", "", 0, 0, turns=[first, second]), second) == noticed

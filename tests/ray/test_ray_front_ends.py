@@ -82,6 +82,18 @@ async def test_a_repeated_effect_of_another_agent_is_noticed(scenarios: Scenario
     assert read_in(await scenarios.say("delegate D", answers[-1], "And now?")).count(STANDS) == 1
 
 
+@pytest.mark.parametrize(
+    ("how", "name"),
+    [("send", "order"), ("timer", "order"), ("tell", "idle"), ("spawn", "support"), ("nothing", "")],
+)
+async def test_work_that_a_turn_only_starts_counts_as_an_effect(
+    scenarios: Scenarios, how: str, name: str
+) -> None:
+    answers = [await scenarios.say(f"start {how}") for _ in range(2)]
+    note = name and f"\n\n{REPEATED}{name} in the background.]"
+    assert [one.partition(": ")[2] for one in answers] == ["begun", f"begun{note}"]
+
+
 async def test_a_repeated_effect_is_noticed_when_the_turns_fail(scenarios: Scenarios) -> None:
     errors = [await raised(openai.APIError, scenarios.say("break F")) for _ in range(2)]
     assert [f"{REPEATED}order.]" in one.message for one in errors] == [False, True]

@@ -15,7 +15,7 @@ import msgspec
 
 from ...agent import Context, Principal, turn_of
 from ...errors import AIPError, EffectInDoubt, Fenced, InvalidPayload, Sleeping, Upgraded, UsageError
-from ...ids import base_type, check_address, is_channel
+from ...ids import base_type, check_address, is_channel, plain_type
 from .. import codec
 from ..agent_error import sendable
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Progress
@@ -124,6 +124,8 @@ class Actions:
         turn = self.turn
         if not is_placed(target):
             target = await turn.find(target, capability)
+        if turn.envelope.labels:  # Before the envelope has its place in the sender's order.
+            await turn.cell.services.note_started(turn.envelope, capability)
         envelope = turn.new_envelope(Kind.TELL, target, capability, arguments, None, "")
         if turn.has_rules():
             judge_tell(turn, envelope)
@@ -171,6 +173,8 @@ class Actions:
             session=turn.session(),
             untrusted=plan_setting(cause),
         )
+        if not (new.timer and new.timer.cancels):
+            await services.note_started(cause, new.capability or "an agent")
         return await services.send(new)
 
     async def stream(
@@ -261,6 +265,7 @@ class Actions:
         activation.spawned += 1
         own_key = turn.agent.partition("/")[2]
         address = check_address(f"{name}/{key or f'{own_key}.{activation.incarnation}-{activation.spawned}'}")
+        await turn.cell.services.note_started(turn.envelope, plain_type(name))
         await self.call(address, "aip.start", {}, None, "")
         return address
 

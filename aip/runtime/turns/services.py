@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...errors import AIPError, BudgetExceeded, NotFound, UsageError
+from ..agent_error import sendable
 from ..envelope import Envelope
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims, CredentialInvalid, Credentials
-from ..new_message import NewMessage
+from ..new_message import IN_BACKGROUND, NewMessage
 from ..ports import Audit, Budgets, DataLabels, Effects, Resolver
 
 LABEL = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
     from ..spending import Charge
 
 _ONE_MESSAGE = {"messages": 1}
+STARTED_CHARS_MAX = 100  # Of the name of work that a chat's turn starts.
+NOTED_MAX = 1_000  # Such names that a cell knows the broker to have, so that a loop of tells asks once.
 
 
 class TurnServices:
@@ -44,6 +47,7 @@ class TurnServices:
         self.budgets = budgets
         self._effects = effects
         self._labels = labels
+        self._noted: dict[tuple[str, str], None] = {}
         # In a node cell: leaves an agent type to the control node.
         self.keep_at_control: Callable[[str], Awaitable[None]] | None = None
 
@@ -150,6 +154,18 @@ class TurnServices:
         if self._resolver is not None and {"conversation", "message"} <= dict(work.labels).keys():
             id = hashlib.sha256(f"{agent} {key}".encode(errors="surrogatepass")).hexdigest()[:16]
             await self._resolver.note_effect(msgspec.structs.replace(work, payload=b""), id, name)
+
+    async def note_started(self, work: Envelope, name: str) -> None:
+        """Tell the chat turn behind this work, if any, of work that may outlive it, and so counts as an effect."""
+        labels = dict(work.labels)
+        if "conversation" not in labels:
+            return
+        name = sendable(str(name)[:STARTED_CHARS_MAX]) + IN_BACKGROUND
+        if (noted := (labels.get("message", ""), name)) not in self._noted:
+            await self.note_effect(work, "", name, name)
+            self._noted[noted] = None
+            if len(self._noted) > NOTED_MAX:
+                del self._noted[next(iter(self._noted))]
 
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
         self.check_live("ctx.wait_for_event")

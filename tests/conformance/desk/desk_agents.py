@@ -52,6 +52,23 @@ class Support(aip.LLMAgent):
         return str(await ctx.call("staff", "order", {"item": item}))
 
     @aip.capability
+    async def start(self, item: str, ctx: aip.Context) -> str:
+        """Start work in this way, and do not wait for it."""
+        if item == "spawn":
+            await ctx.spawn(ctx.agent.partition("/")[0])
+        elif item == "tell":
+            await ctx.tell(ctx.agent, "idle")
+        elif item == "nothing":
+            await ctx.cancel_timer("later")
+        else:
+            await ctx.send("staff", {"item": item}, "order", after="30d" if item == "timer" else None)
+        return "begun"
+
+    @aip.capability
+    async def idle(self) -> None:
+        """Do nothing."""
+
+    @aip.capability
     async def book(self, item: str, ctx: aip.Context) -> str:
         """Book a table."""
         return f"{item} is booked for {await ctx.question('For how many?', int)}"
