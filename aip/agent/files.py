@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from ..errors import AIPError, InvalidPayload
-from ..file import File, is_link, load, opened, with_links
+from ..file import File, from_base64, is_link, load, opened, with_links
 from ..runtime import codec
 from .context import Turn
+
+BARE_BYTES_MIN = (
+    256  # Fewer bytes without a name are a key or a digest, which an approver can compare as they are.
+)
 
 
 def _linked(value: Any) -> tuple[bytes, list[File]]:
@@ -31,6 +36,38 @@ def _linked(value: Any) -> tuple[bytes, list[File]]:
 
 def files_in(value: Any) -> list[File]:
     return _linked(value)[1]
+
+
+def bytes_as_links(arguments: Any) -> tuple[Any, list[File]]:
+    """Arguments as they were sent, with a link in place of each file that came as bytes, and those files.
+
+    For recipients whose parameters are not known here. All else stays visible, also further fields beside a file's bytes.
+    """
+    files: list[File] = []
+
+    def link(file: File) -> str:
+        files.append(file)
+        return file.link
+
+    def shown(value: Any, name: str) -> Any:
+        match value:
+            case {"type": "blob" | "image" as kind, "data": str() | bytes() as data}:
+                name = str(value.get("name") or value.get("uri") or kind)
+                with suppress(InvalidPayload):  # It is no file.
+                    file = from_base64(name, data) if isinstance(data, str) else File(name, data)
+                    if value == file.model_dump():
+                        return link(file)
+                    return {
+                        key: link(file) if key == "data" else shown(one, str(key))
+                        for key, one in value.items()
+                    }
+            case bytes() if len(value) >= BARE_BYTES_MIN:
+                return link(File(name, value))
+            case list():
+                return [shown(one, name) for one in value]
+        return {key: shown(one, str(key)) for key, one in value.items()} if isinstance(value, dict) else value
+
+    return shown(arguments, "file"), files
 
 
 async def load_files(turn: Turn, value: Any) -> None:

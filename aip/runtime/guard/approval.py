@@ -187,10 +187,11 @@ def demand(
     excluded: str = "",
     mark: str = "",
     note: str = "",
+    show: Callable[[], Any] | None = None,
 ) -> str:
     """The digest under which this call is approved; "" if it needs no approval. Raises `ApprovalNeeded`.
 
-    A corrected call brings its digest as `mark`, and a `note` for the approver.
+    A corrected call brings its digest as `mark`, and a `note` for the approver. `show` gives their form of the arguments.
     """
     if approval.when and holds is not None:
         from .arguments import plain_values  # As JSON, a decimal would be a text.
@@ -207,6 +208,8 @@ def demand(
     mark = mark or call_digest(envelope, text, approval.approvers, *([excluded] if excluded else []))
     if not set(given(claimed(envelope), mark)).isdisjoint(approval.approvers):
         return mark
+    if show is not None:
+        text = json.dumps(codec.as_json(show()), ensure_ascii=False)
     if len(text) > ARGUMENTS_CHARS_MAX:
         raise InvalidPayload(
             f"{capability} needs an approval, and its arguments have {len(text)} characters: "

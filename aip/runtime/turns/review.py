@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...agent.files import files_in
+from ...agent.files import bytes_as_links, files_in
 from ...errors import AIPError, ApprovalNeeded, InvalidPayload, Refused, to_record
-from ...file import is_link
+from ...file import FILES_MAX, File, is_link, links_in
 from .. import codec
 from ..agent_error import sendable
 from ..guard import approval
@@ -59,19 +59,24 @@ class Review:
 
     async def _keep_files(self) -> None:
         """Approvers get files as links, so the broker must have them, and keep them while the call waits."""
-        if self._spec is None or not self._spec.file_parameters:
-            return
-        envelope, store = self._turn.envelope, self._turn.cell.services.files
-        arguments, work = (
-            self._spec.bind(codec.decode(envelope.payload)),
-            msgspec.structs.replace(envelope, payload=b""),
-        )
-        for file in files_in([arguments.get(name) for name in self._spec.file_parameters]):
+        work = msgspec.structs.replace(self._turn.envelope, payload=b"")
+        for file in self._files():
             with suppress(AIPError):  # The approver is then told that the file is missing.
+                store = self._turn.cell.services.files
                 if is_link(file):
                     await store.read_file(work, file.link, False)
                 else:
                     await store.store_file(work, file.name, file.data, False)
+
+    def _files(self) -> list[File]:
+        given = codec.decode(self._turn.envelope.payload)
+        if self._spec is None:
+            shown, sent = bytes_as_links(given)
+            linked = links_in(json.dumps(codec.as_json(shown)))[:FILES_MAX]
+            known = {one.sha256: one for one in sent}
+            return [known.get(one.sha256, one) for one in linked]
+        arguments = self._spec.bind(given)
+        return files_in([arguments.get(name) for name in self._spec.file_parameters])
 
     def _admit(self) -> None:
         turn, function = self._turn, self._function
@@ -105,6 +110,11 @@ class Review:
         for name in correction.changes.keys() & given.keys() & shown.keys():
             if self._validated({**given, name: shown[name]})[name] != before[name]:
                 raise InvalidPayload(f"{name} has bytes or secrets, which JSON does not show as they are")
+        for file in bytes_as_links(given)[1] if self._spec is None else ():
+            if file.sha256 in json.dumps(
+                correction.changes
+            ):  # The tool would get a link in place of the bytes.
+                raise InvalidPayload(f"an argument that has the file {file.name} cannot be changed")
         after = correction.applied(given)
         self._validated(after)
         check_schema(self._terms.schema, shown, codec.as_json(after))
@@ -130,8 +140,11 @@ class Review:
         note = f" (The correction was refused: {self._refusal})" if self._refusal else ""
         note = note or (f" (Corrected by {last.by})" if last else "")
         arguments = self._validated(codec.decode(envelope.payload))
+        show = None if self._spec else lambda: bytes_as_links(arguments)[0]
         try:
-            if used := approval.demand(needed, envelope, arguments, services.holds, excluded, mark, note):
+            if used := approval.demand(
+                needed, envelope, arguments, services.holds, excluded, mark, note, show
+            ):
                 self._used.append(used)
         except ApprovalNeeded as error:
             labels = self._turn.seen_labels(()) or services.seen_labels(envelope, ())
