@@ -9,7 +9,8 @@ has the difference between the context at its start and at its end: the place of
     got a value that cannot be recorded    stops
 
 Calls that run together see each other's changes. If one of them runs again and changes a value that a neighbour's record has set,
-the change may have been made twice, and the work stops too.
+the change may have been made twice, and the work stops too. A record names as its neighbours all calls whose own records may not
+be written yet: calls do not reach the journal in the order in which they end.
 
 Containers, data classes and the author's own objects are followed. Of any other object of a library only public data is: the
 state of a client or a connection is not the application's.
@@ -91,6 +92,7 @@ class ContextChanges:
 
     def __init__(self) -> None:
         self._open: set[Call] = set()
+        self._unwritten: set[str] = set()  # The names of calls that a crash now could make run again.
         self._number = 0  # Of the latest record.
         self._latest: dict[Place, tuple[int, Any]] = {}  # The number of the record that has set it.
         self._made: dict[Place, Any] = {}  # By the calls that have run in this attempt.
@@ -103,6 +105,7 @@ class ContextChanges:
                 theirs = self._under_way(parent or outer)
                 self._check(outer, [one for one in _differences(outer) if (id(one[1]), one[2]) not in theirs])
         memo: dict[int, Any] = {}
+        self._unwritten.add(name)
         self._open.add(call := Call(name, parent, roots, [_snapshot(one, memo) for one in roots]))
         return call
 
@@ -115,11 +118,15 @@ class ContextChanges:
     def drop(self, call: Call) -> None:
         self._open.discard(call)
 
+    def written(self, call: Call) -> None:
+        self._unwritten.discard(call.name)
+
     def end(self, call: Call) -> dict[str, Any] | None:
         """The record of a call's changes; None if it has made none."""
         self.drop(call)
         found = list(_differences(call))
         if not found:
+            self.written(call)  # No record can have a change of it.
             return None
         self._check(call, found)
         self._number += 1
@@ -130,7 +137,7 @@ class ContextChanges:
         known = _paths(call.before)
         return {
             "number": self._number,
-            "beside": sorted({one.name for one in self._open.difference(call.lineage())}),
+            "beside": sorted(self._unwritten.difference(one.name for one in call.lineage())),
             "changes": [_recorded(*one, known) for one in found],
         }
 

@@ -113,6 +113,8 @@ class RecordedCall:
         if self.failure is not None:
             raise self.failure
         if self.results:
+            if self._watched is not None and record is not None:
+                self.changes.written(self._watched)
             return self.results[0]
         assert record is not None
         more = record[1] if len(record) > 1 else {}

@@ -27,7 +27,7 @@ from vendor_kit import running
 
 import aip
 from aip.adapters import langgraph, openai_agents
-from aip.adapters.context_changes import is_authors
+from aip.adapters.context_changes import ContextChanges, is_authors
 from aip.adapters.pydantic_ai import agent_of
 from aip.errors import UsageError
 from aip.runtime.durable.recorder import StepsDiverged
@@ -315,3 +315,22 @@ def test_a_package_that_pip_has_put_into_any_folder_is_not_the_authors(
     for name in ("vendored_db", "own_shop"):
         monkeypatch.setitem(sys.modules, name, SimpleNamespace(__path__=[str(tmp_path / name)]))
     assert [is_authors("vendored_db.engine"), is_authors("own_shop")] == [False, True]
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_a_record_names_a_neighbour_that_has_ended_and_may_not_be_written(is_written: bool) -> None:
+    first, wallet = ContextChanges(), Wallet("ann")
+    reads, pays = (first.begin(name, [wallet], None) for name in ("reads", "pays"))
+    wallet.usd -= 30
+    first.end(pays)
+    if is_written:
+        first.written(pays)
+    record: Any = first.end(reads)
+    assert record["beside"] == ([] if is_written else ["pays"])
+    if not is_written:  # Only the record of `reads` has survived the crash.
+        second, wallet = ContextChanges(), Wallet("ann")
+        second.restore(record, [wallet], "tool reads")
+        pays = second.begin("pays", [wallet], None)
+        wallet.usd -= 30
+        with pytest.raises(StepsDiverged, match="may have made this change twice"):
+            second.end(pays)
