@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
@@ -27,6 +29,8 @@ from .ungoverned import ungoverned
 
 OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to another agent anyway.
 BLOCKS = "it is called synchronously on the event loop"
+# The tool, id and arguments of a call that has passed the guard before its middleware (`langgraph_tool_wrappers.py`).
+_PASSED: ContextVar[tuple[str, str | None, Any]] = ContextVar("aip_passed_call")
 
 
 # Models -----------------------------------------------------------------------------------------------------------------
@@ -150,6 +154,8 @@ def install_tools(module: ModuleType) -> None:
         if turn is None:
             return run(self, tool_input, *given, **options)
         call = ToolCall(turn, self, tool_input, options.get("tool_call_id"))
+        if call.has_passed:
+            return run(self, tool_input, *given, **options)
         if call.is_beside:
             turn.from_thread(call.admit())
             with call.ending(turn.from_thread):
@@ -161,6 +167,8 @@ def install_tools(module: ModuleType) -> None:
         if turn is None:
             return await arun(self, tool_input, *given, **options)
         call = ToolCall(turn, self, tool_input, options.get("tool_call_id"))
+        if call.has_passed:
+            return await arun(self, tool_input, *given, **options)
         if call.is_beside:
             await call.admit()
             ends: list[Any] = []
@@ -191,6 +199,7 @@ class ToolCall:
         self._arguments = {"input": str(given if shown is None else shown)}
         if shown or (shown is not None and not turn.is_older):
             self._arguments = shown
+        self.has_passed = _PASSED.get(None) == (tool.name, id, self._arguments)
         correction, self._note = turn.correction(tool.name, self._arguments)
         if correction and shown is not None:
             self.input = {**{k: v for k, v in given.items() if k not in shown}, **correction.applied(shown)}
@@ -199,6 +208,18 @@ class ToolCall:
             correction.digest if correction else "",
             doc=tool.description,
         )
+
+    @contextlib.contextmanager
+    def passed(self) -> Iterator[None]:
+        """Let the code within run the tool with `input`, without the guard: it runs as this call."""
+        shown = copy.deepcopy(
+            self._tool._filter_injected_args(self.input)
+        )  # That code may change them in place.
+        token = _PASSED.set((self._tool.name, self._id, shown))
+        try:
+            yield
+        finally:
+            _PASSED.reset(token)
 
     async def guarded(self, run: Callable[[], Awaitable[Any]]) -> Any:
         from langchain_core.messages import ToolMessage

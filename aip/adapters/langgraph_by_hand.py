@@ -1,9 +1,9 @@
 """Governs the nodes of an author that get a model's tool calls in their input, and may carry them out by themselves.
 
 The rules apply to such a call when its model answers (`TurnLimits.admit`), unless a `ToolNode` of the graph has that tool, whose
-model could read a denial. Then they apply before a node that cannot pass the call on to it, and in or before a node that reads
-calls and can reach the tool's bare function, or gets code that its own does not show. A call that another node answers
-without the guard is ungoverned.
+model could read a denial. Then they apply before a node that cannot pass the call on to it, and in or before a node or middleware
+that reads calls and has the means to carry one out: the tool's bare function, a library that acts outside, or data from which
+it writes results. A call that another node answers without the guard is ungoverned.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from .reach import REACHED_MAX, reach_of
+from .reach import REACHED_MAX, Reach, reach_of
 from .ungoverned import ungoverned
 
 if TYPE_CHECKING:
@@ -22,15 +22,17 @@ if TYPE_CHECKING:
 
 EDGE = "branch:to:"  # Begins the channel that starts a node.
 _OF_MIDDLEWARE = re.compile(r".+\.(before|after)_(model|agent)")
+_AFTER_MODEL = ".after_model"
 _OF_A_CALL = frozenset(
     {"args", "arguments", "tool_call_id"}
 )  # Code that carries out a call has one of these.
 _BARE = frozenset({"func", "coroutine", "_run", "_arun"})  # The ways into a tool that pass no hook.
+_STORES = frozenset({"put", "aput", "delete", "adelete"})  # LangGraph gives a node its store as an argument.
 
 
 def open_calls(graph: GraphRun, task: Any) -> list[dict[str, Any]]:
     """The unanswered calls in the input of an author's node, in the form of a model's answer."""
-    if graph.run.turn.is_older or not _is_authors(graph, task):
+    if graph.run.turn.is_older or not (_is_authors(graph, task) or task.name.endswith(_AFTER_MODEL)):
         return []
     calls = [one for value in _values(task.input) for one in _calls_in(value)]
     answered = _answered(_values(task.input)) if calls else set()
@@ -44,29 +46,36 @@ def open_calls(graph: GraphRun, task: Any) -> list[dict[str, Any]]:
 async def before(graph: GraphRun, task: Any, calls: list[dict[str, Any]], execution: int = 1) -> None:
     """Apply the rules to those that no `ToolNode` will get, and record that the node has them."""
     turn = graph.run.turn
-    own = bare_tools(graph, task.name) if _may_pass_on(graph, task.name) else graph.tools
-    await turn.apply_rules([one for one in calls if one["name"] in own])
-    await turn.note_handed(calls, execution)
+    is_middleware = task.name.endswith(_AFTER_MODEL)
+    may_pass_on = is_middleware or _may_pass_on(graph, task.name)
+    own = bare_tools(graph, task.name, "tool_calls") if may_pass_on else graph.tools
+    await turn.apply_rules(reached := [one for one in calls if one["name"] in own])
+    await turn.note_handed(reached if is_middleware else calls, execution)
 
 
-def bare_tools(graph: GraphRun, node: str) -> list[str]:
-    """The tools of `ToolNode`s whose calls the code of this node could carry out past the guard."""
+def bare_tools(graph: GraphRun, node: str, *words: str) -> list[str]:
+    """The tools of `ToolNode`s whose calls this node could carry out past the guard. `words` also show that it reads calls."""
     if node not in graph.nodes or not graph.tools or graph.run.turn.is_older:
         return []
-    reach = reach_of(graph.nodes[node], *graph.given.get(node, ()))
-    reads_calls = not reach.words.isdisjoint(_OF_A_CALL)
+    return within_reach(reach_of(graph.nodes[node], *graph.given.get(node, ())), graph.tools, *words)
+
+
+def within_reach(reach: Reach, tools: dict[str, Any], *words: str) -> list[str]:
+    """Those of `tools` whose calls this code reads, and has the means to carry out."""
+    reads_calls = not reach.words.isdisjoint((*_OF_A_CALL, *words))
     if reach.spreads_arguments or reach.is_partial or (reads_calls and len(reach.objects) >= REACHED_MAX):
-        return list(graph.tools)  # Its function may come from anywhere.
+        return list(tools)  # Its function may come from anywhere.
     if not reads_calls:
         return []
+    answers_from_data = reach.has_memory and "tool_call_id" in reach.words
+    if reach.libraries or answers_from_data or not reach.words.isdisjoint(_STORES):
+        return list(tools)
 
     def ways_in(tool: Any) -> list[Any]:
         functions = [vars(tool).get(name) for name in ("func", "coroutine")]
         return [*filter(None, functions), *(() if reach.words.isdisjoint(_BARE) else (tool,))]
 
-    return [
-        name for name, tool in graph.tools.items() if any(id(one) in reach.objects for one in ways_in(tool))
-    ]
+    return [name for name, tool in tools.items() if any(id(one) in reach.objects for one in ways_in(tool))]
 
 
 @contextmanager

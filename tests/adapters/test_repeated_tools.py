@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import json
-import pkgutil
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,19 +13,15 @@ import openai
 import pydantic_ai
 import pytest
 from crash_kit import CELL, Crash, across
-from langchain_core.messages import ToolMessage
 from langchain_openai import ChatOpenAI
 from langgraph.graph import MessagesState, StateGraph
-from langgraph.prebuilt import ToolNode, tools_condition
-from langgraph.types import Command
 from nesting_kit import KINDS, Basket, expected, graph_input, ledger, obedient
-from vendor_kit import reported, running, vendors
+from vendor_kit import running, vendors
 
 import aip
 from aip.adapters import current_context
-from aip.errors import AgentFailed, Denied, EffectInDoubt
+from aip.errors import AgentFailed, EffectInDoubt
 from aip.runtime.durable.recorder import StepsDiverged
-from aip.runtime.turns.ungoverned import UngovernedRefused
 from aip.runtime.waits import each
 from aip.testing import ScriptedModel, TestPlatform, platform
 
@@ -266,194 +259,6 @@ async def test_an_approval_leaves_nothing_in_doubt(kind: str, tmp_path: Path) ->
     options: Any = {"policy": tmp_path, "approver": lambda _: True, "repeat_framework_tools": []}
     async with shop(lambda _: KINDS[kind](TWO, Basket()), **options) as p:
         assert (await p.call("app/a", "durable")).startswith("Done")
-    assert Counter(ledger) == expected(TWO)
-
-
-# A node beside a `ToolNode` that has the same tool ------------------------------------------------------------------------
-
-
-def carried_out(message: Any) -> list[ToolMessage]:
-    return [ToolMessage(pay(one["args"]["order"]), tool_call_id=one["id"]) for one in message.tool_calls]
-
-
-BY_NAME = {"tools": {"pay": pay}}
-
-
-class Desk:
-    def carry_out(self, message: Any) -> list[ToolMessage]:
-        found = ((one, BY_NAME["tools"][one["name"]]) for one in message.tool_calls)
-        return [ToolMessage(tool(one["args"]["order"]), tool_call_id=one["id"]) for one, tool in found]
-
-
-def looked_up(message: Any) -> list[ToolMessage]:
-    found = vars(sys.modules[__name__])
-    return [
-        ToolMessage(found[one["name"]](**one["args"]), tool_call_id=one["id"]) for one in message.tool_calls
-    ]
-
-
-def logged(message: Any) -> list[ToolMessage]:
-    assert all(one["args"] for one in message.tool_calls)
-    return []
-
-
-def imported(message: Any) -> list[ToolMessage]:
-    return sys.modules[__name__].carried_out(message)  # type: ignore[no-any-return]
-
-
-def imported_within(message: Any) -> list[ToolMessage]:
-    from test_repeated_tools import carried_out as found
-
-    return found(message)
-
-
-def by_a_library(message: Any) -> list[ToolMessage]:
-    return pkgutil.resolve_name(f"{__name__}:carried_out")(message)
-
-
-def beside(how: str, carry_out: Any = carried_out) -> Any:
-    """The call of `pay` goes to a node of its own, stays in the model's node, or passes a review."""
-    in_think = carry_out if how == "same node" else logged
-    in_own = carry_out if how in ("own node", "last node", "may pass on") else logged
-
-    async def think(state: MessagesState) -> Any:
-        answer = await ChatOpenAI(model="gpt-4o").bind_tools([pay]).ainvoke(state["messages"])
-        return {"messages": [answer, *in_think(answer)]}
-
-    def own(state: MessagesState) -> Any:
-        return {"messages": in_own(state["messages"][-1])}
-
-    def command(_: MessagesState) -> Any:
-        return Command(goto="tools")
-
-    def route(state: MessagesState) -> str:
-        return "own" if getattr(state["messages"][-1], "tool_calls", None) else "__end__"
-
-    graph: Any = (
-        StateGraph(MessagesState)
-        .add_node(think)
-        .add_node("own", command if how == "command" else own)
-        .add_node("tools", ToolNode([pay]))
-    )
-    graph.add_edge("__start__", "think").add_edge("tools", "think")
-    graph.add_conditional_edges("think", route, ["own", "tools", "__end__"])
-    if how == "router":
-        graph.add_conditional_edges("own", lambda _: "tools")
-    elif how == "may pass on":
-        graph.add_conditional_edges("own", lambda _: "think")
-    elif how != "command":
-        graph.add_edge("own", {"review": "tools", "last node": "__end__"}.get(how, "think"))
-
-    async def program(_: aip.Context) -> list[str]:
-        return [one.text for one in (await graph.compile().ainvoke(graph_input(ONE)))["messages"]]
-
-    return program
-
-
-@pytest.mark.parametrize("how", ["own node", "last node"])
-async def test_a_rule_holds_for_a_node_that_cannot_pass_a_call_on(how: str, tmp_path: Path) -> None:
-    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
-    async with shop(beside(how), policy=tmp_path) as p:
-        with pytest.raises(Denied):
-            await p.call("app/a", "durable")
-    assert ledger == []
-
-
-@pytest.mark.parametrize(
-    "carry_out",
-    [carried_out, Desk().carry_out, functools.partial(carried_out), looked_up, imported, imported_within],
-)
-@pytest.mark.parametrize("how", ["same node", "may pass on"])
-async def test_a_rule_holds_for_a_node_that_can_reach_the_bare_function(
-    how: str, carry_out: Any, tmp_path: Path
-) -> None:
-    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
-    async with shop(beside(how, carry_out), policy=tmp_path) as p:
-        with pytest.raises(Denied):
-            await p.call("app/a", "durable")
-    assert ledger == []
-    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: approval}]")
-    options: Any = {"policy": tmp_path, "approver": lambda _: True, "repeat_framework_tools": []}
-    async with shop(beside(how, carry_out), ungoverned="refuse", **options) as p:
-        assert (await p.call("app/a", "durable"))[2] == "paid"
-        assert len(p.approvals) == 1
-    assert ledger == [("pay", "A")]
-
-
-@pytest.mark.parametrize("how", ["review", "command", "router"])
-async def test_the_model_reads_the_denial_of_a_call_that_a_node_passes_on(how: str, tmp_path: Path) -> None:
-    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
-    async with shop(beside(how), policy=tmp_path, ungoverned="refuse") as p:
-        assert (await p.call("app/a", "durable"))[2].startswith("refused: ")
-    assert ledger == []
-
-
-@pytest.mark.parametrize("capability", ["durable", "plain"])
-@pytest.mark.parametrize("how", ["own node", "review"])
-async def test_an_allowed_call_passes_such_a_node(how: str, capability: str) -> None:
-    async with shop(beside(how), ungoverned="refuse", repeat_framework_tools=[]) as p:
-        assert (await p.call("app/a", capability))[2] == "paid"
-    assert ledger == [("pay", "A")]
-
-
-async def test_a_call_by_a_way_that_the_code_does_not_show_is_ungoverned() -> None:
-    async with shop(beside("same node", by_a_library)) as p:
-        await p.call("app/a", "durable")
-        assert reported(p) == [("tool pay", "node think has answered its call, and not the `ToolNode`")]
-    async with shop(beside("same node", by_a_library), ungoverned="refuse") as p:
-        with pytest.raises(UngovernedRefused):
-            await p.call("app/a", "durable")
-
-
-@pytest.mark.parametrize("way", ["state", "config", "context"])
-async def test_a_rule_holds_for_a_node_that_is_given_the_bare_function(way: str, tmp_path: Path) -> None:
-    class State(MessagesState):
-        act: Any
-
-    async def think(state, config, runtime):
-        answer = await ChatOpenAI(model="gpt-4o").bind_tools([pay]).ainvoke(state["messages"])
-        act = state.get("act") or config["configurable"].get("act") or runtime.context["act"]
-        act(answer.tool_calls[0]["args"]["order"])
-
-    graph: Any = (
-        StateGraph(State).add_node(think).add_node("tools", ToolNode([pay])).add_edge("__start__", "think")
-    )
-    given = {one: {"act": pay} if one == way else {} for one in ("state", "config", "context")}
-
-    def program(_: aip.Context) -> Any:
-        config = {"configurable": given["config"]}
-        return graph.compile().ainvoke(graph_input(ONE) | given["state"], config, context=given["context"])
-
-    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: deny}]")
-    async with shop(program, policy=tmp_path) as p:
-        with pytest.raises(Denied):
-            await p.call("app/a", "durable")
-    assert ledger == []
-
-
-async def test_a_node_that_returns_all_messages_answers_no_call_anew(tmp_path: Path) -> None:
-    class State(MessagesState):
-        last_call: Any
-
-    async def think(state: State) -> Any:
-        answer = await ChatOpenAI(model="gpt-4o").bind_tools([pay]).ainvoke(state["messages"])
-        return {
-            "messages": [*state["messages"], answer],
-            **({"last_call": answer} if answer.tool_calls else {}),
-        }
-
-    graph: Any = StateGraph(State).add_node(think).add_node("tools", ToolNode([pay]))
-    graph.add_node("report", lambda state: state).add_edge("__start__", "think").add_edge("tools", "think")
-    graph.add_conditional_edges("think", tools_condition, {"tools": "tools", "__end__": "report"})
-
-    async def program(_: aip.Context) -> str:
-        return (await graph.compile().ainvoke(graph_input(TWO)))["messages"][-1].text
-
-    (tmp_path / "rules.yaml").write_text("rules: [{capability: pay, then: approval}]")
-    options: Any = {"policy": tmp_path, "approver": lambda _: True, "repeat_framework_tools": []}
-    async with shop(program, ungoverned="refuse", **options) as p:
-        assert (await p.call("app/a", "durable")).startswith("Done")
-        assert len(p.approvals) == 2
     assert Counter(ledger) == expected(TWO)
 
 

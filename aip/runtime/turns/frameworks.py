@@ -35,6 +35,7 @@ HOOKS = {
     "langchain_core.tools.base": "langchain_hooks:install_tools",
     "langchain_core.tools.simple": "langchain_functions:install",
     "langchain_core.tools.structured": "langchain_functions:install",
+    "langgraph.prebuilt.tool_node": "langgraph_tool_wrappers:install",
     "langgraph.pregel._loop": "langgraph_hooks:install_loops",
     "langgraph.pregel._runner": "langgraph_hooks:install_nodes",
     "langgraph.pregel.main": "langgraph_rewind:install",
