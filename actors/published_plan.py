@@ -54,7 +54,9 @@ from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import Role
 from aip.protocols.mcp.long_runs import WAIT, Wait
 from aip.results.runs import GateView, RunView, TaskView
-from aip.runtime.guard.approvers import approving_role
+from aip.runtime.guard.approvers import may_decide
+from aip.runtime.guard.transitions import is_decidable
+from aip.runtime.guard.waiting import of_gate
 from aip.settings import DEFAULT_LIMITS, Home
 
 from .clients.orchestrator import OrchestratorClient
@@ -215,7 +217,9 @@ class PublishedPlan(Agent):
     async def _decide(self, run: str, gate: GateView, name: str, ctx: Context) -> bool:
         """Ask the caller what a gate asks, and answer it. False if they may not, or do not want to."""
         person = ctx.principal
-        if "doubt" in gate or approving_role(gate["approvers"], person.id, person.roles) is None:
+        if not is_decidable(of_gate(run, gate)["kind"]):
+            return False
+        if not may_decide(gate["approvers"], gate.get("excluded", ""), person.id, person.roles):
             return False
         of_agent = "schema" in gate
         if not gate["approvers"] and not of_agent and _role(ctx) is Role.USER:

@@ -2,7 +2,7 @@
 
     decide     the approver's role → audit log, synced → journal, synced → the next attempt
 
-`aip.messaging.approvals` has the rules.
+`aip.runtime.guard.transitions` has the rules.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from aip.projects import ProjectStore
 from aip.results.approvals import ApprovalRow, WaitPage
 from aip.results.messages import MessageDecision, MessageView, WaitingMessage
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX, Asked
-from aip.runtime.guard.approvers import PENDING_HINT, approving_role
-from aip.runtime.guard.correction import correct
+from aip.runtime.guard.approvers import PENDING_HINT, approving_role, may_decide
 from aip.runtime.guard.credential import end_after, person_of
 from aip.runtime.guard.question import decode_answers, encode_answers
 from aip.runtime.guard.restore_note import warned
+from aip.runtime.guard.transitions import Decision
 from aip.runtime.guard.waiting import Reader, WaitQuery, cursor, page
 
 from ..base.process import Process, only_clients
@@ -104,7 +104,9 @@ class BrokerApprovals:
         for one in found:
             if asked := awaited.get(one["approval"]):
                 one["question"] = warned(self._broker.site.home, message.accepted_at, one["question"])
-                one["mine"] = bool(approvals.approver(asked, by, self._roles(message, asked, by, role)))
+                one["mine"] = may_decide(
+                    asked.approvers, asked.excluded, by, self._roles(message, asked, by, role)
+                )
             else:
                 one["mine"] = one["kind"] == "question" and message.sender == sender_of(by)
         return found
@@ -122,23 +124,23 @@ class BrokerApprovals:
         arguments: Any = None,
     ) -> MessageDecision:
         only_clients("decide an approval")
-        broker, decision = self._broker, "approve" if approve else "deny"
+        broker, word = self._broker, "approve" if approve else "deny"
         async with self._deciding:
             project = self._store.find(id, tenant, hint=PENDING_HINT)
             message, progress = project.messages.get(id)
             asked = approvals.awaited(message, progress).get(approval)
             roles = self._roles(message, asked, by, role) if asked else ()
-            approvals.decide(project.messages, id, approval, approve, by, roles, comment, broker.clock())
-            assert asked is not None
+            decision = Decision(approve, by, roles, comment, arguments=arguments)
+            asked, ending = approvals.ending_of(project.messages, id, approval, decision, broker.clock())
             policy = self._store.guard.policy
-            if correction := correct(asked, arguments, approve, by, comment):
+            if correction := ending.correction:
                 credential = policy.credentials.renewed(message.credential, end_after(broker.clock()))
                 policy.rules.check_correction(asked, arguments, credential, message.tenant)
             detail = {
                 **views.audited(message, asked),
-                "decision": decision,
+                "decision": word,
                 "by": by,
-                "role": "" if by in asked.approvers else approvals.approver(asked, by, roles),
+                "role": ending.role,
                 "comment": comment[:COMMENT_CHARS_MAX],
                 "person": person_of(message.credential) or policy.credentials.owner,
                 **(correction.audited() if correction else {}),
@@ -146,18 +148,14 @@ class BrokerApprovals:
             await broker.feed.record("approval.decided", id, detail)
             try:  # It may have expired or been cancelled meanwhile.
                 messages = self._store.find(id, tenant, hint=PENDING_HINT).messages
-                project.delivery.write(
-                    approvals.decide(
-                        messages, id, approval, approve, by, roles, comment, broker.clock(), correction
-                    )
-                )
+                project.delivery.write(approvals.decide(messages, id, approval, decision, broker.clock()))
             except AIPError as error:
                 broker.feed.note("approval.void", id, {**detail, "error": error.message})
                 raise
             state = str(project.messages.get(id)[1].state)
         await project.journal.durable()
         project.delivery.serve(message.line)
-        return {"message": id, "approval": approval, "decision": decision, "by": by, "state": state}
+        return {"message": id, "approval": approval, "decision": word, "by": by, "state": state}
 
     @handles(BrokerClient.approved)
     async def _approved(self, id: str, digest: str) -> list[str]:

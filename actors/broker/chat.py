@@ -29,9 +29,10 @@ from aip.messaging.turn_log import Cursor
 from aip.results.chat import ConversationRow, ConversationView, Interrupt, TurnEvent, TurnView
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope
+from aip.runtime.guard import transitions
 from aip.runtime.guard.approval import label
 from aip.runtime.guard.conversations import conversation_key
-from aip.runtime.guard.correction import corrections, not_correctable
+from aip.runtime.guard.correction import corrections
 from aip.runtime.guard.question import decode_answers, encode_answers
 
 from ..base.process import Process, only_clients
@@ -304,14 +305,9 @@ class BrokerChat:
                 _check_repeated(project, turn, one)
             elif not waiting[one.id]["mine"]:  # Refused before any other answer counts.
                 await self._decide(who, project, turn, one)
-            elif one.arguments is not None and waiting[one.id]["kind"] == "question":
-                raise not_correctable()
-            elif (one.answer is not None) != (one.approve and waiting[one.id]["kind"] == "question"):
-                wanted = "asks for an answer" if one.answer is None else "takes no answer with this decision"
-                raise UsageError(
-                    f"{one.id} {wanted}",
-                    hint="an answer is only valid for a question that is not declined",
-                )
+            else:
+                said = transitions.Decision(one.approve, who[1], answer=one.answer, arguments=one.arguments)
+                transitions.verdict_of(one.id, waiting[one.id]["kind"], said)
         if answered := {_name(one): one.answer for one in new if waiting[one.id]["kind"] == "question"}:
             message, progress = project.messages.get(turn.id)
             given = decode_answers(progress.answers) | answered

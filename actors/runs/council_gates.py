@@ -101,6 +101,9 @@ class CouncilGates:
     def _decide(self, council: str, question: Question, decision: str, by: str, note: str) -> None:
         if self._question(council, question.task) == question:
             act = msg.Decide(question.task, decision, by, note, council=council)
-            self._driver.apply(self._driver.machine.handle(act, time.time()))
+            step = self._driver.machine.handle(act, time.time())
+            self._driver.apply(step)
             detail = {"by": by, "task": question.task, "approve": decision == "approve", "comment": note}
-            self._run.feed.note("run.decide", question.run, detail)
+            if step.refusals:  # The gate has expired.
+                detail |= {"act": "decide", "code": step.refusals[0].error.code}
+            self._run.feed.note("run.refused" if step.refusals else "run.decide", question.run, detail)

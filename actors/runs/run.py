@@ -47,7 +47,7 @@ from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as msg
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import account_of
-from aip.orchestration.decision import approval_record, check_decision
+from aip.orchestration.decision import approval_record, awaited, check_decision, grants_for
 from aip.orchestration.parse import check, parse
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.parse.problem import invalid
@@ -385,12 +385,12 @@ class ActiveRun:
 
     async def _take_resolved(self) -> None:
         """Go on with the work whose effects are no longer in doubt, or whose events have come."""
-        awaited, ended = self.machine.run.awaited().values(), list[str]()
-        if doubts := [one.digest for one in awaited if one.is_doubt]:
+        waits, ended = awaited(self.machine.run).values(), list[str]()
+        if doubts := [one.digest for one in waits if one.is_doubt]:
             ended += await ShardClient(self.peers).resolved.once(doubts)
-        if names := sorted({one.event for one in awaited if one.event}):
+        if names := sorted({one.event for one in waits if one.event}):
             ready = set(await BrokerClient(self.peers).ready_events(self._spec.project, names))
-            ended += (one.digest for one in awaited if one.event in ready)
+            ended += (one.digest for one in waits if one.event in ready)
         for id in () if self._driver.over else ended:
             self._driver.submit(msg.Resolved(id))
 
@@ -547,7 +547,7 @@ class ActiveRun:
             remove_file(self._view_path())
             return
         run, due_s, now_s = self.machine.run, self._driver.due_s, time.time()
-        for gate in run.awaited():  # An outcome may come late, and by itself. The run looks ever more rarely.
+        for gate in awaited(run):  # An outcome may come late, and by itself. The run looks ever more rarely.
             due_s = min(due_s, now_s + LOOK_AGAIN_FACTOR * (now_s - (run.tasks[gate].started_at_s or now_s)))
         await self._report_end(str(run.state), 0.0 if due_s == inf else due_s)
 
@@ -872,7 +872,7 @@ class ActiveRun:
             (one, one.task.cleans.attempt if one.task.cleans else one.id) for one in run.in_flight.values()
         )
         one = next((one for one, id in known_as if id == attempt), None)
-        grants = [] if one is None else run.grants(one.task, one.unit)
+        grants = [] if one is None else grants_for(run, one.task, one.unit)
         return [grant.by for grant in grants if grant.digest == digest]
 
     @handles(RunClient.add_tasks)
@@ -982,11 +982,12 @@ class ActiveRun:
                 arguments=arguments,
             )
             if asked is not None and arguments is not None:
-                check_decision(self.machine.run.tasks[task], input, asked, asked.excluded)
+                check_decision(self.machine.run, self.machine.run.tasks[task], input, time.time())
                 credential = self.people.credential(time.time())
                 self.policy.rules.check_correction(asked, arguments, credential, self._spec.project)
         elif verb == "resolved":  # Work that is told so wrongly finds its effect in doubt again.
-            input = msg.Resolved(self.machine.run.doubts().get(task, ""))
+            asked = awaited(self.machine.run).get(task)
+            input = msg.Resolved(asked.digest if asked and asked.is_doubt else "")
         elif verb == "retry":
             input = msg.RetryFrom(task, by, only_failed=not all, fresh=fresh)
         elif verb == "resume":

@@ -15,13 +15,14 @@ import msgspec
 
 from ..errors import AIPError, Denied, NotFound, UsageError
 from ..runtime.failure_selection import Selection
-from ..runtime.guard.approvers import PENDING_HINT, approving_role, check_answer
+from ..runtime.guard.approvers import PENDING_HINT, approving_role
+from ..runtime.guard.correction import as_arguments
 from ..runtime.guard.restore_note import warned
+from ..runtime.guard.transitions import Decision, check_decidable, verdict_of
 from ..runtime.guard.waiting import (
     IsApprover,
     Reader,
     WaitQuery,
-    check_decidable,
     of_doubt,
     of_failure,
     of_run,
@@ -161,8 +162,6 @@ def decide(
     arguments: Any = None,
 ) -> Decided:
     """Decide the approval, or answer the question, with this id. With a `project`, messages of others are not found."""
-    from ..runtime.guard.correction import as_arguments, not_correctable
-
     of, _, name = id.partition("/")
     if (doubt := name if is_of_message(of) else of).startswith(DOUBT):
         check_decidable(doubt, "doubt")
@@ -182,12 +181,9 @@ def decide(
     row = next(iter(platform._waits(Reader(by, role, project), query)["rows"]), None)
     if row is None:
         raise not_waiting(id)
-    check_decidable(id, row["kind"], row["name"])
-    check_answer(id, answer, is_wanted=approve and row["kind"] == "question")
+    verdict_of(id, row["kind"], Decision(approve, by, answer=answer, arguments=arguments), row["name"])
     if row["kind"] == "approval":
         platform.decide_message(of, name, approve, comment=comment, by=by, role=role, **more)
-    elif more:
-        raise not_correctable()
     elif row["mine"] or project is None:  # The home's owner can answer every message.
         platform.answer_message(of, {name: answer})
     else:

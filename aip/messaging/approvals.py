@@ -1,8 +1,7 @@
 """Messages whose work waits for people: for approvals (`aip.runtime.guard.approval`), answers, and outcomes of effects in doubt.
 
-    approved            the message is delivered again, with all approvals that its work has got so far
-    denied, or late     durable work gets the denial among its answers, and goes on; other work ends as refused, or expired
-    resolved            the message is delivered again, and its work finds the effect's outcome
+`aip.runtime.guard.transitions` says how a wait ends, and what follows. Work that goes on has its message delivered again, with
+all grants and answers that it has got so far. Other work ends as refused, or as expired if no person has ended it.
 
 Work may wait for several things (`aip.runtime.waits`). The first that ends has the message delivered again. The others stay open
 meanwhile, with their ids and times, and are withdrawn if that attempt no longer asks for them.
@@ -12,7 +11,7 @@ A decision names the approval that it is about, so one that is repeated cannot d
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -25,15 +24,13 @@ from ..errors import (
     Denied,
     ErrorRecord,
     InputNeeded,
-    UsageError,
     from_record,
     to_record,
 )
-from ..runtime.guard import approval
-from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, Asked, Grant, denial, in_durable_work
-from ..runtime.guard.approvers import PENDING_HINT, approving_role, check_not_excluded, not_an_approver
-from ..runtime.guard.correction import Correction
+from ..runtime.guard import approval, transitions
+from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, Asked, in_durable_work
 from ..runtime.guard.question import decode_answers, encode_answers
+from ..runtime.guard.transitions import TRANSITIONS, Decision, Ending, Next, Verdict
 from ..runtime.waits import doubt_in, event_in, records
 from .messages import KEPT_S, RETRY_AFTER_S, Messages, QueueFull, Written
 from .states import Message, Progress, State, Wait, age_from, unanswered
@@ -169,44 +166,21 @@ def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
     )
 
 
-def approver(asked: Asked, by: str, roles: Collection[str]) -> str:
-    """The one of the approvers that a person with these roles is; "" for none."""
-    role = approving_role(sorted(asked.approvers), by, roles)
-    return "" if role is None or not asked.approvers or by == asked.excluded else role or by
-
-
-def decide(
-    messages: Messages,
-    id: str,
-    digest: str,
-    approve: bool,
-    by: str,
-    roles: Collection[str],
-    comment: str,
-    now: float,
-    correction: Correction | None = None,
-) -> Written:
-    """A person's decision. Raises `UsageError` for one that is late or repeated, and `Denied` for the wrong person's."""
+def ending_of(
+    messages: Messages, id: str, digest: str, decision: Decision, now: float
+) -> tuple[Asked, Ending]:
+    """The approval that a person decides, and its ending. Raises as `transitions.decide`."""
     message, progress = messages.get(id)
     waits = {one.name: one for one in waits_of(message, progress) if one.kind == "approval"}
-    asked = asked_in(waits[digest].error) if digest in waits else None
-    if asked is None or now >= waits[digest].due_at:
-        why = (
-            "its time is over"
-            if asked
-            else "it waits for another one"
-            if waits
-            else f"it is {progress.state}"
-        )
-        raise UsageError(f"message {id} does not wait for this approval: {why}", hint=PENDING_HINT)
-    check_not_excluded(asked.excluded, by)
-    if not (named := approver(asked, by, roles)):
-        raise not_an_approver(asked.approvers, by, f"on message {id}")
-    if not approve:
-        return _deny(messages, id, asked, by, comment[:COMMENT_CHARS_MAX], now)
-    persons = dict.fromkeys((by, named))
-    grants = correction.grants(*persons) if correction else [Grant(digest, one) for one in persons]
-    return _end(messages, id, digest, now, approved=(*progress.approved, *grants))
+    if digest not in waits or (asked := asked_in(waits[digest].error)) is None:
+        why = "waits for another one" if waits else f"is {progress.state}"
+        raise transitions.not_open(f"{id}/{digest}", f"its message {why}")
+    return asked, transitions.decide(f"{id}/{digest}", asked, decision, waits[digest].due_at, now)
+
+
+def decide(messages: Messages, id: str, digest: str, decision: Decision, now: float) -> Written:
+    """End an approval by a person's decision. Raises as `transitions.decide`."""
+    return _end_approval(messages, id, *ending_of(messages, id, digest, decision, now), now)
 
 
 def resolved(messages: Messages, id: str, doubt: str, now: float) -> Written:
@@ -214,30 +188,36 @@ def resolved(messages: Messages, id: str, doubt: str, now: float) -> Written:
     answers = messages.get(id)[1].answers
     with suppress(AIPError):  # The mark only stops work that names the same doubt for ever.
         answers = encode_answers(decode_answers(answers) | {doubt: True})
-    return _end(messages, id, doubt, now, answers=answers)
+    return _go_on(messages, id, doubt, now, answers=answers)
 
 
 def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
-    """End a wait whose time is over."""
+    """End a wait whose time is over. A sleep is a wait for an event that has only its deadline."""
     if asked := asked_in(wait.error):
-        return _deny(messages, id, asked, "", "", now)
-    if wait.kind == "sleep":
+        return _end_approval(messages, id, asked, Ending(Verdict.EXPIRE), now)
+    if TRANSITIONS["event" if wait.kind == "sleep" else wait.kind][Verdict.EXPIRE] is Next.REPEATED:
         return messages.resume(id, now)
     return messages.stop(id, State.EXPIRED, now, error=wait.error)
 
 
-def _end(messages: Messages, id: str, name: str, now: float, **changes: Any) -> Written:
+def _end_approval(messages: Messages, id: str, asked: Asked, ending: Ending, now: float) -> Written:
+    progress, sequel = messages.get(id)[1], transitions.follows(asked, ending)
+    is_held = progress.state is State.HELD  # An attempt is not cut off: it ends when it asks again.
+    if sequel.goes_on or not is_held:
+        try:
+            answers = progress.answers
+            if sequel.answers:
+                answers = encode_answers({**decode_answers(answers), **sequel.answers})
+        except AIPError:  # Without room among the answers the work ends.
+            if not is_held:
+                raise
+        else:
+            approved = (*progress.approved, *sequel.grants)
+            return _go_on(messages, id, asked.digest, now, answers=answers, approved=approved)
+    error = to_record(approval.denied(ending.by, ending.comment[:COMMENT_CHARS_MAX]))
+    return messages.stop(id, State.REFUSED if ending.by else State.EXPIRED, now, error=error)
+
+
+def _go_on(messages: Messages, id: str, name: str, now: float, **changes: Any) -> Written:
     left = tuple(one for one in messages.get(id)[1].waits if one.name != name)
     return messages.resume(id, now, waits=left, **changes)
-
-
-def _deny(messages: Messages, id: str, asked: Asked, by: str, comment: str, now: float) -> Written:
-    progress = messages.get(id)[1]
-    answers = decode_answers(progress.answers) | {asked.digest: denial(by, comment)}
-    if progress.state is not State.HELD:  # Its attempt is not cut off: it ends when it asks again.
-        return _end(messages, id, asked.digest, now, answers=encode_answers(answers))
-    if asked.goes_on:
-        with suppress(AIPError):  # Without room among the answers the work ends.
-            return _end(messages, id, asked.digest, now, answers=encode_answers(answers))
-    error = approval.denied(by, comment)
-    return messages.stop(id, State.REFUSED if by else State.EXPIRED, now, error=to_record(error))

@@ -45,6 +45,7 @@ from ..ids import EVENTS, new_id
 from ..runtime.guard.approval import Asked
 from ..runtime.guard.correction import corrections
 from ..runtime.guard.question import decode_answers
+from ..runtime.guard.transitions import check_in_time
 from ..runtime.journal.pages import Pages
 from ..runtime.journal.records import Form, Lift, Record
 from ..runtime.outages import outside_cause
@@ -396,10 +397,13 @@ class Messages:
         )
 
     def answer(self, id: str, answers: bytes, now: float) -> Written:
-        """Go on with the answers to the agent's questions. Raises `UsageError` for a message that does not ask."""
+        """Go on with the answers to the agent's questions. Raises `UsageError` for a message that does not ask, or no longer."""
         progress = self._progress[id]
         if progress.state is not State.ASKING and all(one.kind != "question" for one in progress.waits):
             raise UsageError(f"message {id} has no open question", hint=f"see aip messages show {id}")
+        for wait in progress.waits:
+            if wait.kind == "question":
+                check_in_time(id, wait.due_at, now)
         given = decode_answers(answers)
         waits = tuple(filter(None, (unanswered(one, given) for one in progress.waits)))
         if progress.state is State.ASKING:

@@ -1,14 +1,11 @@
-"""Decisions of people in a run: what an attempt needs of them, who may decide, which answers fit, and what follows.
+"""The waits of a run: what an attempt needs of people and of the outside, and what the decided gates give its next attempt.
 
-    a gate of the plan                     its task succeeds, or fails with `GateDenied`
-    an approval, by policy or `approval=`  the unit that asked continues, or fails with `GateDenied`; durable work continues
-                                           with the denial (`Asked.goes_on`)
-    the question of an agent               the unit that asked continues, with the answer or with its refusal
-    an effect in doubt                     the unit continues once the effect is resolved, which no decision here does
-    an outside event                       the unit continues once the event is there, or at its deadline, as after a sleep
+`aip.runtime.guard.transitions` says how a wait ends, and what follows. Each wait is a gate: one of the plan, whose task succeeds
+or fails with `GateDenied`, or one that joins the run for an approval, a question, an effect in doubt or an outside event
+(`run_state.Run.approvals`). A unit whose work does not go on fails with `GateDenied`, as it does if its gate ends undecided.
 
-The last four are gates that join the run (`run_state.Run.approvals`). One that ends without a decision denies. A unit may wait
-for several, and continues after the first. The others stay open, and are withdrawn if its next attempt no longer asks for them.
+A unit may wait for several gates, and continues after the first. The others stay open, and are withdrawn if its next attempt no
+longer asks for them.
 """
 
 from __future__ import annotations
@@ -19,18 +16,19 @@ from typing import Any
 
 import msgspec
 
-from ..errors import AIPError, Denied, ErrorRecord, InvalidPayload, Refused, UsageError
+from ..errors import AIPError, ErrorRecord, InvalidPayload, Refused, UsageError
 from ..formats.json_schema import UntrustedSchema
-from ..ids import council_of
 from ..runtime import codec
-from ..runtime.guard.approval import COMMENT_CHARS_MAX, DIGEST_CHARS, Asked, audit_name
-from ..runtime.guard.approvers import approving_role, check_answer, check_not_excluded, not_an_approver
-from ..runtime.guard.correction import correct
+from ..runtime.guard import transitions
+from ..runtime.guard.approval import COMMENT_CHARS_MAX, DIGEST_CHARS, Asked, Grant, audit_name
+from ..runtime.guard.correction import Correction
+from ..runtime.guard.question import with_defaults
+from ..runtime.guard.transitions import Decision, Ending, Sequel, Verdict
 from ..runtime.guard.waiting import asked_in
 from . import run_messages as msg
 from .plan import Role
 from .run_lifecycle import TaskState
-from .run_state import BY_EXPIRY, Run, correction_of
+from .run_state import RUN_WIDE, Run
 from .run_tasks import (
     APPROVAL_SUFFIX,
     CALLS_CHARS_MAX,
@@ -40,9 +38,11 @@ from .run_tasks import (
     FAILED,
     QUESTION_SUFFIX,
     Attempt,
+    GateState,
     TaskRun,
 )
 
+BY_EXPIRY = "aip"  # Decides a gate in place of a person.
 APPROVALS_MAX = 256  # Of one unit: each of its attempts carries them.
 ANSWER_BYTES_MAX = 64 * 2**10  # To one question: the journal and every message of the attempt carry it.
 _SUFFIXES = {
@@ -76,7 +76,7 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
     may_wait = run.phase is Role.WORK or attempt.task.cleans is not None
     if run.ending is not None or not may_wait or attempt.task.is_lost:
         return {}
-    needed, limit, before = dict[str, Asked](), "", run.gates_of(attempt.task, attempt.unit)
+    needed, limit, before = dict[str, Asked](), "", _gates_of(run, attempt.task, attempt.unit)
     waiting = [run.approvals[one.number].asked for one in before if not one.state.terminal]
     count, new = sum(not run.approvals[one.number].asked.event for one in before), 0
     for found in _asked_in(error, run.id):
@@ -96,6 +96,12 @@ def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str
     if limit and not needed:
         raise TooManyGates(f"{error.message}, but {limit}")
     return needed
+
+
+def _gates_of(run: Run, task: TaskRun, unit: int) -> list[TaskRun]:
+    """The gates by which a unit has asked, since the last retry of its task."""
+    gates = (run.order[number] for number in run.unit_gates.get((task.number, unit), ()))
+    return [one for one in gates if one.state is not TaskState.SKIPPED]
 
 
 def _asked_in(error: ErrorRecord, run: str) -> Iterator[Asked]:
@@ -135,7 +141,7 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
         task = run.order[(asking := run.approvals[run.tasks[name].number]).task]
         cleaned = task.cleans and task.cleans.attempt.rpartition(".")[0]
         work = cleaned or f"{run.id}/{task.name}/{asking.unit}/{task.generation}"
-    correction = correction_of(gate)
+    correction = _correction(gate)
     record = {
         "run": run.id,
         "task": name,
@@ -164,8 +170,7 @@ def decided_units(run: Run, task: TaskRun) -> Iterator[tuple[int, GateDenied | N
 
 def _denial(run: Run, task: TaskRun, name: str) -> GateDenied | None:
     asks, gate = run.asked_by(name), run.tasks[name].gate
-    goes_on = asks is not None and (asks.schema is not None or asks.goes_on)
-    if gate is not None and (gate.decision == "approve" or (gate.decision and goes_on)):
+    if asks is not None and gate is not None and gate.decision and _sequel(asks, gate).goes_on:
         return None
     by, note = ("nobody", "") if gate is None else (gate.by, gate.note)
     return GateDenied(f"{by} did not approve what {task.name} wanted to do", gate=name, by=by, note=note)
@@ -183,51 +188,98 @@ def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
             yield gate
 
 
-def check_decision(
-    task: TaskRun, act: msg.Decide, asked: Asked | None = None, excluded: str = ""
-) -> tuple[str, bytes | None]:
-    """The role by which the person may decide the task's gate, and the encoded answer or correction.
+def awaited(run: Run) -> dict[str, Asked]:
+    """The open gates that no person decides: those of effects in doubt, and of outside events."""
+    gates = (run.order[number] for numbers in run.open_gates.values() for number in numbers)
+    found = ((one.name, run.approvals[one.number].asked) for one in gates if one.state is TaskState.WAITING)
+    return {name: asked for name, asked in found if not transitions.is_decidable(asked.kind)}
 
-    The role is empty if the gate names the person or nobody. Raises `UsageError`, `Denied`, `InvalidPayload`.
+
+def wait_of(run: Run, task: TaskRun) -> Asked:
+    """The wait behind a gate, which for a gate of the plan is an approval of no call."""
+    if (asked := run.asked_by(task.name)) is not None:
+        return asked
+    gate = task.spec.gate
+    assert gate is not None
+    excluded = run.submitted_by if gate.exclude_requester else ""
+    schema = None if gate.schema is None else dict(gate.schema)
+    return Asked(
+        run=run.id, digest="", question="", approvers=gate.approvers, schema=schema, excluded=excluded
+    )
+
+
+# From a decision to the journal, and from there to the next attempt -----------------------------------------------------
+
+
+def check_decision(run: Run, task: TaskRun, act: msg.Decide, now_s: float) -> tuple[str, bytes | None]:
+    """The role by which the person decides the task's gate, and the encoded answer or correction.
+
+    Raises as `transitions.decide`.
     """
     if act.decision not in ("approve", "deny"):
         raise UsageError(f"the decision must be approve or deny, not {act.decision!r}")
     if task.state is not TaskState.WAITING or task.gate is None or task.gate.decision is not None:
-        raise UsageError(f"{act.task} is not waiting for a decision; it is {task.state}")
-    check_not_excluded(excluded, act.by)
-    role, answer = _role(task, act), _answer(task, act)
-    correction = correct(asked, act.arguments, act.decision == "approve", act.by, act.note)
-    return role, msgspec.json.encode(correction) if correction else answer
+        raise transitions.not_open(act.task, f"it is {task.state}")
+    asked, approve = wait_of(run, task), act.decision == "approve"
+    decision = Decision(approve, act.by, act.roles, act.note, act.answer, act.arguments, act.council)
+    ending = transitions.decide(task.name, asked, decision, task.gate.expires_at_s, now_s, task=task.name)
+    if ending.verdict is Verdict.ANSWER:
+        return ending.role, _encoded_answer(asked.schema or {}, ending.answer)
+    return ending.role, msgspec.json.encode(ending.correction) if ending.correction else None
 
 
-def _role(task: TaskRun, act: msg.Decide) -> str:
-    assert task.spec.gate is not None
-    approvers = task.spec.gate.approvers
-    if council := council_of(approvers):
-        if act.council != council:
-            raise Denied(
-                f"only the council {council} decides {act.task}",
-                hint=f"find the question with `aip council show {council}`, then `aip council vote {council} NUMBER`",
-                task=act.task,
-                approvers=list(approvers),
-            )
-        return ""
-    if (role := approving_role(approvers, act.by, act.roles)) is None:
-        raise not_an_approver(approvers, act.by, act.task, task=act.task)
-    return role
-
-
-def _answer(task: TaskRun, act: msg.Decide) -> bytes | None:
-    assert task.spec.gate is not None
-    schema = task.spec.gate.schema
-    check_answer(task.name, act.answer, is_wanted=schema is not None and act.decision == "approve")
-    if schema is None or act.answer is None:
-        return None
-    if problems := UntrustedSchema(schema, patterns=True).problems(act.answer):
+def _encoded_answer(schema: dict[str, Any], answer: Any) -> bytes:
+    if problems := UntrustedSchema(schema, patterns=True).problems(with_defaults(schema, answer)):
         raise InvalidPayload(f"the answer does not fit: {'; '.join(problems)}")
-    data = codec.encode(act.answer)
+    data = codec.encode(answer)
     if len(data) > ANSWER_BYTES_MAX:
         raise InvalidPayload(
             f"the answer is too large: the limit is {ANSWER_BYTES_MAX} bytes", hint="answer with a reference"
         )
     return data
+
+
+def _correction(gate: GateState) -> Correction | None:
+    return msgspec.json.decode(gate.answer, type=Correction) if gate.answer else None
+
+
+def _ending(asked: Asked, gate: GateState) -> Ending:
+    """The ending that the journal has as a gate's `approve` or `deny`."""
+    if not transitions.is_decidable(asked.kind):
+        return Ending(Verdict.DELIVER if asked.event else Verdict.RESOLVE)
+    if asked.schema is not None:
+        if gate.answer is None:
+            return Ending(Verdict.DECLINE, gate.by)
+        return Ending(Verdict.ANSWER, gate.by, answer=codec.decode(gate.answer))
+    if gate.decision == "approve":
+        correction = _correction(gate)
+        return Ending(
+            Verdict.CORRECT if correction else Verdict.APPROVE, gate.by, gate.role, correction=correction
+        )
+    return (
+        Ending(Verdict.EXPIRE) if gate.by == BY_EXPIRY else Ending(Verdict.DENY, gate.by, comment=gate.note)
+    )
+
+
+def _sequel(asked: Asked, gate: GateState) -> Sequel:
+    return transitions.follows(asked, _ending(asked, gate))
+
+
+def _sequels(run: Run, task: TaskRun, unit: int, *more: tuple[int, int]) -> Iterator[Sequel]:
+    """The sequels of a unit's decided gates. A clean-up also has those of the unit that it cleans."""
+    cleaned = [] if task.cleans is None else [(run.tasks[task.cleans.task].number, task.cleans.unit)]
+    units = (task.number, unit), *cleaned, *more
+    for number in sorted({number for one in units for number in run.unit_gates.get(one, ())}):
+        if (gate := run.order[number].gate) is not None and gate.decision is not None:
+            yield _sequel(run.approvals[number].asked, gate)
+
+
+def grants_for(run: Run, task: TaskRun, unit: int) -> list[Grant]:
+    """The approvals that an attempt of this unit may use: one for the person who decided, and one for that person's role."""
+    return [grant for one in _sequels(run, task, unit, RUN_WIDE) for grant in one.grants]
+
+
+def answers_for(run: Run, task: TaskRun, unit: int) -> dict[str, Any]:
+    """The answers to the questions of this unit's agents, and the denials after which its work goes on, by their ids."""
+    sequels = (one for one in _sequels(run, task, unit) if one.goes_on)
+    return {id: answer for one in sequels for id, answer in one.answers.items()}

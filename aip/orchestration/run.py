@@ -99,7 +99,7 @@ from ..errors import (
 from ..formats.amounts import figure, unit_name
 from ..runtime import codec
 from ..runtime.guard.approval import Asked, label
-from ..runtime.guard.waiting import check_decidable
+from ..runtime.guard.transitions import is_over
 from ..runtime.waits import DIVERGED, records
 from ..settings import DEFAULT_LIMITS, Limits
 from . import run_events as ev
@@ -109,10 +109,14 @@ from .alarms import NO_UNIT, Alarms, wakes_at_s
 from .artifact import ArtifactRef
 from .budget import AMOUNT_MAX, account_of, task_of
 from .decision import (
+    BY_EXPIRY,
     GateDenied,
     TooManyGates,
+    answers_for,
+    awaited,
     check_decision,
     decided_units,
+    grants_for,
     needed_of_people,
     withdrawn_gates,
 )
@@ -122,7 +126,7 @@ from .ready_queue import Release, release
 from .result_expiry import ResultExpiry
 from .retry import again_at_s
 from .run_lifecycle import RunState, TaskState
-from .run_state import BY_EXPIRY, Run
+from .run_state import Run
 from .run_tasks import Attempt, TaskRun
 from .run_values import Load, Scopes, check_result
 from .unit_queue import UnitQueue
@@ -546,13 +550,11 @@ class RunMachine:
 
     def _on_decide(self, act: msg.Decide) -> None:
         task = self._task(act.task)
-        if (asked := self.run.asked_by(task.name)) and task.state is TaskState.WAITING:
-            check_decidable(asked.digest if asked.is_doubt else task.name, asked.kind, asked.event)
-        role, answer = check_decision(task, act, asked, self.run.excluded_from(task))
+        role, answer = check_decision(self.run, task, act, self._now_s)
         self._decide(task, act.decision, act.by, act.note, role, answer)
 
     def _on_resolved(self, news: msg.Resolved) -> None:
-        for name, asked in self.run.awaited().items():
+        for name, asked in awaited(self.run).items():
             task = self.run.tasks[name]
             if asked.digest == news.doubt and task.gate is not None and task.gate.decision is None:
                 self._decide(
@@ -696,7 +698,7 @@ class RunMachine:
                 self._delay(task, unit, now_s)
         elif gate is not None:
             assert task.spec.gate is not None
-            if gate.decision is None and gate.expires_at_s is not None and now_s >= gate.expires_at_s:
+            if gate.decision is None and is_over(gate.expires_at_s, now_s):
                 self._decide(task, task.spec.gate.default, BY_EXPIRY, "nobody decided in time")
         elif task.deadline_at_s is not None and now_s >= task.deadline_at_s:
             self._miss_deadline(task)
@@ -1249,8 +1251,8 @@ def _start_command(
         budget_account=account,
         budget=task.budget_left(),
         labels=labels,
-        approved=label(run.grants(task, attempt.unit)) if run.approvals else "",
-        answers=run.answers(task, attempt.unit) if run.approvals else {},
+        approved=label(grants_for(run, task, attempt.unit)) if run.approvals else "",
+        answers=answers_for(run, task, attempt.unit) if run.approvals else {},
         found=found,
         cancels=task.cleans and (task.cleans.task, task.cleans.attempt),
     )

@@ -35,7 +35,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from math import inf
 from typing import Any, NamedTuple, NoReturn
@@ -43,9 +43,7 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from ..errors import BudgetExceeded, Corrupt, ErrorRecord, Sleeping, UsageError
-from ..runtime import codec
-from ..runtime.guard.approval import Asked, Grant, denial
-from ..runtime.guard.correction import Correction
+from ..runtime.guard.approval import Asked
 from . import run_events as ev
 from .artifact import ArtifactRef
 from .budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive
@@ -72,7 +70,6 @@ from .run_tasks import (
     with_bids,
 )
 
-BY_EXPIRY = "aip"  # Decides a gate in place of a person.
 RUN_WIDE = -1, -1  # Stands for all units, where an approval covers the whole run.
 
 
@@ -92,17 +89,6 @@ class Approval(NamedTuple):
     asked: Asked
     task: int
     unit: int
-
-
-def correction_of(gate: GateState) -> Correction | None:
-    """The correction with which the gate of an approval was decided."""
-    return msgspec.json.decode(gate.answer, type=Correction) if gate.answer else None
-
-
-def _grants(asked: Asked, gate: GateState) -> list[Grant]:
-    if correction := correction_of(gate):
-        return correction.grants(gate.by, gate.role)
-    return [Grant(asked.digest, by) for by in (gate.by, gate.role) if by]
 
 
 class Run:
@@ -220,11 +206,6 @@ class Run:
             return []
         return [task for task in self.order if task.is_clean_up and not task.state.terminal]
 
-    def _units_of(self, task: TaskRun, unit: int) -> list[tuple[int, int]]:
-        """A unit, and for a clean-up the unit whose decisions it has too."""
-        cleaned = [] if task.cleans is None else [(self.tasks[task.cleans.task].number, task.cleans.unit)]
-        return [(task.number, unit), *cleaned]
-
     def missing_budget(self, task: TaskRun) -> str | None:
         """The budget's unit that is too low to start an attempt of the task. Compensations and `finally` always start."""
         if task.reservation:
@@ -275,47 +256,11 @@ class Run:
         loads = self.replica_loads.get(agent)
         return 0 if loads is None else loads.least_busy(spec.replicas_max)
 
-    def grants(self, task: TaskRun, unit: int) -> list[Grant]:
-        """The approvals that an attempt of this unit may use: one for the person who decided, and one for that person's role."""
-        return [
-            grant
-            for asked, gate in self._decided(*self._units_of(task, unit), RUN_WIDE)
-            if gate.decision == "approve" and asked.kind == "approval"
-            for grant in _grants(asked, gate)
-        ]
-
-    def answers(self, task: TaskRun, unit: int) -> dict[str, Any]:
-        """The answers to questions of this unit's agents, by their ids, with None where a person declined; and the denials
-        after which its work goes on."""
-        found = dict[str, Any]()
-        for asked, gate in self._decided(*self._units_of(task, unit)):
-            if asked.schema is not None:
-                found[asked.digest] = None if gate.answer is None else codec.decode(gate.answer)
-            elif asked.goes_on and gate.decision != "approve":
-                found[asked.digest] = denial("", "") if gate.by == BY_EXPIRY else denial(gate.by, gate.note)
-        return found
-
-    def _decided(self, *units: tuple[int, int]) -> Iterator[tuple[Asked, GateState]]:
-        for number in sorted({number for one in units for number in self.unit_gates.get(one, ())}):
-            if (gate := self.order[number].gate) is not None and gate.decision is not None:
-                yield self.approvals[number].asked, gate
-
-    def gates_of(self, task: TaskRun, unit: int) -> list[TaskRun]:
-        """The gates by which a unit has asked, since the last retry of its task."""
-        gates = (self.order[number] for number in self.unit_gates.get((task.number, unit), ()))
-        return [one for one in gates if one.state is not TaskState.SKIPPED]
-
     def asked_by(self, gate: str) -> Asked | None:
         """The request behind a gate that an attempt has opened; None for any other name."""
         task = self.tasks.get(gate)
         found = None if task is None else self.approvals.get(task.number)
         return None if found is None else found.asked
-
-    def excluded_from(self, task: TaskRun) -> str:
-        """The requester, if they may not decide this gate."""
-        if (asked := self.asked_by(task.name)) is not None:
-            return asked.excluded
-        return self.submitted_by if task.spec.gate and task.spec.gate.exclude_requester else ""
 
     def sleepers(self) -> dict[int, float]:
         """By the number of each task with units that sleep: when the first of them is due."""
@@ -359,18 +304,6 @@ class Run:
         """The number of units that wait for nothing but people."""
         waiting = (one.gates for one in self.repeats.values() if one.gates and not one.is_asleep)
         return sum(not any(self.tasks[name].state.terminal for name in gates) for gates in waiting)
-
-    def doubts(self) -> dict[str, str]:
-        """The open gates that wait for the outcome of an effect, each with the id of that doubt."""
-        return {name: asked.digest for name, asked in self.awaited().items() if asked.is_doubt}
-
-    def awaited(self) -> dict[str, Asked]:
-        """The open gates that no person decides: those of effects in doubt, and of outside events."""
-        gates = (self.order[number] for numbers in self.open_gates.values() for number in numbers)
-        found = (
-            (one.name, self.approvals[one.number].asked) for one in gates if one.state is TaskState.WAITING
-        )
-        return {name: asked for name, asked in found if asked.kind in ("doubt", "event")}
 
     def _close_gate(self, gate: TaskRun) -> None:
         if (one := self.approvals.get(gate.number)) and (numbers := self.open_gates.get(one.task)):

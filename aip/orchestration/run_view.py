@@ -15,6 +15,7 @@ from ..results import ErrorView
 from ..results.runs import GateView, RunView, TaskView
 from ..runtime.guard import waiting
 from . import graph, vote
+from .decision import wait_of
 from .plan import Role, TaskSpec, Vote
 from .run import RunMachine
 from .run_lifecycle import RunState, TaskState
@@ -190,7 +191,7 @@ def _gate(task: TaskRun, run: Run) -> GateView:
         shown["schema"] = task.spec.gate.schema
     if task.generation:
         shown["generation"] = task.generation
-    if excluded := run.excluded_from(task):
+    if excluded := wait_of(run, task).excluded:
         shown["excluded"] = excluded
     asked = run.asked_by(task.name)
     if asked is not None and asked.is_doubt:

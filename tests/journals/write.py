@@ -55,6 +55,7 @@ from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.platform_ledger import Account, Change, Forget, Hold, Refused, Settle, Terms, Used
 from aip.orchestration.schedules import Progress, Schedule
 from aip.runtime.guard.approval import DIGEST_CHARS, Asked
+from aip.runtime.guard.transitions import Decision
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
 from aip.runtime.journal.records import Form, Record
@@ -343,7 +344,7 @@ def letters(journal: Journal) -> None:
         asked = Asked(run="", digest="d" * 40, question="May it?", approvers=("role:editor",))
         error = to_record(ApprovalNeeded("ask", approval=msgspec.to_builtins(asked)))
         keep(approvals.hold(held, f"m-{number}", error, held.get(f"m-{number}")[1], 1_020.0))
-    keep(approvals.decide(held, "m-7", asked.digest, True, "user:ada", ["editor"], "", 1_021.0))
+    keep(approvals.decide(held, "m-7", asked.digest, Decision(True, "user:ada", ["editor"]), 1_021.0))
     keep(
         *held.accept(Message("m-8", to, to, "read", b"\x80", 1_022.0, timer=Timer("daily", every_s=86_400.0)))
     )

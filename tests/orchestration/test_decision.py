@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from run_kit import task
+from run_kit import plan, task
 
 from aip.errors import AIPError, Denied, InvalidPayload, UsageError
 from aip.orchestration.decision import ANSWER_BYTES_MAX, check_decision
@@ -13,6 +13,7 @@ from aip.orchestration.expression import Template
 from aip.orchestration.plan import Gate
 from aip.orchestration.run_lifecycle import TaskState
 from aip.orchestration.run_messages import Decide
+from aip.orchestration.run_state import Run
 from aip.orchestration.run_tasks import GateState, TaskRun
 from aip.runtime import codec
 
@@ -23,6 +24,10 @@ def waiting(approvers: tuple[str, ...] = (), schema: Any = None) -> TaskRun:
     found = TaskRun(task("ask", gate=Gate(Template("Go on?"), approvers, None, "deny", schema)), 0)
     found.state, found.gate = TaskState.WAITING, GateState("Go on?", None)
     return found
+
+
+def checked(gate: TaskRun, act: Decide) -> tuple[str, bytes | None]:
+    return check_decision(Run(plan(gate.spec)), gate, act, 0.0)
 
 
 @pytest.mark.parametrize(
@@ -36,7 +41,7 @@ def waiting(approvers: tuple[str, ...] = (), schema: Any = None) -> TaskRun:
 )
 def test_who_is_named_or_has_a_role_may_decide(approvers: tuple[str, ...], roles: Any, role: str) -> None:
     act = Decide("ask", "approve", "user:ada", roles=frozenset(roles))
-    assert check_decision(waiting(approvers), act) == (role, None)
+    assert checked(waiting(approvers), act) == (role, None)
 
 
 @pytest.mark.parametrize(
@@ -60,9 +65,9 @@ def test_others_and_answers_that_do_not_fit_are_refused(
     gate: TaskRun, act: Decide, why: type[AIPError]
 ) -> None:
     with pytest.raises(why):
-        check_decision(gate, act)
+        checked(gate, act)
 
 
 def test_the_answer_to_an_agent_is_kept_as_it_was_given() -> None:
     act = Decide("ask", "approve", "user:ada", answer="blue")
-    assert check_decision(waiting(schema=TEXT), act) == ("", codec.encode("blue"))
+    assert checked(waiting(schema=TEXT), act) == ("", codec.encode("blue"))

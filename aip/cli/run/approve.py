@@ -10,7 +10,8 @@ import click
 
 from ...client.approvals import how_to_raise, how_to_retry, is_of_message, not_waiting
 from ...errors import UsageError
-from ...runtime.guard.waiting import KINDS, check_decidable, of_gate
+from ...runtime.guard.transitions import check_decidable
+from ...runtime.guard.waiting import KINDS, of_gate
 from ...runtime.waits import DOUBT, how_to_resolve, not_a_decision
 from ..framework import text
 from ..framework.arguments import KEY_VALUE, RUN_OR_TASK, RunAddress

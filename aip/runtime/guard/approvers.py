@@ -1,13 +1,8 @@
-"""The rules for a person's decision, shared by gates of runs, messages at the broker, and the lists of both.
-
-An approval is stored with the work that waits for it: in the journal of its run (`aip/orchestration/decision.py`), or of its
-message (`aip/messaging/approvals.py`). So one write both records the decision and releases the work, and that journal orders it
-against expiry and cancellation. A common store would need a commit across two processes for each of these.
-"""
+"""The people who may decide a wait (`transitions.py`), in tasks, in messages and in the lists of both."""
 
 from collections.abc import Collection, Sequence
 
-from ...errors import Denied, UsageError
+from ...errors import Denied
 from ...principals import is_same, spelled_in
 
 PENDING_HINT = "`aip approve` lists your pending approvals"
@@ -27,19 +22,10 @@ def approving_role(approvers: Sequence[str], by: str, roles: Collection[str]) ->
     return next((one for one in approvers if one in held), None)
 
 
-def not_an_approver(approvers: Sequence[str], by: str, what: str, **details: str) -> Denied:
-    hint = f"ask one of its approvers: {', '.join(approvers)}"
-    return Denied(f"{by} may not decide {what}", hint=hint, **details, approvers=list(approvers))
+def may_decide(approvers: Sequence[str], excluded: str, by: str, roles: Collection[str]) -> bool:
+    return not is_same(by, excluded) and approving_role(approvers, by, roles) is not None
 
 
 def check_not_excluded(excluded: str, by: str) -> None:
     if excluded and is_same(by, excluded):
         raise Denied(f"{by} requested this, and may not decide it", hint="ask another of its approvers")
-
-
-def check_answer(what: str, answer: object, *, is_wanted: bool) -> None:
-    """Raise `UsageError` for a decision that lacks its answer, or has one where it takes none."""
-    if is_wanted and answer is None:
-        raise UsageError(f"{what} asks for an answer", hint="give it with --answer, or decline with --deny")
-    if not is_wanted and answer is not None:
-        raise UsageError(f"{what} takes no answer with this decision", hint="leave out the answer")

@@ -11,9 +11,8 @@
     failed     failed:CAUSE:AGENT     a retry, a dismissal                    it is forgotten after 30 days
     stalled    stalled:CAUSE:AGENT    the end of its cause                    it fails after seven days
 
-A wait is stored with its work, in the journal of a run or of the broker, so that one write ends it and releases the work. Both
-read it from an attempt's error with `asked_in`, and show it with `row_of`. The inbox, `aip approve` and the receivers of
-notifications all read these rows.
+Runs and the broker read a wait from an attempt's error with `asked_in`, end it by `transitions.py`, and show it with `row_of`.
+The inbox, `aip approve` and the receivers of notifications all read these rows.
 
 A list has the reader's own rows first, and then the oldest first. A page begins after the `cursor` of the last row.
 """
@@ -33,22 +32,19 @@ from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
 from ...ids import name_in_plan, plain_type
 from ...principals import is_same
 from ..failure_selection import failure_id
-from ..waits import doubt_in, event_in, not_a_decision, records
+from ..waits import doubt_in, event_in, records
 from .approval import Asked, asked
 from .question import LOGIN_FIELD, questions_in
+from .transitions import TRANSITIONS
 
 if TYPE_CHECKING:
     from ...results.approvals import ApprovalRow, BudgetRow, BudgetStatus, DoubtRow, FailedRow, WaitPage
     from ...results.messages import FailureRow
     from ...results.runs import RunRow
 
-KINDS = ("approval", "question", "login", "event", "doubt", "budget", "failed", "stalled")
+KINDS = tuple(TRANSITIONS)
 USUAL = ("approval", "question", "login", "doubt", "budget")  # Of a list that names no kinds.
 PAGE_MAX = 10_000
-_OTHER_ENDS = {
-    "event": ("waits for an event, which is", "deliver it: aip event {}"),
-    **dict.fromkeys(("failed", "stalled"), ("is", "see `aip messages retry --help`")),
-}
 FILES_MAX = 100  # Of one row.
 
 Place = tuple[int, float, str]
@@ -188,15 +184,6 @@ def shown(asked: Asked) -> dict[str, Any]:
         "event": asked.event,
     }
     return call | {name: one for name, one in more.items() if one}
-
-
-def check_decidable(id: str, kind: str, event: str = "") -> None:
-    """Raise `UsageError` for a wait that neither an approval, nor a denial, nor an answer ends."""
-    if kind == "doubt":
-        raise not_a_decision(id)
-    if kind in _OTHER_ENDS:
-        what, hint = _OTHER_ENDS[kind]
-        raise UsageError(f"{id[:120]} {what} neither approved nor denied", hint=hint.format(event[:200]))
 
 
 # Rows -------------------------------------------------------------------------------------------------------------------

@@ -43,6 +43,7 @@ from ....errors import (
 )
 from ....ids import SERVED_BY, project_of, type_of
 from ....orchestration import run_events as ev
+from ....orchestration.decision import answers_for
 from ....orchestration.run import RunMachine
 from ....orchestration.run_tasks import TaskRun
 from ....orchestration.run_values import Scopes
@@ -108,7 +109,7 @@ def find_attempt(stored: StoredRun, task: str, unit: int | None, number: int | N
     for _, event in stored.events:
         run.apply(event)
         if isinstance(event, ev.AttemptStarted) and event.lease == chosen.lease:
-            answers = run.answers(run.tasks[task], event.unit)
+            answers = answers_for(run, run.tasks[task], event.unit)
             attempt = _prepared(stored, scopes, run.tasks[task], event, answers)
         elif attempt is not None and getattr(event, "lease", None) == attempt.lease:
             attempt.ended = not isinstance(event, ev.AttemptFenced)

@@ -1,0 +1,211 @@
+"""The ways in which a wait ends, for tasks and messages alike. Pure.
+
+    ending = decide(id, asked, Decision(approve=True, by="user:ada"), due_at_s, now_s)    # Or the refusal.
+    sequel = follows(asked, ending)    # Whether the work goes on, and with which grants and answers.
+
+`TRANSITIONS` has the verdicts that each kind of wait takes, and what follows for the work. A wait ends once: a decision that is
+repeated, comes after the wait's time, or is the wrong person's changes nothing. A gate of a plan is an approval of no call, and
+its `default` decides when its time is over.
+
+A wait is stored with its work: in the journal of its run (`aip/orchestration/decision.py`), or of its message
+(`aip/messaging/approvals.py`). So one write both records the ending and releases the work, and that journal orders it against
+expiry and cancellation. A common store would need a commit across two processes for each of these.
+
+Programs rely on these differences between the two:
+
+                                   in a task                       in a message
+    without `expires`              it waits for ever               it expires after seven days
+    work that a denial ends        fails with `gate.denied`        is `refused`, or `expired`
+    a repeated decision by id      is a `UsageError`               is `NotFound`
+    a question is answered by      anybody who may decide gates    the message's sender
+    an answer that does not fit    is refused                      is asked for again by the agent
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any
+
+from ...errors import Denied, UsageError
+from ...ids import council_of
+from ..waits import not_a_decision
+from .approval import Asked, Grant, denial
+from .approvers import PENDING_HINT, approving_role, check_not_excluded
+from .correction import Correction, correct, not_correctable
+
+
+class Verdict(Enum):
+    APPROVE = auto()
+    CORRECT = auto()  # An approval of other arguments.
+    DENY = auto()
+    ANSWER = auto()
+    DECLINE = auto()
+    DELIVER = auto()  # The outside event has come.
+    RESOLVE = auto()  # The outcome of the effect is known.
+    EXPIRE = auto()
+
+
+class Next(Enum):
+    """The fate of the work."""
+
+    GRANTED = auto()  # It is repeated with the grants of the approver.
+    ANSWERED = auto()  # It is repeated with the answer, which is None if the person has declined.
+    DENIED = auto()  # Durable work is repeated with the denial among its answers. Other work ends.
+    REPEATED = auto()  # It is repeated as it was, and finds out by itself.
+    ENDED = auto()
+
+
+_OF_QUESTION = {Verdict.ANSWER: Next.ANSWERED, Verdict.DECLINE: Next.ANSWERED, Verdict.EXPIRE: Next.ENDED}
+TRANSITIONS: Mapping[str, Mapping[Verdict, Next]] = {
+    "approval": {
+        Verdict.APPROVE: Next.GRANTED,
+        Verdict.CORRECT: Next.GRANTED,
+        Verdict.DENY: Next.DENIED,
+        Verdict.EXPIRE: Next.DENIED,
+    },
+    "question": _OF_QUESTION,
+    "login": _OF_QUESTION,
+    "event": {Verdict.DELIVER: Next.REPEATED, Verdict.EXPIRE: Next.REPEATED},
+    "doubt": {Verdict.RESOLVE: Next.REPEATED, Verdict.EXPIRE: Next.ENDED},
+    # These are states of a whole run or of many messages, which other commands end.
+    "budget": {},
+    "failed": {},
+    "stalled": {},
+}
+_OTHER_ENDS = {
+    "event": ("waits for an event, which is", "deliver it: aip event {event}"),
+    "budget": ("waits for budget, which is", "raise it: aip resume {id} --budget UNIT=AMOUNT"),
+    **dict.fromkeys(("failed", "stalled"), ("is", "see `aip messages retry --help`")),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A person's yes or no, with the `answer` to a question or the corrected `arguments` of a call."""
+
+    approve: bool
+    by: str
+    roles: Collection[str] = ()
+    comment: str = ""
+    answer: Any = None
+    arguments: Any = None
+    council: str = ""  # The council whose signatures were verified. No person sets it.
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """The end of a wait. `by` is "" if no person has ended it; `role` is the approver that they stand for, if not themselves."""
+
+    verdict: Verdict
+    by: str = ""
+    role: str = ""
+    comment: str = ""
+    answer: Any = None
+    correction: Correction | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Sequel:
+    """Whether the work is repeated, and what its next attempts carry."""
+
+    goes_on: bool
+    grants: tuple[Grant, ...] = ()
+    answers: Mapping[str, Any] = field(default_factory=dict)
+
+
+def decide(
+    id: str, asked: Asked, decision: Decision, due_at_s: float | None, now_s: float, **details: str
+) -> Ending:
+    """The ending that a decision gives an open wait. `details` go into the refusal of a person who is no approver.
+
+    Raises `UsageError`, `Denied`, `InvalidPayload`; the wait then stays as it is.
+    """
+    check_decidable(asked.digest if asked.is_doubt else id, asked.kind, asked.event)
+    check_in_time(id, due_at_s, now_s)
+    role, by, comment = _role(id, asked, decision, details), decision.by, decision.comment
+    verdict = verdict_of(id, asked.kind, decision)
+    correction = correct(asked, decision.arguments, decision.approve, by, comment)
+    return Ending(Verdict.CORRECT if correction else verdict, by, role, comment, decision.answer, correction)
+
+
+def follows(asked: Asked, ending: Ending) -> Sequel:
+    """The consequence of an ending for the work that has waited."""
+    match TRANSITIONS[asked.kind][ending.verdict]:
+        case Next.GRANTED if ending.correction:
+            return Sequel(True, tuple(ending.correction.grants(ending.by, ending.role)))
+        case Next.GRANTED:
+            return Sequel(True, tuple(Grant(asked.digest, one) for one in (ending.by, ending.role) if one))
+        case Next.ANSWERED:
+            return Sequel(True, answers={asked.digest: ending.answer})
+        case Next.DENIED:
+            return Sequel(asked.goes_on, answers={asked.digest: denial(ending.by, ending.comment)})
+        case following:
+            return Sequel(following is Next.REPEATED)
+
+
+def verdict_of(id: str, kind: str, decision: Decision, event: str = "") -> Verdict:
+    """The meaning of a yes or no for a wait of this kind. Raises `UsageError` if the kind does not take it."""
+    check_decidable(id, kind, event)
+    takes = TRANSITIONS[kind]
+    yes, no = (
+        (Verdict.ANSWER, Verdict.DECLINE) if Verdict.ANSWER in takes else (Verdict.APPROVE, Verdict.DENY)
+    )
+    verdict = yes if decision.approve else no
+    if verdict is Verdict.ANSWER and decision.answer is None:
+        raise UsageError(f"{id} asks for an answer", hint="give it with --answer, or decline with --deny")
+    if verdict is not Verdict.ANSWER and decision.answer is not None:
+        raise UsageError(f"{id} takes no answer with this decision", hint="leave out the answer")
+    if decision.arguments is not None and Verdict.CORRECT not in takes:
+        raise not_correctable()
+    return verdict
+
+
+def is_decidable(kind: str) -> bool:
+    """Whether a person's yes or no ends a wait of this kind."""
+    return not TRANSITIONS[kind].keys().isdisjoint((Verdict.APPROVE, Verdict.ANSWER))
+
+
+def check_decidable(id: str, kind: str, event: str = "") -> None:
+    """Raise `UsageError`, with the way to end it, for a wait that no yes or no ends."""
+    if is_decidable(kind):
+        return
+    if kind == "doubt":
+        raise not_a_decision(id)
+    what, hint = _OTHER_ENDS[kind]
+    raise UsageError(
+        f"{id[:120]} {what} neither approved nor denied", hint=hint.format(id=id[:120], event=event[:200])
+    )
+
+
+def is_over(due_at_s: float | None, now_s: float) -> bool:
+    """Whether a wait has expired, even if its alarm has not rung yet."""
+    return due_at_s is not None and now_s >= due_at_s
+
+
+def check_in_time(id: str, due_at_s: float | None, now_s: float) -> None:
+    if is_over(due_at_s, now_s):
+        raise not_open(id, "its time is over")
+
+
+def not_open(id: str, why: str) -> UsageError:
+    """The refusal of a decision that is late or repeated."""
+    return UsageError(f"{id[:120]} is not waiting for a decision; {why}", hint=PENDING_HINT)
+
+
+def _role(id: str, asked: Asked, decision: Decision, details: Mapping[str, str]) -> str:
+    check_not_excluded(asked.excluded, decision.by)
+    if council := council_of(asked.approvers):
+        if decision.council == council:
+            return ""
+        fault = f"only the council {council} decides {id}"
+        hint = (
+            f"find the question with `aip council show {council}`, then `aip council vote {council} NUMBER`"
+        )
+    elif (role := approving_role(asked.approvers, decision.by, decision.roles)) is not None:
+        return role
+    else:
+        fault = f"{decision.by} may not decide {id}"
+        hint = f"ask one of its approvers: {', '.join(asked.approvers)}"
+    raise Denied(fault, hint=hint, **details, approvers=list(asked.approvers))
