@@ -1,5 +1,5 @@
-"""A run in its process (`host.py`). `aip.orchestration.run` decides what happens next, and `ActiveRun` does it: it calls agents,
-stores values, keeps the budget, and answers people.
+"""A run in its process (`host.py`). `aip.orchestration.run` decides what happens next, and `ActiveRun` does it: it calls agents
+(`attempts.py`), stores values, keeps the budget, and answers people.
 
     input ──► machine.handle ──► events ──► journal (one write) ──► commands ──► messages, timers, artifacts ──► inputs …
 
@@ -15,7 +15,6 @@ import contextlib
 import json
 import time
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import replace
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -23,50 +22,27 @@ from typing import Any
 import msgspec
 
 from aip.at_rest import remove_file, write_file
-from aip.errors import (
-    AIPError,
-    BudgetExceeded,
-    Cancelled,
-    ErrorRecord,
-    InputNeeded,
-    NotFound,
-    Unavailable,
-    UsageError,
-    from_record,
-    plain,
-    to_record,
-)
+from aip.errors import AIPError, BudgetExceeded, NotFound, Unavailable, UsageError, from_record
 from aip.formats.amounts import unit_name
 from aip.governance.kill import ENDING, KillOrder
 from aip.governance.kill.check import refusal
-from aip.governance.kill.fence import Lineage
 from aip.governance.kill.orders import PLAN
-from aip.governance.policy.approval import refuse_unanswerable
 from aip.ids import record_name
-from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as msg
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import account_of
-from aip.orchestration.decision import approval_record, awaited, check_decision, grants_for
-from aip.orchestration.parse import check, parse
-from aip.orchestration.parse.plan_file import added_source
-from aip.orchestration.parse.problem import invalid
+from aip.orchestration.decision import approval_record, awaited, check_decision
+from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_lifecycle import BY_KILL_ORDER, RunState
-from aip.orchestration.run_state import Run
-from aip.orchestration.run_tasks import MESSAGES_CLEAN_UP
 from aip.orchestration.run_view import short_view, view
 from aip.providers.serving import served
 from aip.results.runs import RunView, Waiting
 from aip.runtime import codec
-from aip.runtime.delivery.calls import Listener
 from aip.runtime.delivery.mailbox import PASSED_ON
-from aip.runtime.delivery.router import Overtaken
-from aip.runtime.envelope import WAITED_S_MAX, Envelope, Kind
-from aip.runtime.guard.approval import APPROVED
+from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.credential import person_of
-from aip.runtime.guard.question import encode_answers, questions_in
 from aip.runtime.guard.sessions import PLAN_SETTING, served_session
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.drain import CellDrain, Step, Work
@@ -74,7 +50,6 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.ports import CellLost, NotSent
-from aip.runtime.waits import CANCEL
 from aip.settings import DEFAULT_LIMITS
 from aip.stored_runs import VIEW_FILE, stored_run
 
@@ -85,7 +60,6 @@ from ..clients.cell import CellClient, PeerTransport
 from ..clients.kill import KillClient
 from ..clients.ledger import PlatformLedgerClient
 from ..clients.registry import CHANGE_EVERY_S, RegistryClient
-from ..clients.resolver import RegistryResolver
 from ..clients.run import RunClient, run_process
 from ..clients.shard import ShardClient
 from ..ipc.peers import NotOpen, Peers
@@ -93,20 +67,19 @@ from ..ipc.request import handlers_of, handles
 from ..records.deployed_types import may_be_durable
 from ..records.run_spec import Addresses, RunSpec, folder, plans_of, read_spec, spec_version
 from .accounts import RunAccounts
+from .attempts import RunAttempts
 from .budget import PARTS_KEPT_MAX
 from .council_gates import CouncilGates
 from .evidence import evidence_of
 from .people import RunPeople
-from .room import across_full_disk
 from .service import NoCheckpoints, is_clean_up, passed_labels, refuse_begun_before, service_types
-from .service_end import end_messages, has_open_messages
+from .service_end import has_open_messages
 from .service_update import successions
 from .shared import Shared
 from .spending import SpendReporter
-from .sub_run import LentBudgets, child_id, child_spec, outcome, outputs_of, within_budget
+from .sub_run import within_budget
+from .values import RunValues
 
-LOADED_MAX = 256  # Opened artifacts kept in memory.
-INPUT_CHARS_MAX = 2_000  # Of an attempt's input, in its error.
 REPORT_S = 10.0  # The registry may be restarting. The end of the run waits for it.
 LINGER_S = 1.0  # A run stays this long after the end, so that watching clients can read the last view.
 START_AGAIN_S = 0.5
@@ -140,8 +113,8 @@ class ActiveRun:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._opened = contextlib.AsyncExitStack()
         self._updating = asyncio.Lock()
-        self._lent = LentBudgets()
-        self._loaded: dict[ArtifactRef, Any] = {}
+        self.values = RunValues(run, shared)
+        self._attempts = RunAttempts(self, shared)
         self._busy_at_s = time.monotonic()  # When the run last did anything but wait.
         self._sequence = generation << 32
         self._changed = asyncio.Event()
@@ -158,42 +131,42 @@ class ActiveRun:
     async def open(self) -> None:
         """Read the run's files, and make `methods`. `close` must follow, also after an error."""
         unreadable = await asyncio.to_thread(self._open_files)
-        self._opened.push_async_callback(self._driver.journal.close)
+        self._opened.push_async_callback(self.driver.journal.close)
         for run, why in unreadable.items():
             self.feed.note("run.history_unreadable", run, {"why": why})
-        self._agents = Addresses(self._spec, self._plan)
-        self._accounts = RunAccounts(self.run, self._plan, self._driver, self._spec.project)
-        self._council_gates = CouncilGates(self, self._driver, self._spec.project)
-        self.people = self._people_of(self._spec)
+        self.agents = Addresses(self.spec, self.plan)
+        self.accounts = RunAccounts(self.run, self.plan, self.driver, self.spec.project)
+        self._council_gates = CouncilGates(self, self.driver, self.spec.project)
+        self.people = self._people_of(self.spec)
         self._open_cell()
-        self._opened.callback(self._driver.close)
-        await self._succeed(self._spec)
-        if weighs_reputation(self._plan):
+        self._opened.callback(self.driver.close)
+        await self._succeed(self.spec)
+        if weighs_reputation(self.plan):
             await self._read_reputation()
-        self.methods = handlers_of(self, self._accounts, self._council_gates)
+        self.methods = handlers_of(self, self._attempts, self.accounts, self._council_gates)
         self.methods |= CellClient.deliver.by(self.cell.receive)
 
     def _open_files(self) -> Mapping[str, str]:
         """Read the specification and the history, and open the journal. Returns the earlier runs that cannot be read."""
         home = self.site.home
         self._spec_version = spec_version(home, self.run)
-        self._spec = spec = read_spec(home, self.run)
-        self._plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
+        self.spec = spec = read_spec(home, self.run)
+        self.plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
         # Without measurements, the order of ready tasks follows from the number of tasks that depend on each.
         self._weights, unreadable = (
             (None, {})
             if spec.rank_by == "hops"
-            else self._shared.history.weights(self.run, self._plan, codec.decode(spec.inputs))
+            else self._shared.history.weights(self.run, self.plan, codec.decode(spec.inputs))
         )
         storage = DiskStorage(folder(home, self.run) / "journal", holder=f"{self.name}#{self.generation}")
         try:
-            self._driver = RunDriver(
-                self._plan,
+            self.driver = RunDriver(
+                self.plan,
                 storage,
                 self._shared.syncing,
                 clock=time.time,
                 task=self.task,
-                attempt=self._attempt,
+                attempt=self._attempts.perform,
                 perform=self._perform,
                 on_step=self._after_step,
                 stepping=self._at_work,
@@ -208,7 +181,7 @@ class ActiveRun:
         self.cell = Cell(
             self.name,
             self.generation,
-            types=service_types(self._spec, self),
+            types=service_types(self.spec, self),
             locator=self.placement,
             transport=PeerTransport(self.peers),
             checkpoints=NoCheckpoints(),
@@ -223,7 +196,6 @@ class ActiveRun:
         self.cell.start(sweeps=False)
         self._opened.push_async_callback(self.cell.stop)
         self._cell_drain = CellDrain(self.cell)
-        self._resolver = RegistryResolver(self.peers, self.rng)
 
     def task(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Start a task that ends with this run at the latest."""
@@ -236,6 +208,14 @@ class ActiveRun:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._shared.process.report_failure(self.name, error)
+
+    def next_sequence(self) -> int:
+        """The number of the run's next message, of an attempt or of a call that it passes on."""
+        self._sequence += 1
+        return self._sequence
+
+    async def until_cells(self) -> None:
+        await self._has_cells.wait()
 
     def _people_of(self, spec: RunSpec) -> RunPeople:
         policy = self.policy
@@ -250,61 +230,61 @@ class ActiveRun:
         """Accept a new run, or continue one that has a journal."""
         with self._at_work:
             self._recover()
-        self._check_kill_order()
+        self.check_kill_order()
         self._reporting = self.task(self._report_spending())
         if self._reputation:
             self.task(self._follow_reputation())
         self.task(self._start_replicas())
 
     def _recover(self) -> None:
-        step = self._driver.recover(
-            load=self._load,
+        step = self.driver.recover(
+            load=self.values.load,
             rng=self.rng,
             weights=self._weights,
             reputation=self._reputation,
             is_durable=self._is_durable,
         )
-        self.machine = self._driver.machine
+        self.machine = self.driver.machine
         if step is None:
-            source = self._spec.plan_source.decode()
-            inputs = self._store_if_large(self._spec.inputs)
-            step = self.machine.accept(self.run, source, inputs, self._spec.submitted_by, time.time())
+            source = self.spec.plan_source.decode()
+            inputs = self.values.store_if_large(self.spec.inputs)
+            step = self.machine.accept(self.run, source, inputs, self.spec.submitted_by, time.time())
         remove_file(self._view_path())  # A run that ended before continues now.
-        self._ledger = self._accounts.open(self.generation)
-        self._driver.apply(step)
-        if self._spec.updated_by:
+        self.ledger = self.accounts.open(self.generation)
+        self.driver.apply(step)
+        if self.spec.updated_by:
             with contextlib.suppress(UsageError):  # It is ending, with the plan of its journal.
-                self._journal_update(self._spec, self._plan)
+                self._journal_update(self.spec, self.plan)
 
     def _is_durable(self, agent: str | None, capability: str) -> bool:
         """An agent that the registry has chosen has no description here, and may be durable."""
-        manifests = self._spec.manifests()
-        return not self._spec.rehearsal and (
+        manifests = self.spec.manifests()
+        return not self.spec.rehearsal and (
             agent not in manifests or may_be_durable(manifests[agent], capability)
         )
 
     @property
-    def _needs_cells(self) -> bool:
+    def needs_cells(self) -> bool:
         """Whether its agents fill several cells, which are not there yet. A turn would stay in the first one."""
         density = self.site.limits.density
         return not self._has_cells.is_set() and any(
-            len(use.warm) > (use.spec.density or density) for use in self._spec.pools
+            len(use.warm) > (use.spec.density or density) for use in self.spec.pools
         )
 
     async def _start_replicas(self) -> None:
         """Start the replicas that run from the beginning."""
-        if self._needs_cells:
+        if self.needs_cells:
             with contextlib.suppress(AIPError):  # Then they start as the first one fills.
                 await self._orchestrator.start_cells(self.run)
         self._has_cells.set()
-        warm = [address for pool in self._spec.pools for address in pool.warm]
+        warm = [address for pool in self.spec.pools for address in pool.warm]
         if (
             len(warm) > self.site.limits.density
         ):  # Thousands of starts would wait behind attempts, and time out.
-            while self._driver.due_s <= time.time() and not self._driver.over:  # noqa: ASYNC110 - a long step goes on
+            while self.driver.due_s <= time.time() and not self.driver.over:  # noqa: ASYNC110 - a long step goes on
                 await asyncio.sleep(START_AGAIN_S)
             busy = {
-                self._agents.of(one.agent, one.replica)
+                self.agents.of(one.agent, one.replica)
                 for one in self.machine.run.in_flight.values()
                 if one.agent
             }
@@ -322,9 +302,9 @@ class ActiveRun:
                 {},
                 run=self.run,
                 conversation=self.run,
-                tenant=self._spec.project,
+                tenant=self.spec.project,
                 credential=self.people.credential(time.time() + self.site.limits.call_timeout_s),
-                labels=tuple(one for one in self._plan.labels.items() if one[0] == PLAN_SETTING),
+                labels=tuple(one for one in self.plan.labels.items() if one[0] == PLAN_SETTING),
             )
             try:
                 await self.cell.dispatch(start)
@@ -338,47 +318,47 @@ class ActiveRun:
 
     @property
     def attempts(self) -> int:
-        return len(self._driver.attempts)
+        return len(self.driver.attempts)
 
     def spent(self) -> Mapping[str, int]:
-        return self._ledger.spent()
+        return self.ledger.spent()
 
     def holds(self) -> list[str]:
-        return list(self._ledger.holds)
+        return list(self.ledger.holds)
 
     @property
     def may_wait(self) -> bool:
-        return self.calls_vendors or bool(self._waiting or self._ledger.queue)
+        return self.calls_vendors or bool(self._waiting or self.ledger.queue)
 
     @property
     def waiting_holds(self) -> int:
-        return len(self._ledger.queue)
+        return len(self.ledger.queue)
 
     @property
     def calls_vendors(self) -> bool:
-        return any(name.startswith(("models.", "tools.")) for name in self._spec.types)
+        return any(name.startswith(("models.", "tools.")) for name in self.spec.types)
 
     def show_waiting(self, waiting: list[Waiting]) -> None:
-        if calls := len(self._ledger.queue):
-            waiting = [*waiting, Waiting(name=self._plan.name, reason="budget", calls=calls)]
-        if waiting != self._waiting and not self._driver.over:
+        if calls := len(self.ledger.queue):
+            waiting = [*waiting, Waiting(name=self.plan.name, reason="budget", calls=calls)]
+        if waiting != self._waiting and not self.driver.over:
             self._waiting = waiting
             self._wake_watchers()
 
     def sweep(self) -> None:
         """End the run under a kill order, whatever its agents do, and let it rest if it only waits."""
         self.cell.sweep()
-        self._check_kill_order()
-        if not self._driver.over and self._has_waited():
-            self._driver.over = True
+        self.check_kill_order()
+        if not self.driver.over and self._has_waited():
+            self.driver.over = True
             self.task(self._rest())
 
     async def refresh(self, holds: list[str]) -> None:
         """Charge those of `holds` whose cells are no members, and look for an update and resolved effects."""
         with contextlib.suppress(AIPError, NotSent, CellLost):
             if holds:
-                self._accounts.charge_lost(holds, self.placement.membership.cells())
-            if self._spec.serves and not self._driver.over:
+                self.accounts.charge_lost(holds, self.placement.membership.cells())
+            if self.spec.serves and not self.driver.over:
                 await self._update()  # The orchestrator may have ended before it told of one.
             await self._take_resolved()
         begin_new_log(log_path(self.site.home.runs, self.run))  # Lines of other nodes have no cell here.
@@ -389,10 +369,10 @@ class ActiveRun:
         if doubts := [one.digest for one in waits if one.is_doubt]:
             ended += await ShardClient(self.peers).resolved.once(doubts)
         if names := sorted({one.event for one in waits if one.event}):
-            ready = set(await BrokerClient(self.peers).ready_events(self._spec.project, names))
+            ready = set(await BrokerClient(self.peers).ready_events(self.spec.project, names))
             ended += (one.digest for one in waits if one.event in ready)
-        for id in () if self._driver.over else ended:
-            self._driver.submit(msg.Resolved(id))
+        for id in () if self.driver.over else ended:
+            self.driver.submit(msg.Resolved(id))
 
     # Machine and journal
 
@@ -412,15 +392,15 @@ class ActiveRun:
                     if not is_no_room(error):  # Else they stay until the run is removed.
                         raise
             case msg.Finish():
-                self._driver.over = True
+                self.driver.over = True
                 self.task(self._finish(command))
 
     def _after_step(self) -> None:
         """Close the accounts of ended tasks, and wake requests that wait for a new view."""
-        for account in self._ledger.owned():
+        for account in self.ledger.owned():
             task = self.machine.run.tasks.get(account.partition("/")[2])
             if task is None or task.state.terminal:
-                self._ledger.end(account)
+                self.ledger.end(account)
         if self.machine.run.has_ended or self.machine.run.state in RESTING:
             self._stopped.set()
         else:
@@ -432,22 +412,22 @@ class ActiveRun:
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
-    def _check_kill_order(self) -> None:
+    def check_kill_order(self) -> None:
         """Submit a kill order on this run, if there is one.
 
         This is also checked before each failure: if an order stopped an agent of the run, the run must end as killed, not as
         failed. A service is only paused, until the lift (K13).
         """
-        if self._driver.over:
+        if self.driver.over:
             return
-        order, run = self._kill_order(), self.machine.run
+        order, run = self.kill_order(), self.machine.run
         if order is None:
             if self._is_suspended:
-                self._driver.apply(self.machine.handle(msg.Resume(BY_KILL_ORDER, {}), time.time()))
-        elif not self._plan.serves or run.ending is not None or run.state not in RESTING:
-            self._driver.submit(msg.Kill(order.by, f"{order.target}: {order.reason}"))
+                self.driver.apply(self.machine.handle(msg.Resume(BY_KILL_ORDER, {}), time.time()))
+        elif not self.plan.serves or run.ending is not None or run.state not in RESTING:
+            self.driver.submit(msg.Kill(order.by, f"{order.target}: {order.reason}"))
         elif run.state is RunState.SERVING:
-            self._driver.apply(
+            self.driver.apply(
                 self.machine.handle(msg.Pause(BY_KILL_ORDER, refusal(order).message), time.time())
             )
 
@@ -455,13 +435,13 @@ class ActiveRun:
     def _is_suspended(self) -> bool:
         return self.machine.run.state is RunState.PAUSED and self.machine.run.moved_by == BY_KILL_ORDER
 
-    def _kill_order(self) -> KillOrder | None:
+    def kill_order(self) -> KillOrder | None:
         """The order in force that ends the whole run."""
         if not self.kill_check.standing:
             return None
         # The lineage forgets the plan of a run after some 100,000 later runs.
         order = self.kill_check.order_on(
-            f"run/{self.run}", *(PLAN + one for one in plans_of(self._spec, self._plan.name))
+            f"run/{self.run}", *(PLAN + one for one in plans_of(self.spec, self.plan.name))
         )
         return order if order is not None and order.level >= ENDING else None
 
@@ -471,13 +451,13 @@ class ActiveRun:
             refs = [command.value]
             await with_room(lambda: asyncio.to_thread(self._store.put, command.data))
             await with_room(lambda: asyncio.to_thread(self._store.hold, self.run, refs))
-        self._driver.cancel_attempts()
-        await self._driver.durable()
+        self.driver.cancel_attempts()
+        await self.driver.durable()
         await with_room(lambda: asyncio.to_thread(self._write_view))
         self.feed.note("run.ended", self.run, {"state": str(command.state)})
         await self.feed.flush()
         await asyncio.gather(asyncio.sleep(LINGER_S), self._report_evidence())
-        if not self._driver.over:
+        if not self.driver.over:
             return  # A person has continued the run in the meantime.
         await self._report_end(str(command.state), self.machine.next_expiry_s() or 0.0)
 
@@ -505,7 +485,7 @@ class ActiveRun:
 
     async def _read_reputation(self) -> None:
         """Look up the weights of the plan's agents. The machine sees the new ones when it counts votes or bids."""
-        agents = {name: record_name(self._agents.of(name)) for name in self._spec.types}
+        agents = {name: record_name(self.agents.of(name)) for name in self.spec.types}
         self._reputation.update(await self._registry.lower_bounds(agents, self.people.person))
 
     async def _follow_reputation(self) -> None:
@@ -516,10 +496,10 @@ class ActiveRun:
 
     def _has_waited(self) -> bool:
         """Whether the run has only waited for a person, a time or a call from outside, for `limits.idle_run_s`."""
-        driver, idle_s = self._driver, self.site.limits.idle_run_s
-        if self._kill_order() is not None:  # Its agents, sandboxes and tool servers end with its rest.
+        driver, idle_s = self.driver, self.site.limits.idle_run_s
+        if self.kill_order() is not None:  # Its agents, sandboxes and tool servers end with its rest.
             idle_s = min(idle_s, LINGER_S)
-        at_work = driver.attempts or driver.inbox or self.cell.host.turns or self._ledger.holds
+        at_work = driver.attempts or driver.inbox or self.cell.host.turns or self.ledger.holds
         if (
             at_work
             or not (self.machine.run.state in RESTING or self.machine.run.wakes_at_s is not None)
@@ -538,15 +518,15 @@ class ActiveRun:
         """
         # From now on calls wait with their senders, for the next process.
         await self.cell.host.stop_all()
-        await self._driver.durable()
+        await self.driver.durable()
         await with_room(lambda: asyncio.to_thread(self._write_view))
         await self.feed.flush()
-        if not self._driver.over or self.cell.host.turns or self.cell.router.stalls.any:
+        if not self.driver.over or self.cell.host.turns or self.cell.router.stalls.any:
             # A person has acted in the meantime, or a call has come.
-            self._driver.over = self.cell.host.closing = False
+            self.driver.over = self.cell.host.closing = False
             remove_file(self._view_path())
             return
-        run, due_s, now_s = self.machine.run, self._driver.due_s, time.time()
+        run, due_s, now_s = self.machine.run, self.driver.due_s, time.time()
         for gate in awaited(run):  # An outcome may come late, and by itself. The run looks ever more rarely.
             due_s = min(due_s, now_s + LOOK_AGAIN_FACTOR * (now_s - (run.tasks[gate].started_at_s or now_s)))
         await self._report_end(str(run.state), 0.0 if due_s == inf else due_s)
@@ -557,203 +537,37 @@ class ActiveRun:
     def _write_view(self) -> None:
         write_file(self._view_path(), json.dumps(self._current_view()).encode(), sync=False)
 
-    # Attempts
-
-    async def _attempt(self, command: msg.Dispatch | msg.StartRun) -> None:
-        if isinstance(command, msg.StartRun):
-            await self._sub_run(command)
-        elif command.task == MESSAGES_CLEAN_UP and command.cancels is None:
-            await self._end_messages(command)
-        else:
-            await self._call_agent(command)
-
-    async def _end_messages(self, dispatch: msg.Dispatch) -> None:
-        name, lease = dispatch.attempt, dispatch.lease
-        since_s = self.machine.run.tasks[dispatch.task].started_at_s or 0.0
-        try:
-            await end_messages(
-                self.peers, self.run, since_s, lambda text: self._listener(dispatch)(None, text)
-            )
-        except AIPError as failed:
-            self._driver.submit(msg.Failed(name, lease, to_record(failed)))
-        else:
-            self._driver.submit(msg.Succeeded(name, lease, codec.encode(None)))
-
-    async def _call_agent(self, dispatch: msg.Dispatch) -> None:
-        lease, name = dispatch.lease, dispatch.attempt
-        try:
-            if self._needs_cells and self.machine.run.tasks[dispatch.task].spec.heartbeat_s is None:
-                with contextlib.suppress(TimeoutError):  # It takes only a tenth of a time limit.
-                    async with asyncio.timeout(
-                        dispatch.deadline_s and (dispatch.deadline_s - time.time()) / 10
-                    ):
-                        await self._has_cells.wait()
-            await self._gate.until_open()
-            value = await self._stored(await across_full_disk(self._gate, lambda: self._send(dispatch)))
-        except asyncio.CancelledError:
-            error = to_record(Cancelled(f"attempt {name} was cancelled"))
-            self._driver.submit(msg.Failed(name, lease, error, self._accounts.spent_by(dispatch)))
-        except AIPError as failed:
-            self._check_kill_order()
-            failed = refuse_unanswerable(
-                failed, self.run, self.people.has_anybody, self.people.owner_stands_in
-            )
-            self._driver.submit(
-                msg.Failed(name, lease, _with_input(failed, dispatch), self._accounts.spent_by(dispatch))
-            )
-        else:
-            self._driver.submit(msg.Succeeded(name, lease, value, self._accounts.spent_by(dispatch)))
-
-    async def _sub_run(self, start: msg.StartRun) -> None:
-        """Start a run of another plan, or find it again, and wait for its end."""
-        lease, name, account = start.lease, start.attempt, start.budget_account
-        key = f"{start.idempotency_key}#{start.number}"
-        child = child_id(self.run, key)
-        spent: dict[str, int] = {}
-        try:
-            lent: dict[str, int] = {}
-            if self._accounts.has_budget:
-                self._ledger.begin(account, self.machine.run.tasks[start.task].generation, start.budget)
-            if start.budget:
-                made = self._spec.plans[start.plan]
-                asked = parse(made.plan_source, made.plan_file, DEFAULT_LIMITS).limits.budget
-                lent = self._lent.lend(account, child, start.budget, asked)
-            spec = child_spec(self._spec, start.plan, key, start.arguments, lent)
-            spec = msgspec.structs.replace(spec, untrusted=self._plan.labels.get(PLAN_SETTING, ""))
-            self.policy.labels.pass_on(self.run, child)
-
-            async def submit() -> None:
-                await self._gate.until_open()
-                # Kill orders on this run include the child.
-                with contextlib.closing(Lineage(self.site.fence / "lineage", self.name)) as lineage:
-                    lineage.record_spawn(f"run/{self.run}", f"run/{child}")
-                await self._orchestrator.submit(spec)
-
-            await with_room(submit)
-            self._driver.submit(msg.Progress(name, lease, f"run {child}", None))
-
-            def on_waiting(is_waiting: bool, reason: str) -> None:
-                text = f"run {child}: {reason}" if is_waiting and reason else f"run {child}"
-                self._driver.submit(msg.Progress(name, lease, text, None))
-                self._driver.submit(msg.Waiting(name, lease, is_waiting))
-
-            view = await outcome(self.peers, self.site.home, child, on_waiting)
-            self.policy.labels.pass_on(child, self.run)
-            spent = {unit: amount for unit, amount in view["spend"]["spent"].items() if amount}
-            if self._accounts.has_budget:
-                self._ledger.charge(account, child, spent)
-                spent = self._ledger.newly_spent(account)
-            value = await self._stored(codec.encode(outputs_of(view, child)))
-        except asyncio.CancelledError:
-            # If this process is leaving, its successor finds the child again. A kill order includes the child anyway.
-            if not self._driver.closed and self._kill_order() is None:
-                act = RunClient(self.peers, child, timeout_s=1.0).act
-                with contextlib.suppress(AIPError):  # It has ended.
-                    await act("cancel", f"run/{self.run}", reason=f"{name} was cancelled")
-            self._driver.submit(
-                msg.Failed(name, lease, to_record(Cancelled(f"attempt {name} was cancelled")), {})
-            )
-        except AIPError as failed:
-            self._check_kill_order()
-            self._driver.submit(msg.Failed(name, lease, _with_input(failed, start), spent))
-        else:
-            self._driver.submit(msg.Succeeded(name, lease, value, spent))
-        finally:
-            self._lent.give_back(account, child)
-
-    async def _send(self, dispatch: msg.Dispatch) -> bytes:
-        capability = dispatch.capability or ""
-        address = await self._address(dispatch, capability)
-        if dispatch.agent is None:
-            self._driver.submit(msg.AgentFound(dispatch.attempt, dispatch.lease, address))
-        self._sequence += 1
-        timeout_s = (
-            self.site.limits.call_timeout_s * 60
-            if dispatch.deadline_s is None
-            else dispatch.deadline_s - time.time()
-        )
-        task = self.machine.run.tasks[dispatch.task]
-        account = dispatch.budget_account if self._accounts.has_budget else ""
-        if account:
-            self._ledger.begin(account, task.generation, dispatch.budget)
-        fields: dict[str, Any] = {"answers": encode_answers(dispatch.answers)} if dispatch.answers else {}
-        ends_at = time.time() + timeout_s
-        if dispatch.deadline_s is None and self.calls_vendors:
-            ends_at = fields["deadline_max"] = ends_at + WAITED_S_MAX
-        of_task, attempt = dispatch.cancels or (dispatch.task, dispatch.attempt)
-        envelope = self.cell.request(
-            f"run/{self.run}",
-            self._sequence,
-            address,
-            capability,
-            dispatch.arguments if dispatch.arguments is not None else {},
-            timeout_s=timeout_s,
-            run=self.run,
-            budget=account,
-            conversation=self.run,
-            tenant=self._spec.project,
-            credential=self.people.credential(ends_at, task.spec.may),
-            idempotency_key=dispatch.idempotency_key,
-            labels=(
-                *dispatch.labels.items(),
-                ("task", of_task),
-                ("attempt", attempt),
-                *(((CANCEL, "1"),) if dispatch.cancels else ()),
-                *(((APPROVED, dispatch.approved),) if dispatch.approved else ()),
-            ),
-            **fields,
-        )
-        try:
-            return await self.cell.follow(envelope, self._listener(dispatch)) or b"\xc0"
-        except Overtaken as late:
-            if late.details.get("message_id") != envelope.id:
-                raise  # A call that the agent made.
-            again = dispatch  # It has not started, so this is still the same attempt.
-        except InputNeeded as needed:
-            # A run has people, but neither a model of its caller's nor open folders.
-            declined = {one.id: None for one in questions_in(needed) if one.kind != "question"}
-            if not declined or declined.keys() <= dispatch.answers.keys():
-                raise
-            again = msgspec.structs.replace(dispatch, answers={**dispatch.answers, **declined})
-        return await self._send(again)
-
-    async def _address(self, dispatch: msg.Dispatch, capability: str) -> str:
-        if dispatch.agent is None:
-            return dispatch.found or await self._resolver.resolve(capability, self.people.person)
-        return self._agents.of(dispatch.agent, dispatch.replica)
-
     @handles(RunClient.addresses)
     async def _addresses(self) -> dict[str, tuple[str, int]]:
-        replicas = {name: one.replicas_max for name, one in self._plan.agents.items() if one.key is None}
-        return {name: (self._agents.of(name), replicas.get(name, 1)) for name in self._spec.types}
+        replicas = {name: one.replicas_max for name, one in self.plan.agents.items() if one.key is None}
+        return {name: (self.agents.of(name), replicas.get(name, 1)) for name in self.spec.types}
 
     @handles(RunClient.models)
     async def _models(self) -> list[Any]:
-        return served((name, one.config) for name, one in self._plan.agents.items())
+        return served((name, one.config) for name, one in self.plan.agents.items())
 
     # Calls from outside (`service.py`)
 
     def passed_on(self, envelope: Envelope, agent: str) -> Envelope:
         """The message in the run's name. Raises `Unavailable` and `BudgetExceeded`."""
-        if (order := self._kill_order()) is not None:
+        if (order := self.kill_order()) is not None:
             raise refusal(order)
-        self._check_kill_order()
-        refuse_begun_before(envelope, self._spec)
+        self.check_kill_order()
+        refuse_begun_before(envelope, self.spec)
         run, state = self.run, self.machine.run.state
         if state is not RunState.SERVING and not (state is RunState.COMPENSATING and is_clean_up(envelope)):
             hint = f"aip resume {run}" if state is RunState.PAUSED else "see `aip run list`"
             raise Unavailable(
-                f"the service {self._plan.name} is {state} and answers no calls",
+                f"the service {self.plan.name} is {state} and answers no calls",
                 hint=hint,
                 is_paused=state is RunState.PAUSED,
             )
-        if agent not in self._plan.serves:
-            raise NotFound(f"an update has removed the agent {agent} from the service {self._plan.name}")
-        if unit := self._ledger.used_up():
+        if agent not in self.plan.serves:
+            raise NotFound(f"an update has removed the agent {agent} from the service {self.plan.name}")
+        if unit := self.ledger.used_up():
             raise BudgetExceeded(
-                f"the service {self._plan.name} has spent its budget of {unit_name(unit)}", account=run
+                f"the service {self.plan.name} has spent its budget of {unit_name(unit)}", account=run
             )
-        self._sequence += 1
         self._busy_at_s = time.monotonic()  # Most calls are too short for `_has_waited` to see them.
         deadline = envelope.deadline or time.time() + self.site.limits.call_timeout_s
         return msgspec.structs.replace(
@@ -761,28 +575,28 @@ class ActiveRun:
             id=self.cell.new_id(),
             kind=Kind.STREAM if envelope.kind == Kind.STREAM else Kind.CALL,
             sender=f"run/{run}",
-            recipient=self._agents.served(agent, envelope.recipient.partition("/")[2]),
-            sequence=self._sequence,
+            recipient=self.agents.served(agent, envelope.recipient.partition("/")[2]),
+            sequence=self.next_sequence(),
             deadline=deadline,
             origin=self.cell.name,
             run=run,
-            budget=account_of(run, agent) if self._accounts.has_budget else "",
+            budget=account_of(run, agent) if self.accounts.has_budget else "",
             idempotency_key=envelope.idempotency_key or envelope.id,  # Also of its repetition with answers.
             conversation=served_session(envelope, run),
             causation=envelope.id,
             credential=self.people.for_caller(envelope.credential, max(deadline, envelope.deadline_max)),
             # A person's call stays one: the ids of its questions go by that.
             chain=(*envelope.chain, envelope.recipient) if envelope.chain else (),
-            labels=passed_labels(envelope, self._plan.labels, agent),
+            labels=passed_labels(envelope, self.plan.labels, agent),
             incarnation=0,
         )
 
     def charge_calls(self, agent: str) -> None:
         """Journal what the calls to an agent have spent."""
         account = account_of(self.run, agent)
-        self._ledger.close_parts(account, PARTS_KEPT_MAX)
-        if self._accounts.has_budget and (spent := self._ledger.newly_spent(account)):
-            self._driver.submit(msg.Charge(spent))
+        self.ledger.close_parts(account, PARTS_KEPT_MAX)
+        if self.accounts.has_budget and (spent := self.ledger.newly_spent(account)):
+            self.driver.submit(msg.Charge(spent))
 
     def log_failure(self, call: Envelope, agent: str, error: AIPError) -> None:
         """Write the error of a call from outside to the log: the service has no task that would show it."""
@@ -814,82 +628,33 @@ class ActiveRun:
             plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
             await self._succeed(spec)  # First: an agent of a new type would begin without its state.
             self._journal_update(spec, plan)
-            self._spec, self._plan, self._spec_version = spec, plan, version
-            self._agents, self.people = Addresses(spec, plan), self._people_of(spec)
+            self.spec, self.plan, self._spec_version = spec, plan, version
+            self.agents, self.people = Addresses(spec, plan), self._people_of(spec)
             self.cell.host.types.update(service_types(spec, self))
             if self._reporting.done():  # It had no budget so far.
                 self._reporting = self.task(self._report_spending())
-            self._busy_at_s, self._driver.over = time.monotonic(), False
+            self._busy_at_s, self.driver.over = time.monotonic(), False
             remove_file(self._view_path())
-            await self._driver.durable()
+            await self.driver.durable()
 
     def _journal_update(self, spec: RunSpec, plan: Plan) -> None:
-        self._driver.flush()
-        source, inputs = spec.plan_source.decode(), self._store_if_large(spec.inputs)
-        self._driver.apply(self.machine.update(plan, source, inputs, spec.updated_by, time.time()))
-        self._accounts.update(plan)
-
-    def _listener(self, dispatch: msg.Dispatch) -> Listener:
-        def report_progress(fraction: float | None, text: str) -> None:
-            self._driver.submit(msg.Progress(dispatch.attempt, dispatch.lease, text, fraction))
-
-        return report_progress
-
-    # Values
-
-    def _store_if_large(self, data: bytes) -> ev.Value:
-        if len(data) <= DEFAULT_LIMITS.inline_bytes_max:
-            return data
-        ref = self._store.put(data)
-        self._store.hold(self.run, [ref])
-        return ref
-
-    async def _stored(self, data: bytes) -> ev.Value:
-        async def store() -> ev.Value:
-            return self._store_if_large(data)
-
-        return await across_full_disk(self._gate, store)
-
-    def _load(self, ref: ArtifactRef) -> Any:
-        if ref not in self._loaded:
-            if len(self._loaded) >= LOADED_MAX:
-                del self._loaded[next(iter(self._loaded))]
-            self._loaded[ref] = codec.decode(self._store.get(ref))
-        return self._loaded[ref]
+        self.driver.flush()
+        source, inputs = spec.plan_source.decode(), self.values.store_if_large(spec.inputs)
+        self.driver.apply(self.machine.update(plan, source, inputs, spec.updated_by, time.time()))
+        self.accounts.update(plan)
 
     # Budget
 
     async def _report_spending(self) -> None:
-        if self._accounts.has_budget:
+        if self.accounts.has_budget:
             units, kill = self._shared.watched_units, KillClient(self._shared.process.peers)
-            self.task(self._accounts.report(PlatformLedgerClient(self.peers)))
-            await SpendReporter(self.run, units, self._ledger.spent, kill).keep()
-
-    @handles(RunClient.approved)
-    async def _approved(self, attempt: str, digest: str) -> list[str]:
-        run = self.machine.run
-        known_as = (
-            (one, one.task.cleans.attempt if one.task.cleans else one.id) for one in run.in_flight.values()
-        )
-        one = next((one for one, id in known_as if id == attempt), None)
-        grants = [] if one is None else grants_for(run, one.task, one.unit)
-        return [grant.by for grant in grants if grant.digest == digest]
-
-    @handles(RunClient.add_tasks)
-    async def _add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:
-        source = added_source(tasks)
-        check_added_tasks(self.machine.run, self._spec, attempt, source)
-        step = self.machine.handle(msg.AddTasks(attempt, source), time.time())
-        self._driver.apply(step)
-        if step.refusals:
-            raise from_record(step.refusals[0].error)
-        await self._driver.durable()
-        self.feed.note("run.tasks_added", self.run, {"attempt": attempt, "tasks": sorted(tasks)})
+            self.task(self.accounts.report(PlatformLedgerClient(self.peers)))
+            await SpendReporter(self.run, units, self.ledger.spent, kill).keep()
 
     # Requests of people and programs
 
     def _current_view(self) -> RunView:
-        if self._driver.is_ahead:
+        if self.driver.is_ahead:
             return self._journaled_view()
         shown, version = self._last_view, self._version
         if shown is None or shown["version"] != version:
@@ -897,23 +662,23 @@ class ActiveRun:
             shown = {
                 **view(self.machine),
                 "outputs": outputs,
-                "plan_file": self._spec.plan_file,
+                "plan_file": self.spec.plan_file,
                 "version": version,
             }
-            if not self._driver.over and (folders := self._spec.folders()):
+            if not self.driver.over and (folders := self.spec.folders()):
                 shown["folders"] = folders
-            if self._spec.rehearsal:
-                shown["rehearsal"] = self._spec.rehearsal.view
-            if self._waiting and not self._driver.over:
+            if self.spec.rehearsal:
+                shown["rehearsal"] = self.spec.rehearsal.view
+            if self._waiting and not self.driver.over:
                 shown["waiting"] = self._waiting
             self._last_view = shown if self.machine.run.has_ended else None
-        return {**shown, "fsyncs": self._driver.journal.syncs}
+        return {**shown, "fsyncs": self.driver.journal.syncs}
 
     def _journaled_view(self) -> RunView:
-        index = self._driver.journal.journal.last_index
+        index = self.driver.journal.journal.last_index
         if self._journaled is None or self._journaled[0] != index:
             self._journaled = index, stored_run(self.site.home, self.run)
-        return {**self._journaled[1], "plan_file": self._spec.plan_file, "version": self._version}
+        return {**self._journaled[1], "plan_file": self.spec.plan_file, "version": self._version}
 
     @handles(RunClient.view)
     async def _view(self, after: int = -1, wait_s: float = 0.0) -> RunView:
@@ -925,7 +690,7 @@ class ActiveRun:
                     async with asyncio.timeout(self._next_view_s - time.monotonic()):
                         await self._stopped.wait()
         if self._shared.process.replicas is not None and self.machine.run.state is RunState.SUCCEEDED:
-            await self._driver.journal.durable()  # Its outputs are acknowledged by this answer.
+            await self.driver.journal.durable()  # Its outputs are acknowledged by this answer.
         began_s = time.thread_time()
         with self._at_work:
             shown = self._current_view()
@@ -936,7 +701,7 @@ class ActiveRun:
 
     @handles(RunClient.short)
     async def _short_view(self) -> RunView:
-        return self._journaled_view() if self._driver.is_ahead else short_view(self.machine.run)
+        return self._journaled_view() if self.driver.is_ahead else short_view(self.machine.run)
 
     @handles(RunClient.act)
     async def _act(
@@ -957,14 +722,14 @@ class ActiveRun:
     ) -> RunView:
         has_messages = (
             verb == "cancel"
-            and bool(self._plan.serves)
+            and bool(self.plan.serves)
             and self.machine.run.state in RESTING
-            and self._kill_order() is None
-            and await has_open_messages(self.peers, self.site.home, self._spec)
+            and self.kill_order() is None
+            and await has_open_messages(self.peers, self.site.home, self.spec)
         )
         if self._is_leaving:  # The orchestrator takes it for ended, and would not go on with it.
             raise NotOpen(f"run {self.run} is leaving its process", hint="try again")
-        if self._driver.is_ahead:
+        if self.driver.is_ahead:
             raise DiskFull(f"the disk has no room for the journal of run {self.run}")
         input: msg.Input
         if verb == "decide":
@@ -984,7 +749,7 @@ class ActiveRun:
             if asked is not None and arguments is not None:
                 check_decision(self.machine.run, self.machine.run.tasks[task], input, time.time())
                 credential = self.people.credential(time.time())
-                self.policy.rules.check_correction(asked, arguments, credential, self._spec.project)
+                self.policy.rules.check_correction(asked, arguments, credential, self.spec.project)
         elif verb == "resolved":  # Work that is told so wrongly finds its effect in doubt again.
             asked = awaited(self.machine.run).get(task)
             input = msg.Resolved(asked.digest if asked and asked.is_doubt else "")
@@ -1001,17 +766,17 @@ class ActiveRun:
         inputs: list[msg.Input] = [input]
         if self._is_suspended and verb == "pause":  # A person's pause outlasts the lift.
             inputs.insert(0, msg.Resume(by, {}))
-        elif self._is_suspended and verb == "resume" and (order := self._kill_order()) is not None:
+        elif self._is_suspended and verb == "resume" and (order := self.kill_order()) is not None:
             raise refusal(order)
         step = self.machine.handle_all(inputs, time.time())
         if isinstance(input, msg.Resume) and input.budget and not step.refusals:
-            self._ledger.set_limits(input.budget)
-            self._accounts.changed.set()
+            self.ledger.set_limits(input.budget)
+            self.accounts.changed.set()
         state = self.machine.run.state
         if state is not None and not state.terminal:
-            self._driver.over = False
+            self.driver.over = False
             remove_file(self._view_path())
-        self._driver.apply(step)
+        self.driver.apply(step)
         # An answer to an agent may be personal, and the log keeps what it has.
         details = {"reason": reason, "budget": budget, "task": task, "all": all, "fresh": fresh}
         details |= {"approve": verb == "decide" and approve, "comment": comment}
@@ -1020,19 +785,19 @@ class ActiveRun:
             error = step.refusals[0].error
             self.feed.note("run.refused", self.run, {"act": verb, "code": error.code, **detail})
             raise from_record(error)
-        await self._driver.durable()
+        await self.driver.durable()
         self.feed.note(f"run.{verb}", self.run, detail)
         if verb == "decide":  # A receipt needs the entry, also if this process dies now.
             await asyncio.wait([self.task(self.feed.flush(durable=True))], timeout=1.0)
         return self._current_view()
 
     async def drain(self, step: Step) -> Work:
-        self._driver.hold()
+        self.driver.hold()
         if step >= Step.CUT:
-            self._driver.cut()
+            self.driver.cut()
         work = await self._cell_drain.take(step)
         if step == Step.FLUSH:
-            await self._driver.journal.durable()
+            await self.driver.journal.durable()
         return work
 
     async def close(self) -> None:
@@ -1044,32 +809,7 @@ class ActiveRun:
                 task.cancel()
 
 
-def _with_input(error: AIPError, dispatch: msg.Dispatch | msg.StartRun) -> ErrorRecord:
-    """The error with its attempt, and the beginning of the attempt's input."""
-    error.details.update(attempt=dispatch.number, unit=dispatch.unit)
-    given = plain(dispatch.arguments)
-    text = json.dumps(given, ensure_ascii=False)
-    error.details["input"] = given if len(text) <= INPUT_CHARS_MAX else f"{text[:INPUT_CHARS_MAX]}…"
-    return to_record(error)
-
-
 def weighs_reputation(plan: Plan) -> bool:
     """Whether votes or auctions of the plan may depend on reputation. Tasks that agents add may do so."""
     hows = [how for task in plan.tasks.values() for how in (task.vote, task.market) if how is not None]
     return plan.limits.dynamic_tasks > 0 or any(how.by_reputation for how in hows)
-
-
-def check_added_tasks(run: Run, spec: RunSpec, attempt: str, source: bytes) -> None:
-    """Check tasks that an agent adds against the manifests of the plan's agents, as `aip plan check` does for those of a plan.
-
-    Raises `PlanInvalid`.
-    """
-    adder = next((one.task for one in run.in_flight.values() if one.id == attempt), None)
-    fresh = None if adder is None else run.not_yet_added(adder, source)
-    if adder is None or fresh is None:
-        return  # The attempt has ended, or this is a repetition. The machine decides which.
-    added = run.added_specs(adder, fresh)
-    siblings = {one.name: one.spec for one in adder.added}
-    tasks = {**run.plan.tasks, **siblings, adder.name: adder.spec, **added}
-    if problems := check(replace(run.plan, tasks=tasks), spec.manifests()):
-        raise invalid(problems)

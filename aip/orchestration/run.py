@@ -7,7 +7,7 @@
 Each step states facts (`run_events`), applies them to the state (`run_state`), and then draws every consequence of the new state:
 dependants are released or skipped, ready tasks start while slots are free, gates open, votes are counted, the run ends.
 Consequences follow from the state alone. So a crash between any two events is harmless: `recover` applies what was written and
-draws the rest again.
+draws the rest again. `run_step.py` has the step under way, on which `run_starts.py`, `run_gates.py` and `run_end.py` work too.
 
 Guarantees
 - At least one attempt of everything that has to run, and none of what has finished: a unit with a result never starts again in
@@ -73,8 +73,7 @@ order on its agent. A service that is cancelled gets `messages.clean-up`, for th
 from __future__ import annotations
 
 import random
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from math import inf
 from typing import Any
@@ -98,50 +97,31 @@ from ..errors import (
 )
 from ..formats.amounts import figure, unit_name
 from ..runtime import codec
-from ..runtime.guard.approval import Asked, label
 from ..runtime.guard.transitions import is_over
-from ..runtime.waits import DIVERGED, records
+from ..runtime.waits import DIVERGED
 from ..settings import DEFAULT_LIMITS, Limits
+from . import run_end, run_gates, run_starts, vote
 from . import run_events as ev
 from . import run_messages as msg
-from . import vote
-from .alarms import NO_UNIT, Alarms, wakes_at_s
+from .added_tasks import not_yet_added
+from .alarms import NO_UNIT, wakes_at_s
 from .artifact import ArtifactRef
-from .budget import AMOUNT_MAX, account_of, task_of
-from .decision import (
-    BY_EXPIRY,
-    GateDenied,
-    TooManyGates,
-    answers_for,
-    awaited,
-    check_decision,
-    decided_units,
-    grants_for,
-    needed_of_people,
-    withdrawn_gates,
-)
-from .expression import EFFORT
+from .budget import AMOUNT_MAX
+from .decision import BY_EXPIRY, TooManyGates, check_decision, needed_of_people
 from .plan import CREDITS, OnExceeded, Plan, Role
 from .ready_queue import Release, release
 from .result_expiry import ResultExpiry
 from .retry import again_at_s
+from .run_end import CANCEL_GRACE_S as CANCEL_GRACE_S
 from .run_lifecycle import RunState, TaskState
 from .run_state import Run
+from .run_step import IsDurable as IsDurable
+from .run_step import RunStep, located, located_item
 from .run_tasks import Attempt, TaskRun
 from .run_values import Load, Scopes, check_result
-from .unit_queue import UnitQueue
 
-STEP_EFFORT_MAX = (
-    250_000  # In steps of expressions, about 50 ms. Then the other runs of the process have their turn.
-)
-CANCEL_GRACE_S = 10.0  # Long enough for agents to clean up, short enough for a person to wait.
 PROGRESS_CHARS_MAX = 500  # One line on a screen.
 LIFT_LOOK_S = (5.0, 3_600.0)  # The shortest and the longest pause of a clean-up that a kill order holds.
-
-IsDurable = Callable[
-    [str | None, str], bool
-]  # By the plan's name of an agent, if it has one, and a capability.
-
 GATES_NAMED_MAX = 20  # In the reason of a held run.
 _STARTING = (RunState.RUNNING, RunState.HELD, RunState.COMPENSATING, RunState.CLOSING)
 
@@ -164,44 +144,30 @@ class RunMachine:
 
         Without `is_durable` no task gets a clean-up.
         """
-        self._is_durable = is_durable
-        self._has_messages = False
         self.plan = plan
         self.run = Run(plan)
         self.progress: dict[str, msg.Progress] = {}  # The latest of each task, for people only.
         self.stale_reports = 0
         self.is_draining = False  # The platform stops: nothing starts until the next machine of this run.
-        # Everything below is derived from the state, and derived again after a crash.
         self._load = load
         self._rng = rng
-        self._limits = limits
         self._reputation = reputation
-        self._scopes = Scopes(self.run, load, limits)
-        self._queue = UnitQueue(self.run, weights)
-        self._alarms = Alarms(self.run.order)
-        self._expiry = ResultExpiry(plan)
-        # Tasks whose state may have consequences that are not drawn yet.
-        self._changed: deque[TaskRun] = deque()
-        self._gates: list[TaskRun] = []  # Gates that are ready to open.
-        self._unneeded: set[ArtifactRef] = set()  # Released in this step; its end may need them again.
-        self._now_s = 0.0
-        self._effort_max = 0
-        self._step = msg.Step()
+        self._step = RunStep(self.run, load, limits, weights, is_durable)
 
     # What the shell calls
 
     def accept(self, run_id: str, source: str, inputs: ev.Value, submitted_by: str, now_s: float) -> msg.Step:
         """The first step of a new run. `source` is the plan's text, `inputs` are its checked inputs."""
-        self._begin_step(now_s)
+        self._step.begin(now_s)
         inputs = self._inline(inputs)
-        self._emit(
+        self._step.emit(
             ev.RunAccepted(
-                self._now_s, ev.JOURNAL_VERSION, run_id, self.plan.digest, source, inputs, submitted_by
+                self._step.now_s, ev.JOURNAL_VERSION, run_id, self.plan.digest, source, inputs, submitted_by
             )
         )
-        self._emit(ev.RunMoved(self._now_s, RunState.RUNNING, submitted_by))
-        self._changed.extend(task for task in self.run.order if not task.needs)
-        self._alarms.want(self.run.deadline_at_s)
+        self._step.emit(ev.RunMoved(self._step.now_s, RunState.RUNNING, submitted_by))
+        self._step.changed.extend(task for task in self.run.order if not task.needs)
+        self._step.alarms.want(self.run.deadline_at_s)
         return self._end_step()
 
     def check_update(self) -> None:
@@ -214,24 +180,24 @@ class RunMachine:
         A limit that both plans have alike stays as it is, also if a person has raised it. A changed deadline counts from now.
         """
         self.check_update()
-        self._begin_step(now_s)
+        self._step.begin(now_s)
         run, before, now = self.run, self.plan.limits, plan.limits
         if (plan.digest, inputs) == (self.plan.digest, run.inputs):
-            return self._step
+            return self._step.result
         in_force = run.ledger.statement(run.id).limits
         limits = {
             unit: in_force.get(unit, amount) if before.budget.get(unit) == amount else amount
             for unit, amount in now.budget.items()
         }
-        counted_from_s = run.counted_from_s if now.deadline_s == before.deadline_s else self._now_s
+        counted_from_s = run.counted_from_s if now.deadline_s == before.deadline_s else self._step.now_s
         event = ev.ServiceUpdated(
-            self._now_s, plan.digest, source, self._inline(inputs), limits, counted_from_s, by
+            self._step.now_s, plan.digest, source, self._inline(inputs), limits, counted_from_s, by
         )
         self.plan = run.plan = plan
-        self._scopes = Scopes(run, self._load, self._limits)
-        self._expiry = ResultExpiry(plan)
-        self._emit(event)
-        self._alarms.want(run.deadline_at_s)
+        self._step.scopes = Scopes(run, self._load, self._step.limits)
+        self._step.expiry = ResultExpiry(plan)
+        self._step.emit(event)
+        self._step.alarms.want(run.deadline_at_s)
         return self._end_step()
 
     def handle(self, input: msg.Input, now_s: float) -> msg.Step:
@@ -239,19 +205,19 @@ class RunMachine:
 
     def handle_all(self, inputs: Iterable[msg.Input], now_s: float) -> msg.Step:
         """One step for several inputs: their events are written together, and ready tasks start once."""
-        self._begin_step(now_s)
+        self._step.begin(now_s)
         for input in inputs:
             try:
                 _HANDLERS[type(input)](self, input)
             except AIPError as error:
-                self._step.refusals.append(msg.Refusal(input, to_record(error)))
+                self._step.result.refusals.append(msg.Refusal(input, to_record(error)))
         return self._end_step()
 
     def record(self, input: msg.Reserve | msg.Charge, now_s: float) -> msg.Step:
         """A step that has the events of spending and no commands. Its consequences follow in the next step."""
-        self._begin_step(now_s)
+        self._step.begin(now_s)
         _HANDLERS[type(input)](self, input)
-        return self._step
+        return self._step.result
 
     @classmethod
     def recover(
@@ -279,23 +245,23 @@ class RunMachine:
         )
         for event in events:
             machine.run.apply(event)
-            machine._now_s = event.at_s
+            machine._step.now_s = event.at_s
         if machine.run.state is None:
             raise Corrupt(
                 "the journal of this run is empty", hint="the run was never accepted: submit it again"
             )
-        machine._register_new_tasks()
-        machine._begin_step(now_s)
+        machine._step.register_new_tasks()
+        machine._step.begin(now_s)
         machine._continue()
         return machine, machine._end_step()
 
     def outputs(self) -> dict[str, Any]:
         """The plan's outputs as far as they can be evaluated now."""
-        return self._scopes.plan_outputs()
+        return self._step.scopes.plan_outputs()
 
     def output(self, task: str) -> Any:
         """The task's output; None if it has none."""
-        return self._scopes.output(self.run.tasks[task])
+        return self._step.scopes.output(self.run.tasks[task])
 
     def files(self) -> dict[str, str]:
         """The files in the results of tasks (`output.files`). Of several with one name, that of the task that succeeded last."""
@@ -304,97 +270,70 @@ class RunMachine:
             task = self.run.order[number]
             rule = task.spec.output
             if rule is not None and rule.files and not task.expired:
-                for result in self._scopes.results(task):
+                for result in self._step.scopes.results(task):
                     found |= {} if result is None else result[rule.files]
         return found
 
     def next_expiry_s(self) -> float | None:
         """When the next result's ttl ends; None if none will. Results outlive their run: the shell sends a Tick then."""
-        if not self._expiry.is_used:
+        if not self._step.expiry.is_used:
             return None
-        times = (self._expiry.at_s(task) for task in self.run.order)
+        times = (self._step.expiry.at_s(task) for task in self.run.order)
         return min((time for time in times if time is not None), default=None)
 
     # Steps
 
-    def _begin_step(self, now_s: float) -> None:
-        # The journal's times never decrease, even if the clock was set back.
-        self._now_s = max(self._now_s, now_s)
-        self._step = msg.Step()
-        self._unneeded.clear()
-        self._effort_max = EFFORT.steps + STEP_EFFORT_MAX
-
-    @property
-    def _is_long(self) -> bool:
-        return EFFORT.steps > self._effort_max
-
-    def _emit(self, event: ev.AnyEvent) -> None:
-        self.run.apply(event)
-        self._step.events.append(event)
-
-    def _command(self, command: msg.Command) -> None:
-        self._step.commands.append(command)
-
     def _end_step(self) -> msg.Step:
         """Draw all consequences of the state, until nothing more follows. A long step leaves the rest to a Tick."""
         while True:
-            while self._changed and not self._is_long:
-                self._advance(self._changed.popleft())
+            while self._step.changed and not self._step.is_long:
+                self._advance(self._step.changed.popleft())
             self._start_ready()
-            if self._is_long:
-                self._alarms.want(self._now_s)
+            if self._step.is_long:
+                self._step.alarms.want(self._step.now_s)
                 break
-            if not self._changed:
+            if not self._step.changed:
                 self._advance_run()
-                if not self._changed:
+                if not self._step.changed:
                     break
         # Two attempts may have the same result, one of which is still needed.
-        if unneeded := self._unneeded.difference(self.run.refs):
-            self._command(msg.CollectArtifacts(tuple(sorted(unneeded, key=lambda ref: ref.sha256))))
-        if (timer_at_s := self._alarms.timer()) is not None:
-            self._command(msg.SetTimer(timer_at_s))
-        return self._step
+        if unneeded := self._step.unneeded.difference(self.run.refs):
+            self._step.command(msg.CollectArtifacts(tuple(sorted(unneeded, key=lambda ref: ref.sha256))))
+        if (timer_at_s := self._step.alarms.timer()) is not None:
+            self._step.command(msg.SetTimer(timer_at_s))
+        return self._step.result
 
     def _continue(self) -> None:
         """After a crash: void the leases of attempts in flight, ask people again, and look at every open task."""
         run = self.run
         if self.run.has_ended:
-            for task in run.order if self._expiry.is_used else ():
-                self._expire_output(task)
+            for task in run.order if self._step.expiry.is_used else ():
+                self._step.expire_output(task)
             outputs, data = None, b""
             if run.state is RunState.SUCCEEDED:
-                outputs, _, data = self._outputs()
+                outputs, _, data = run_end.encoded_outputs(self._step)
             assert run.state is not None
-            self._command(msg.Finish(run.state, outputs, run.outputs, data, run.error))
+            self._step.command(msg.Finish(run.state, outputs, run.outputs, data, run.error))
             return
         if run.state is RunState.ACCEPTED:
-            self._emit(ev.RunMoved(self._now_s, RunState.RUNNING, run.submitted_by))
+            self._step.emit(ev.RunMoved(self._step.now_s, RunState.RUNNING, run.submitted_by))
         for lease in list(run.in_flight):
-            self._emit(ev.AttemptFenced(self._now_s, lease))
+            self._step.emit(ev.AttemptFenced(self._step.now_s, lease))
         for task in run.order:
             if task.state.terminal:
-                if self._expiry.is_used:
-                    self._set_expiry(task)
+                if self._step.expiry.is_used:
+                    self._step.set_expiry(task)
                 continue
-            self._changed.append(task)
+            self._step.changed.append(task)
             if task.units is not None and run.ending is None:
                 for unit, until_s in sorted(task.units.delays.items()):
                     if not run.awaits_approval(task, unit):
-                        self._delay(task, unit, until_s)
+                        self._step.delay(task, unit, until_s)
             if task.state is TaskState.WAITING and task.gate is not None and task.gate.decision is None:
-                self._ask(task)
-            self._alarms.set(task.deadline_at_s, task)
-            self._alarms.set(task.vote_closes_at_s, task)
-        self._alarms.want(run.deadline_at_s)
-
-    def _take_in_new_tasks(self) -> None:
-        self._changed.extend(self._register_new_tasks())
-
-    def _register_new_tasks(self) -> list[TaskRun]:
-        new = self._queue.add_new()
-        for task in new:
-            self._expiry.add(task.spec)
-        return new
+                run_gates.ask(self._step, task)
+            self._step.alarms.set(task.deadline_at_s, task)
+            self._step.alarms.set(task.vote_closes_at_s, task)
+        self._step.alarms.want(run.deadline_at_s)
 
     # Reports of agents
 
@@ -411,7 +350,7 @@ class RunMachine:
         attempt = self._attempt_of(report)
         if attempt is None:
             if isinstance(report.value, ArtifactRef):
-                self._unneeded.add(report.value)
+                self._step.unneeded.add(report.value)
             return
         try:
             value = self._inline(report.value)
@@ -421,19 +360,19 @@ class RunMachine:
         rule = attempt.task.spec.output
         if rule is not None and (rule.schema is not None or rule.files):
             try:
-                problem = check_result(rule, self._scopes.open(report.value))
+                problem = check_result(rule, self._step.scopes.open(report.value))
             except AIPError as unreadable:
                 problem = unreadable
             if problem is not None:
                 if isinstance(value, ArtifactRef):
-                    self._unneeded.add(value)
+                    self._step.unneeded.add(value)
                 self._fail(attempt, to_record(problem), report.spent)
                 return
         spent = self.run.countable(report.spent)
         if attempt.task.bids is not None:
             spent[CREDITS] = attempt.price  # The price of the award, whatever the winner reports.
-        self._emit(ev.AttemptSucceeded(self._now_s, report.lease, value, spent, attempt.found))
-        self._changed.append(attempt.task)
+        self._step.emit(ev.AttemptSucceeded(self._step.now_s, report.lease, value, spent, attempt.found))
+        self._step.changed.append(attempt.task)
 
     def _on_failed(self, report: msg.Failed) -> None:
         if (attempt := self._attempt_of(report)) is None:
@@ -449,7 +388,7 @@ class RunMachine:
 
     def _on_progress(self, report: msg.Progress) -> None:
         if (attempt := self._attempt_of(report)) is not None:
-            attempt.progress_at_s = self._now_s
+            attempt.progress_at_s = self._step.now_s
             text = report.text[:PROGRESS_CHARS_MAX]
             self.progress[attempt.task.name] = msgspec.structs.replace(report, text=text)
 
@@ -458,44 +397,36 @@ class RunMachine:
         if attempt is None or report.is_waiting == (attempt.waits_since_s is not None):
             return
         if attempt.waits_since_s is None:
-            attempt.waits_since_s, counted_from_s = self._now_s, None
+            attempt.waits_since_s, counted_from_s = self._step.now_s, None
         else:
-            attempt.waited_s += self._now_s - attempt.waits_since_s
+            attempt.waited_s += self._step.now_s - attempt.waits_since_s
             attempt.waits_since_s, counted_from_s = None, attempt.started_at_s + attempt.waited_s
         attempt.expires_at_s = self.run.expiry_s(attempt.task, counted_from_s)
-        self._alarms.want(attempt.expires_at_s)
+        self._step.alarms.want(attempt.expires_at_s)
 
     def _on_add_tasks(self, act: msg.AddTasks) -> None:
         attempt = next((one for one in self.run.in_flight.values() if one.id == act.attempt), None)
         if attempt is None:
             cleaned = (one.task.cleans for one in self.run.in_flight.values())
             work = next((one for one in cleaned if one and one.attempt == act.attempt), None)
-            if work is not None and not self.run.not_yet_added(self.run.tasks[work.task], act.source):
+            if work is not None and not not_yet_added(self.run, self.run.tasks[work.task], act.source):
                 return  # A clean-up replays it.
             raise Fenced(f"{act.attempt} is no longer in flight, so it cannot add tasks to run {self.run.id}")
         if self.run.ending is not None or self.run.phase is not Role.WORK:
             raise UsageError(f"run {self.run.id} is ending, so no tasks can be added to it")
-        source = self.run.not_yet_added(attempt.task, act.source)
+        source = not_yet_added(self.run, attempt.task, act.source)
         if source:
-            self._emit(ev.TasksAdded(self._now_s, attempt.task.name, source))
-            self._take_in_new_tasks()
+            self._step.emit(ev.TasksAdded(self._step.now_s, attempt.task.name, source))
+            self._step.take_in_new_tasks()
 
     def _on_reserve(self, act: msg.Reserve) -> None:
         if not self.run.has_ended and act.reservation not in self.run.calls_in_flight:
-            self._emit(ev.BudgetReserved(self._now_s, act.reservation, act.account, act.amounts))
-
-    def _on_charge(self, act: msg.Charge) -> None:
-        if act.reservation and act.reservation not in self.run.calls_in_flight:
-            return  # A repetition.
-        task, spent = self.run.tasks.get(act.task), self.run.countable(act.spent)
-        if spent or act.reservation:
-            name, in_report = ("", False) if task is None else (task.name, task.is_in_flight)
-            self._emit(ev.CallsCharged(self._now_s, spent, None, name, act.reservation, in_report))
+            self._step.emit(ev.BudgetReserved(self._step.now_s, act.reservation, act.account, act.amounts))
 
     def _inline(self, value: ev.Value) -> ev.Value:
-        if isinstance(value, bytes) and len(value) > self._limits.inline_bytes_max:
+        if isinstance(value, bytes) and len(value) > self._step.limits.inline_bytes_max:
             raise InvalidPayload(
-                f"an inline value of {len(value)} bytes exceeds the limit of {self._limits.inline_bytes_max}",
+                f"an inline value of {len(value)} bytes exceeds the limit of {self._step.limits.inline_bytes_max}",
                 hint="the shell has to store it as an artifact first",
             )
         return value
@@ -509,7 +440,7 @@ class RunMachine:
         except TooManyGates as refused:
             needed, error = {}, to_record(refused)
         if needed:
-            self._ask_people(attempt, error, needed, spent)
+            run_gates.ask_people(self._step, attempt, error, needed, spent)
             return
         task, again, counted = attempt.task, None, True
         # The plan's budget ran out while the agent worked. A task with a budget of its own has used up that one instead.
@@ -520,54 +451,46 @@ class RunMachine:
         )
         if not final and self.run.ending is None and not task.is_lost:
             if out_of_budget and self.plan.limits.on_exceeded is OnExceeded.PAUSE:
-                again, counted = self._now_s, False
-            elif task.spec.plan is None and (again := wakes_at_s(error, self._now_s)) is not None:
+                again, counted = self._step.now_s, False
+            elif task.spec.plan is None and (again := wakes_at_s(error, self._step.now_s)) is not None:
                 counted = False  # A run of another plan sleeps by itself.
             elif task.cleans is not None and error.code == Killed.code:
-                waited_s = self._now_s - (task.started_at_s or self._now_s)
-                again, counted = self._now_s + min(max(waited_s / 4, LIFT_LOOK_S[0]), LIFT_LOOK_S[1]), False
+                waited_s = self._step.now_s - (task.started_at_s or self._step.now_s)
+                again, counted = (
+                    self._step.now_s + min(max(waited_s / 4, LIFT_LOOK_S[0]), LIFT_LOOK_S[1]),
+                    False,
+                )
                 text = f"waits for the lift of a kill order: {error.message}"[:PROGRESS_CHARS_MAX]
                 self.progress[task.name] = msg.Progress(attempt.id, attempt.lease, text)
             else:
-                again = again_at_s(task.spec.retry, attempt.number, error, self._now_s, self._rng)
+                again = again_at_s(task.spec.retry, attempt.number, error, self._step.now_s, self._rng)
         if again is None:
-            error = _located(task, attempt.unit, error)
+            error = located(task, attempt.unit, error)
         reported = self.run.countable(spent)
-        self._emit(
-            ev.AttemptFailed(self._now_s, attempt.lease, error, again, counted, reported, attempt.found)
+        self._step.emit(
+            ev.AttemptFailed(self._step.now_s, attempt.lease, error, again, counted, reported, attempt.found)
         )
         if again is not None:
-            self._delay(task, attempt.unit, again)
-        self._changed.append(task)
+            self._step.delay(task, attempt.unit, again)
+        self._step.changed.append(task)
         if out_of_budget and not final and self.run.ending is None:
-            self._budget_exceeded(error.message)
+            run_end.budget_exceeded(self._step, error.message)
 
     def _abandon(self, attempt: Attempt, error: ErrorRecord) -> None:
-        self._command(msg.CancelAttempt(attempt.id, attempt.lease, error.message))
+        self._step.command(msg.CancelAttempt(attempt.id, attempt.lease, error.message))
         self._fail(attempt, error, {}, final=True)
 
     # Acts of people
 
     def _on_decide(self, act: msg.Decide) -> None:
         task = self._task(act.task)
-        role, answer = check_decision(self.run, task, act, self._now_s)
-        self._decide(task, act.decision, act.by, act.note, role, answer)
-
-    def _on_resolved(self, news: msg.Resolved) -> None:
-        for name, asked in awaited(self.run).items():
-            task = self.run.tasks[name]
-            if asked.digest == news.doubt and task.gate is not None and task.gate.decision is None:
-                self._decide(
-                    task,
-                    "approve",
-                    BY_EXPIRY,
-                    "the event has come" if asked.event else "the effect's outcome is known",
-                )
+        role, answer = check_decision(self.run, task, act, self._step.now_s)
+        run_gates.decide(self._step, task, act.decision, act.by, act.note, role, answer)
 
     def _on_pause(self, act: msg.Pause) -> None:
         self._refuse_if_over("paused")
         if self.run.state is not RunState.PAUSED:
-            self._emit(ev.RunMoved(self._now_s, RunState.PAUSED, act.by, act.reason))
+            self._step.emit(ev.RunMoved(self._step.now_s, RunState.PAUSED, act.by, act.reason))
 
     def _on_resume(self, act: msg.Resume) -> None:
         self._refuse_if_over("resumed")
@@ -577,10 +500,10 @@ class RunMachine:
                 present = figure(unit, limits[unit]) if unit in limits else "not limited"
                 raise UsageError(f"the budget of {unit_name(unit)} can only be raised; it is {present}")
         if act.budget:
-            self._emit(ev.BudgetRaised(self._now_s, act.budget, act.by))
+            self._step.emit(ev.BudgetRaised(self._step.now_s, act.budget, act.by))
         if self.run.state is RunState.PAUSED:
-            self._emit(ev.RunMoved(self._now_s, RunState.RUNNING, act.by))
-        self._queue.budget_returned()
+            self._step.emit(ev.RunMoved(self._step.now_s, RunState.RUNNING, act.by))
+        self._step.queue.budget_returned()
 
     def _on_cancel(self, act: msg.Cancel) -> None:
         if self.run.open_clean_ups():
@@ -592,15 +515,15 @@ class RunMachine:
             )
         if self.run.ending is None and not self.run.has_ended:
             why = Cancelled(f"cancelled by {act.by}" + (f": {act.reason}" if act.reason else ""))
-            self._has_messages = act.has_messages
-            self._end_run(RunState.CANCELLED, why, act.by, reach_running=True)
+            self._step.has_messages = act.has_messages
+            run_end.end_run(self._step, RunState.CANCELLED, why, act.by, reach_running=True)
 
     def _on_kill(self, act: msg.Kill) -> None:
         if not self.run.has_ended and (
             self.run.ending is None or self.run.ending.state is not RunState.KILLED
         ):
             why = Killed(f"killed by {act.by}" + (f": {act.reason}" if act.reason else ""))
-            self._end_run(RunState.KILLED, why, act.by, reach_running=True, grace_s=0.0)
+            run_end.end_run(self._step, RunState.KILLED, why, act.by, reach_running=True, grace_s=0.0)
 
     def _on_retry_from(self, act: msg.RetryFrom) -> None:
         task = self._task(act.task)
@@ -618,21 +541,21 @@ class RunMachine:
         numbers = {one.number for one in again}
         for attempt in self.run.in_flight.values():
             if attempt.task.number in numbers:
-                self._command(msg.CancelAttempt(attempt.id, attempt.lease, "retried by a person"))
+                self._step.command(msg.CancelAttempt(attempt.id, attempt.lease, "retried by a person"))
         held = set(self.run.refs)
         for one in again:  # Before the event, since it renames tasks that were added.
             self.progress.pop(one.name, None)
         only_failed = act.only_failed and self.run.can_keep_items(act.task)
         diverged = (one for one in again if one.error and one.error.code == DIVERGED and not one.spec.plan)
         continued = () if act.fresh else tuple(one.name for one in diverged)
-        self._emit(ev.RunRetried(self._now_s, act.task, act.by, only_failed, continued))
-        self._queue.remove_gone()
-        self._unneeded.update(held)
+        self._step.emit(ev.RunRetried(self._step.now_s, act.task, act.by, only_failed, continued))
+        self._step.queue.remove_gone()
+        self._step.unneeded.update(held)
         for one in again:
-            self._scopes.forget(one)
-            self._queue.forget(one)
-        self._changed.extend(again)
-        self._alarms.want(self.run.deadline_at_s)
+            self._step.scopes.forget(one)
+            self._step.queue.forget(one)
+        self._step.changed.extend(again)
+        self._step.alarms.want(self.run.deadline_at_s)
 
     def _task(self, name: str) -> TaskRun:
         task = self.run.tasks.get(name)
@@ -648,26 +571,26 @@ class RunMachine:
 
     def _on_tick(self, _: msg.Tick) -> None:
         """Handle everything that is due. A Tick too many does no harm."""
-        run, now_s = self.run, self._now_s
+        run, now_s = self.run, self._step.now_s
         if run.state is None or run.state.terminal:
             return
         if run.deadline_at_s is not None and now_s >= run.deadline_at_s and run.ending is None:
             late = DeadlineExceeded(f"the plan's deadline of {self.plan.limits.deadline_s:g} s has passed")
-            self._end_run(RunState.FAILED, late, "deadline", reach_running=True)
+            run_end.end_run(self._step, RunState.FAILED, late, "deadline", reach_running=True)
         elif run.ending is not None and run.ending.reach_running and now_s >= run.ending.grace_until_s:
-            self._fence_all()
+            run_end.fence_all(self._step)
         for attempt in list(run.in_flight.values()):
             self._check_attempt(attempt)
-        for task, unit in self._alarms.due(now_s):
+        for task, unit in self._step.alarms.due(now_s):
             if task.state.terminal:
-                self._expire_output(task)
+                self._step.expire_output(task)
             else:
                 self._check_task(task, unit)
         self._reset_timer()
 
     def _check_attempt(self, attempt: Attempt) -> None:
         """Fail an attempt whose timeout, heartbeat or task's deadline has passed."""
-        task, now_s = attempt.task, self._now_s
+        task, now_s = attempt.task, self._step.now_s
         if attempt.expires_at_s is None or attempt.expires_at_s > now_s:
             if (
                 (silent_at_s := attempt.silent_at_s) is not None
@@ -678,7 +601,7 @@ class RunMachine:
                     f"attempt {attempt.number} of {task.name} reported no progress for {task.spec.heartbeat_s:g} s",
                     hint="let the agent call ctx.progress more often, or raise `heartbeat`",
                 )
-                self._command(msg.CancelAttempt(attempt.id, attempt.lease, "no heartbeat"))
+                self._step.command(msg.CancelAttempt(attempt.id, attempt.lease, "no heartbeat"))
                 self._fail(attempt, to_record(silent), {})
         elif task.deadline_at_s is not None and now_s >= task.deadline_at_s:
             self._miss_deadline(task)
@@ -686,20 +609,22 @@ class RunMachine:
             late = DeadlineExceeded(
                 f"attempt {attempt.number} of {task.name} took longer than {task.spec.timeout_s} s"
             )
-            self._command(msg.CancelAttempt(attempt.id, attempt.lease, "timeout"))
+            self._step.command(msg.CancelAttempt(attempt.id, attempt.lease, "timeout"))
             self._fail(attempt, to_record(late), {})
 
     def _check_task(self, task: TaskRun, unit: int) -> None:
         """Handle an alarm of an open task: a retry, a gate's expiry, or a deadline of the task or of its vote."""
-        now_s, gate = self._now_s, task.gate
+        now_s, gate = self._step.now_s, task.gate
         if unit != NO_UNIT:
             is_due = task.units is not None and task.units.delays.get(unit, inf) <= now_s
             if is_due and not self.run.awaits_approval(task, unit):
-                self._delay(task, unit, now_s)
+                self._step.delay(task, unit, now_s)
         elif gate is not None:
             assert task.spec.gate is not None
             if gate.decision is None and is_over(gate.expires_at_s, now_s):
-                self._decide(task, task.spec.gate.default, BY_EXPIRY, "nobody decided in time")
+                run_gates.decide(
+                    self._step, task, task.spec.gate.default, BY_EXPIRY, "nobody decided in time"
+                )
         elif task.deadline_at_s is not None and now_s >= task.deadline_at_s:
             self._miss_deadline(task)
         elif task.vote_closes_at_s is not None and now_s >= task.vote_closes_at_s:
@@ -707,11 +632,11 @@ class RunMachine:
 
     def _miss_deadline(self, task: TaskRun) -> None:
         late = DeadlineExceeded(f"task {task.name} missed its deadline of {task.spec.deadline_s:g} s")
-        record = _located(task, None, to_record(late))
+        record = located(task, None, to_record(late))
         for attempt in [one for one in self.run.in_flight.values() if one.task is task]:
             self._abandon(attempt, record)
         if not task.state.terminal:
-            self._end(task, TaskState.FAILED, record)
+            self._step.end(task, TaskState.FAILED, record)
 
     def _close_vote(self, task: TaskRun) -> None:
         """Fail the voters that have not answered; the votes that have arrived are counted."""
@@ -724,26 +649,26 @@ class RunMachine:
         for attempt in [one for one in self.run.in_flight.values() if one.task is task]:
             self._abandon(attempt, record)
         for unit in () if task.units is None else task.units.waiting():
-            self._emit(ev.UnitFailed(self._now_s, task.name, unit, _located(task, unit, record)))
-        self._changed.append(task)
+            self._step.emit(ev.UnitFailed(self._step.now_s, task.name, unit, located(task, unit, record)))
+        self._step.changed.append(task)
 
     @property
     def _in_grace(self) -> bool:
         ending = self.run.ending
-        return ending is not None and ending.reach_running and self._now_s < ending.grace_until_s
+        return ending is not None and ending.reach_running and self._step.now_s < ending.grace_until_s
 
     def _reset_timer(self) -> None:
         """After a Tick the shell has no timer: find the earliest of all times that are to come."""
-        self._alarms.rang()
+        self._step.alarms.rang()
         run = self.run
         if run.ending is None:
-            self._alarms.want(run.deadline_at_s)
+            self._step.alarms.want(run.deadline_at_s)
         elif run.ending.reach_running and run.in_flight:
-            self._alarms.want(run.ending.grace_until_s)
+            self._step.alarms.want(run.ending.grace_until_s)
         for attempt in run.in_flight.values():
             if not self._in_grace:
-                self._alarms.want(attempt.expires_at_s)
-                self._alarms.want(attempt.silent_at_s)
+                self._step.alarms.want(attempt.expires_at_s)
+                self._step.alarms.want(attempt.silent_at_s)
 
     # Tasks: what follows from their state
 
@@ -753,14 +678,14 @@ class RunMachine:
         if task.state is TaskState.PENDING:
             self._release(task)
         elif task.spec.gate is not None:
-            self._advance_gate(task)
+            run_gates.advance(self._step, task)
         else:
             self._advance_units(task)
 
     def _release(self, task: TaskRun) -> None:
         """Start or skip a task if its dependencies allow it."""
         if self.run.ending:
-            self._end(task, TaskState.CANCELLED)
+            self._step.end(task, TaskState.CANCELLED)
             return
         verdict = release(
             task.spec.when,
@@ -770,49 +695,49 @@ class RunMachine:
             waiting=task.open_needs,
         )
         if verdict is Release.SKIP:
-            self._skip(task, _skip_reason(task))
+            self._step.skip(task, _skip_reason(task))
         elif verdict is Release.START:
             try:
                 self._make_ready(task)
             except AIPError as error:
-                self._end(task, TaskState.FAILED, _located(task, None, to_record(error)))
+                self._step.end(task, TaskState.FAILED, located(task, None, to_record(error)))
 
     def _make_ready(self, task: TaskRun) -> None:
         """Evaluate `if` and `for_each`: the task becomes READY, or is skipped."""
         spec = task.spec
         if spec.condition is not None:
-            holds = spec.condition.evaluate(self._scopes.base(task))
+            holds = spec.condition.evaluate(self._step.scopes.base(task))
             if not isinstance(holds, bool):
                 raise InvalidPayload(
                     f"`if` of task {task.name} is a {type(holds).__name__}, not true or false"
                 )
             if not holds:
-                self._skip(task, "its `if` is false")
+                self._step.skip(task, "its `if` is false")
                 return
         if spec.for_each is not None:
-            self._emit(ev.MapExpanded(self._now_s, task.name, len(self._scopes.items(task))))
+            self._step.emit(ev.MapExpanded(self._step.now_s, task.name, len(self._step.scopes.items(task))))
         else:
             units = 0 if spec.gate else spec.voter_count
-            self._emit(ev.TaskReady(self._now_s, task.name, units))
+            self._step.emit(ev.TaskReady(self._step.now_s, task.name, units))
         self._advance(task)
 
     def _advance_units(self, task: TaskRun) -> None:
         if task.added and self.run.approvals:
-            self._apply_approvals(task)
+            run_gates.apply_decisions(self._step, task)
         if task.votes is not None:
             for item in sorted(task.votes.complete):
                 self._count_votes(task, item)
         if task.units is not None and not task.units.running:
             if task.is_lost:
-                self._end(task, TaskState.FAILED, task.first_error)
+                self._step.end(task, TaskState.FAILED, task.first_error)
             elif task.units.ended:
-                self._end(task, TaskState.SUCCEEDED)
+                self._step.end(task, TaskState.SUCCEEDED)
             elif self.run.ending:
-                self._end(task, TaskState.CANCELLED)
+                self._step.end(task, TaskState.CANCELLED)
             else:
-                self._queue.push(task)
+                self._step.queue.push(task)
         elif not self.run.ending:
-            self._queue.push(task)
+            self._step.queue.push(task)
 
     def _count_votes(self, task: TaskRun, item: int) -> None:
         """Record the tally of an item whose voters have all ended."""
@@ -822,7 +747,7 @@ class RunMachine:
         problem: AIPError | None
         try:
             result = vote.tally(
-                self._scopes.answers(task, item),
+                self._step.scopes.answers(task, item),
                 rule,
                 reputation=self._reputation,
                 occasion=f"{self.run.id}/{task.name}/{item}/{task.generation}",
@@ -830,128 +755,8 @@ class RunMachine:
             problem = vote.problem(result, rule)
         except AIPError as unreadable:  # An answer that cannot be loaded is neither a vote nor an abstention.
             problem = unreadable
-        error = None if problem is None else _located_item(task, item, to_record(problem))
-        self._emit(ev.VoteTallied(self._now_s, task.name, result, item, error))
-
-    def _skip(self, task: TaskRun, reason: str) -> None:
-        self._emit(ev.TaskSkipped(self._now_s, task.name, reason))
-        self._after_end(task)
-
-    def _end(self, task: TaskRun, state: TaskState, error: ErrorRecord | None = None) -> None:
-        self._emit(ev.TaskEnded(self._now_s, task.name, state, error))
-        self._after_end(task)
-
-    def _after_end(self, task: TaskRun) -> None:
-        """Look at the dependants of an ended task, and at tasks that wait for budget it may have given back."""
-        self._scopes.forget(task)
-        self._queue.forget(task)
-        self._changed.extend(task.dependants)
-        if task.spec.role is Role.APPROVAL and task.adder is not None:
-            self._changed.append(task.adder)
-        for gate in task.added:
-            if gate.spec.role is Role.APPROVAL and not gate.state.terminal:
-                self._end(gate, TaskState.CANCELLED)  # Its answer is no longer needed.
-        if self._expiry.is_used:
-            self._set_expiry(task)
-            for need in task.needs:
-                self._set_expiry(need)
-
-    # Results that expire
-
-    def _set_expiry(self, task: TaskRun) -> None:
-        at_s = self._expiry.at_s(task)
-        if at_s is not None:
-            self._alarms.set(max(at_s, self._now_s), task)
-
-    def _expire_output(self, task: TaskRun) -> None:
-        """Release the artifacts of the task's result if their time has come."""
-        at_s, run = self._expiry.at_s(task), self.run
-        if run.unfinished and (run.ending or run.phase is not Role.WORK) and not run.has_ended:
-            return  # The arguments of a clean-up may need it. The end of the run looks again.
-        if at_s is not None and at_s <= self._now_s:
-            assert task.units is not None
-            refs = {value for value in task.units.values if isinstance(value, ArtifactRef)}
-            self._emit(ev.OutputExpired(self._now_s, task.name))
-            self._unneeded.update(refs)
-
-    # Gates and approvals
-
-    def _advance_gate(self, task: TaskRun) -> None:
-        gate = task.gate
-        if gate is not None and gate.decision == "approve":
-            self._end(task, TaskState.SUCCEEDED)
-        elif gate is not None and gate.decision is not None:
-            denied = GateDenied(f"{task.name} was denied by {gate.by}", by=gate.by, note=gate.note)
-            self._end(task, TaskState.FAILED, _located(task, None, to_record(denied)))
-        elif self.run.ending:
-            self._end(task, TaskState.CANCELLED)
-        elif gate is None:
-            self._gates.append(task)
-
-    def _open_gate(self, task: TaskRun) -> None:
-        gate = task.spec.gate
-        assert gate is not None
-        try:
-            value = gate.question.evaluate(self._scopes.base(task))
-        except AIPError as error:
-            self._end(task, TaskState.FAILED, _located(task, None, to_record(error)))
-            return
-        text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
-        question = text.encode()[: self._limits.inline_bytes_max].decode(errors="ignore")
-        expires_at_s = None if gate.expires_s is None else self._now_s + gate.expires_s
-        self._emit(ev.GateOpened(self._now_s, task.name, question, expires_at_s))
-        self._ask(task)
-
-    def _ask(self, task: TaskRun) -> None:
-        gate = task.gate
-        assert gate is not None
-        assert task.spec.gate is not None
-        self._command(msg.OpenGate(task.name, gate.question, task.spec.gate.approvers, gate.expires_at_s))
-        self._alarms.set(gate.expires_at_s, task)
-
-    def _decide(
-        self, task: TaskRun, decision: str, by: str, note: str, role: str = "", answer: bytes | None = None
-    ) -> None:
-        note = note[: self._limits.inline_bytes_max // 4]
-        self._emit(ev.GateDecided(self._now_s, task.name, decision, by, note, role, answer))
-        if (asked := self.run.asked_by(task.name)) is None or asked.kind == "approval":
-            self._command(msg.ReportApproval(task.name))
-        self._changed.append(task)
-        if self.run.state is RunState.HELD:
-            self._emit(ev.RunMoved(self._now_s, RunState.RUNNING, by))
-
-    def _ask_people(
-        self, attempt: Attempt, error: ErrorRecord, needed: Mapping[str, Asked], spent: Mapping[str, int]
-    ) -> None:
-        """End the attempt, uncounted, and let its unit wait for these gates, or for the end of its sleep."""
-        task, now_s = attempt.task, self._now_s
-        wakes = min(filter(None, (wakes_at_s(one, now_s) for one in records(error))), default=None)
-        if "waits" in error.details or any(one.schema is not None or one.pieces for one in needed.values()):
-            error = msgspec.structs.replace(error, details={})  # `asked` has the question, and the arguments.
-        found = attempt.found if wakes or any(one.goes_on for one in needed.values()) else ""
-        self._emit(ev.AttemptFailed(now_s, attempt.lease, error, now_s, False, self.run.countable(spent)))
-        repeat = attempt.replica, attempt.arguments_sha256, found, wakes
-        for gate, asked in needed.items():
-            if gate in self.run.tasks:
-                asked = msgspec.structs.replace(
-                    asked, question="", pieces=(), takes=None
-                )  # Its first event has them.
-            self._emit(ev.ApprovalAsked(now_s, task.name, attempt.unit, gate, asked, *repeat))
-        self._alarms.set(wakes, task, attempt.unit)
-        self._take_in_new_tasks()
-        self._changed.append(task)
-
-    def _apply_approvals(self, task: TaskRun) -> None:
-        """Continue or fail the units about which a person has decided."""
-        for unit, denied in decided_units(self.run, task):
-            if denied is None:
-                if not self._queue.is_due(task, unit):
-                    self._delay(task, unit, self._now_s)
-            elif not self.run.ending:
-                record = _located(task, unit, to_record(denied))
-                self._emit(ev.UnitFailed(self._now_s, task.name, unit, record))
-        for gate in withdrawn_gates(self.run, task):
-            self._end(gate, TaskState.CANCELLED)
+        error = None if problem is None else located_item(task, item, to_record(problem))
+        self._step.emit(ev.VoteTallied(self._step.now_s, task.name, result, item, error))
 
     # Starting attempts
 
@@ -963,109 +768,20 @@ class RunMachine:
         """Open gates, then fill free slots, highest rank first."""
         if not self._may_start:
             return
-        gates, self._gates = self._gates, []
+        gates, self._step.gates = self._step.gates, []
         for task in gates:
-            if self._is_long:
-                self._gates.append(task)
+            if self._step.is_long:
+                self._step.gates.append(task)
             elif task.state is TaskState.READY and task.gate is None:
-                self._open_gate(task)
+                run_gates.open_gate(self._step, task)
         slots = self.plan.limits.concurrency
         while (
             len(self.run.in_flight) < slots
             and self._may_start
-            and not self._is_long
-            and (found := self._queue.next())
+            and not self._step.is_long
+            and (found := self._step.queue.next())
         ):
-            self._start(*found)
-
-    def _start(self, task: TaskRun, unit: int) -> None:
-        assert task.units is not None
-        if task.bids is not None and not self._can_pay(task, unit):
-            return
-        missing = self.run.missing_budget(task)
-        if missing is not None:
-            self._wait_for_budget(task, unit, missing)
-            return
-        number = task.units.attempts[unit] + 1
-        try:
-            arguments, key, digest = self._scopes.arguments(task, unit, number)
-        except AIPError as error:
-            self._fail_unit(task, unit, error)
-            return
-        run = self.run
-        if run.state is RunState.HELD:
-            self._emit(ev.RunMoved(self._now_s, RunState.RUNNING, "aip"))
-        agent = task.agent_of(unit)
-        replica = run.replica_for(task, unit, agent)
-        before = run.repeats.get((task.number, unit))
-        first = task.started_at_s is None
-        lease = run.lease_last + 1
-        self._emit(ev.AttemptStarted(self._now_s, task.name, unit, number, lease, replica, digest))
-        self._queue.started(task, unit)
-        attempt = run.in_flight[lease]
-        self._alarms.want(attempt.expires_at_s)
-        if task.spec.heartbeat_s is not None:
-            self._alarms.want(attempt.silent_at_s)
-        if first:
-            self._alarms.set(task.deadline_at_s, task)
-            if task.spec.vote is not None:
-                self._alarms.set(task.vote_closes_at_s, task)
-        found = (task.cleans and task.cleans.found) or (before.found if before else "")
-        self._command(_start_command(run, attempt, arguments, key, found))
-
-    def _fail_unit(self, task: TaskRun, unit: int, error: AIPError) -> None:
-        """Fail a unit of which no attempt can be made."""
-        record = _located(task, unit, to_record(error))
-        self._emit(ev.UnitFailed(self._now_s, task.name, unit, record))
-        self._changed.append(task)
-
-    def _delay(self, task: TaskRun, unit: int, until_s: float) -> None:
-        if until_s <= self._now_s:
-            self._queue.push_due(task, unit)
-        else:
-            self._alarms.set(until_s, task, unit)
-
-    # Budget
-
-    def _can_pay(self, task: TaskRun, unit: int) -> bool:
-        """Whether the unit's auction has a winner and the run has the credits to pay for it. If not, the unit fails or waits."""
-        award = task.award(unit)
-        if award is None:
-            bids = task.bids
-            assert bids is not None
-            assert bids.spec.vote is not None
-            error = vote.problem(vote.NO_VOTES, bids.spec.vote)
-            assert error is not None
-            self._fail_unit(task, unit, error)
-            return False
-        left = self.run.ledger.available(self.run.id, CREDITS)
-        if left is None or left - self.run.promised_credits >= award.price:
-            return True
-        if self.run.promised_credits:
-            self._queue.wait_for_budget()
-        else:
-            self._budget_exceeded(f"{task.name} costs {award.price} {CREDITS}, and {left} are left")
-        return False
-
-    def _wait_for_budget(self, task: TaskRun, unit: int, missing: str) -> None:
-        """Let the task wait if others may give budget back. If not, its own budget or that of the plan is exceeded."""
-        if task.reservation:
-            self._fail_unit(
-                task, unit, BudgetExceeded(f"task {task.name} has used up its {missing}", unit=missing)
-            )
-        elif self.run.is_reserved(missing):
-            self._queue.wait_for_budget()
-        else:
-            self._budget_exceeded(f"not enough {missing} is left to start {task.name}")
-
-    def _budget_exceeded(self, what: str) -> None:
-        rule = self.plan.limits.on_exceeded
-        if rule is OnExceeded.PAUSE:
-            if self.run.state is not RunState.PAUSED:
-                self._emit(ev.RunMoved(self._now_s, RunState.PAUSED, "budget", what))
-        else:
-            reach_running = rule is OnExceeded.FAIL
-            self._end_run(RunState.FAILED, BudgetExceeded(what), "budget", reach_running=reach_running)
+            run_starts.start(self._step, *found)
 
     # The end of the run
 
@@ -1075,9 +791,9 @@ class RunMachine:
             return
         if self.plan.serves and run.ending is None and run.phase is Role.WORK:
             if run.state is RunState.RUNNING:
-                self._emit(ev.RunMoved(self._now_s, RunState.SERVING, "aip"))
+                self._step.emit(ev.RunMoved(self._step.now_s, RunState.SERVING, "aip"))
         elif run.open_count == 0:
-            self._end_phase()
+            run_end.end_phase(self._step)
         elif (
             run.state is RunState.RUNNING
             and not run.in_flight
@@ -1086,111 +802,11 @@ class RunMachine:
         ):
             # Nothing runs, nothing is due and nothing can start: only people's decisions are awaited.
             assert run.waiting_count, f"run {run.id} is stuck"
-            assert not self._queue, f"run {run.id} has a task that could start"
+            assert not self._step.queue, f"run {run.id} has a task that could start"
             waiting = (task.name for task in run.order if task.state is TaskState.WAITING)
             gates, more = ", ".join(islice(waiting, GATES_NAMED_MAX)), run.waiting_count - GATES_NAMED_MAX
             gates += f" and {more} more" if more > 0 else ""
-            self._emit(ev.RunMoved(self._now_s, RunState.HELD, "aip", f"waits for {gates}"))
-
-    def _end_run(
-        self,
-        state: RunState,
-        error: AIPError,
-        by: str,
-        *,
-        reach_running: bool,
-        grace_s: float = CANCEL_GRACE_S,
-    ) -> None:
-        """Start nothing new and cancel all tasks that are not running; with `reach_running` also attempts in flight."""
-        until_s = self._now_s + (grace_s if reach_running else 0.0)
-        self._emit(ev.RunEnding(self._now_s, state, to_record(error), by, reach_running, until_s))
-        if reach_running:
-            for attempt in self.run.in_flight.values():
-                self._command(msg.CancelAttempt(attempt.id, attempt.lease, error.message))
-            if grace_s:
-                self._alarms.want(until_s)
-            else:
-                self._fence_all()
-        self._changed.extend(task for task in self.run.order if not task.state.terminal)
-
-    def _fence_all(self) -> None:
-        for attempt in list(self.run.in_flight.values()):
-            self._emit(ev.AttemptFenced(self._now_s, attempt.lease))
-            self._changed.append(attempt.task)
-
-    def _end_phase(self) -> None:
-        """All tasks of the present phase have ended: begin the next phase, or finish."""
-        run = self.run
-        if run.ending is not None and run.ending.state is RunState.KILLED:
-            self._finish()
-        elif run.phase is Role.WORK and (
-            (clean_ups := self._clean_ups()) or self._has_messages or self._has_last_phases
-        ):
-            if run.state is RunState.PAUSED and run.ending is None:
-                return  # A paused run starts nothing, and so no compensation either: a person has to resume it.
-            state, error = run.outcome()
-            if state is RunState.SUCCEEDED:
-                try:
-                    self._outputs()
-                except AIPError as failed:
-                    # Without its outputs a run has failed, and is undone like any other.
-                    state, error = RunState.FAILED, to_record(failed)
-            undo = [] if state is RunState.SUCCEEDED else run.to_compensate()
-            if undo or clean_ups or self._has_messages:
-                self._emit(
-                    ev.CompensationBegan(self._now_s, undo, state, error, clean_ups, self._has_messages)
-                )
-                self._has_messages = False
-                self._take_in_new_tasks()
-            else:
-                self._begin_closing(state, error)
-        elif run.phase is Role.UNDO:
-            assert run.verdict is not None
-            self._begin_closing(*run.verdict)
-        else:
-            self._finish()
-
-    def _clean_ups(self) -> tuple[tuple[str, int], ...]:
-        """The units whose durable work the end of the run has cut off."""
-        run, is_durable = self.run, self._is_durable
-        if is_durable is None or run.ending is None:
-            return ()
-        cut = ((run.order[number], unit) for number, unit in sorted(run.unfinished))
-        return tuple(
-            (task.name, unit)
-            for task, unit in cut
-            if is_durable(task.agent_of(unit), task.spec.capability or "")
-        )
-
-    @property
-    def _has_last_phases(self) -> bool:
-        return bool(self.plan.closing) or any(one.spec.compensate is not None for one in self.run.order)
-
-    def _begin_closing(self, state: RunState, error: ErrorRecord | None) -> None:
-        if self.plan.closing:
-            self._emit(ev.ClosingBegan(self._now_s, state, error))
-            self._take_in_new_tasks()
-        else:
-            self._finish()
-
-    def _finish(self) -> None:
-        state, error = self.run.outcome()
-        outputs, value, data = None, None, b""
-        if state is RunState.SUCCEEDED:
-            try:
-                outputs, value, data = self._outputs()
-            except AIPError as failed:
-                state, error = RunState.FAILED, to_record(failed)
-        for call in list(self.run.calls_in_flight.values()):
-            self._on_charge(msg.Charge(call.amounts, task_of(call.account), call.reservation))
-        self._emit(ev.RunFinished(self._now_s, state, value, error))
-        self._command(msg.Finish(state, outputs, value, data, error))
-
-    def _outputs(self) -> tuple[dict[str, Any], ev.Value, bytes]:
-        outputs = self._scopes.plan_outputs()
-        data = codec.encode(outputs, self._limits)
-        inline = len(data) <= self._limits.inline_bytes_max
-        return outputs, data if inline else ArtifactRef.of(data), data
+            self._step.emit(ev.RunMoved(self._step.now_s, RunState.HELD, "aip", f"waits for {gates}"))
 
 
 _HANDLERS: dict[type, Any] = {
@@ -1201,7 +817,7 @@ _HANDLERS: dict[type, Any] = {
     msg.Progress: RunMachine._on_progress,
     msg.Waiting: RunMachine._on_waiting,
     msg.Decide: RunMachine._on_decide,
-    msg.Resolved: RunMachine._on_resolved,
+    msg.Resolved: lambda machine, news: run_gates.resolve(machine._step, news),
     msg.Pause: RunMachine._on_pause,
     msg.Resume: RunMachine._on_resume,
     msg.Cancel: RunMachine._on_cancel,
@@ -1209,68 +825,8 @@ _HANDLERS: dict[type, Any] = {
     msg.RetryFrom: RunMachine._on_retry_from,
     msg.AddTasks: RunMachine._on_add_tasks,
     msg.Reserve: RunMachine._on_reserve,
-    msg.Charge: RunMachine._on_charge,
+    msg.Charge: lambda machine, act: machine._step.charge(act),
 }
-
-
-def _start_command(
-    run: Run, attempt: Attempt, arguments: Any, key: str, found: str
-) -> msg.Dispatch | msg.StartRun:
-    """The command that starts the attempt: send an envelope, or start a run of another plan."""
-    task, spec = attempt.task, attempt.task.spec
-    account = account_of(run.id, task.name)
-    labels = {**run.plan.labels, **spec.labels} if spec.labels else run.plan.labels
-    if spec.plan is not None:
-        return msg.StartRun(
-            attempt=attempt.id,
-            lease=attempt.lease,
-            task=task.name,
-            unit=attempt.unit,
-            number=attempt.number,
-            plan=spec.plan,
-            arguments=arguments,
-            idempotency_key=key,
-            deadline_s=attempt.expires_at_s,
-            budget_account=account,
-            budget=task.budget_left(),
-            labels=labels,
-        )
-    return msg.Dispatch(
-        attempt=attempt.id,
-        lease=attempt.lease,
-        task=task.name,
-        unit=attempt.unit,
-        number=attempt.number,
-        agent=attempt.agent,
-        replica=attempt.replica,
-        capability=spec.capability,
-        arguments=arguments,
-        idempotency_key=key,
-        deadline_s=attempt.expires_at_s,
-        timeout_s=spec.timeout_s,
-        budget_account=account,
-        budget=task.budget_left(),
-        labels=labels,
-        approved=label(grants_for(run, task, attempt.unit)) if run.approvals else "",
-        answers=answers_for(run, task, attempt.unit) if run.approvals else {},
-        found=found,
-        cancels=task.cleans and (task.cleans.task, task.cleans.attempt),
-    )
-
-
-def _located(task: TaskRun, unit: int | None, error: ErrorRecord) -> ErrorRecord:
-    """The error with its place in the plan; in a `for_each` with the item's index, in a vote with the voter's name."""
-    if unit is not None and task.spec.vote is not None:
-        voter = vote.voter_names(task.spec.vote)[task.spec.voter_of(unit)]
-        error = msgspec.structs.replace(error, details={"voter": voter, **error.details})
-    return _located_item(task, None if unit is None else task.spec.item_of(unit), error)
-
-
-def _located_item(task: TaskRun, item: int | None, error: ErrorRecord) -> ErrorRecord:
-    details = {"task": task.name, "position": str(task.spec.position), **error.details}
-    if item is not None and task.spec.for_each is not None:
-        details.setdefault("index", item)
-    return msgspec.structs.replace(error, details=details)
 
 
 def _skip_reason(task: TaskRun) -> str:

@@ -14,21 +14,8 @@ decides. Equal journals give equal states (`Run.snapshot`).
     TaskEnded           -> SUCCEEDED, FAILED or CANCELLED
     RunRetried          any -> PENDING; if finished items keep their results: -> READY
 
-A run begins with the tasks of its plan. TasksAdded, ApprovalAsked, CompensationBegan and ClosingBegan append tasks to its order.
-A retry by a person removes those of the last two events again.
-
-Agents can add tasks to their run:
-
-    plan:     P ──► D            P's agent adds X, and Y which needs X
-    then:     P ──► D
-              X ──► D
-              X ──► Y ──► D      tasks that wait for P also wait for what P has added, and see it as `tasks.P.added`
-
-So no task of the plan has to know names that only a run has, and a failure of an added task affects D by the same rule as a
-failure of P itself (`when`). An added task may need P, other tasks of the plan, and what P has added before, but nothing that
-waits for P. An attempt that is repeated, after a crash or as a retry, adds its tasks again: the same name with the same content
-from the same task is ignored. When a person's retry runs P again, what P had added is withdrawn, since P may add something else:
-the withdrawn task stays in the order as skipped, under a name that frees its own.
+A run begins with the tasks of its plan. TasksAdded (`added_tasks.py`), ApprovalAsked, CompensationBegan and ClosingBegan append
+tasks to its order. A retry by a person removes those of the last two events again.
 """
 
 from __future__ import annotations
@@ -42,12 +29,13 @@ from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
-from ..errors import BudgetExceeded, Corrupt, ErrorRecord, Sleeping, UsageError
+from ..errors import BudgetExceeded, Corrupt, ErrorRecord, Sleeping
 from ..runtime.guard.approval import Asked
 from . import run_events as ev
+from .added_tasks import added_specs
 from .artifact import ArtifactRef
 from .budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive
-from .parse.plan_file import added_entries, parse_added
+from .parse.plan_file import added_entries
 from .plan import Plan, Role, TaskSpec
 from .replica_loads import ReplicaLoads
 from .run_lifecycle import RUN_TRANSITIONS, TASK_TRANSITIONS, RunState, TaskState
@@ -206,22 +194,6 @@ class Run:
             return []
         return [task for task in self.order if task.is_clean_up and not task.state.terminal]
 
-    def missing_budget(self, task: TaskRun) -> str | None:
-        """The budget's unit that is too low to start an attempt of the task. Compensations and `finally` always start."""
-        if task.reservation:
-            return next((unit for unit, left in task.budget_left().items() if left <= 0), None)
-        if not self.plan.limits.budget or task.spec.role in (Role.UNDO, Role.CLOSE):
-            return None
-        for unit in {**self.plan.limits.budget, **task.spec.budget}:
-            left = self.ledger.available(self.id, unit)
-            if left is not None and left < max(task.spec.budget.get(unit, 0), 1):
-                return unit
-        return None
-
-    def is_reserved(self, unit: str) -> bool:
-        """Whether running tasks have reserved some of `unit`, which may become free when they end."""
-        return self.ledger.statement(self.id).reserved.get(unit, 0) > 0
-
     def countable(self, spent: Mapping[str, int]) -> dict[str, int]:
         """The part of an agent's report that the ledger can count: positive amounts, limited in sum and in number of units."""
         room = UNITS_MAX - len({*self.spent, *self.plan.limits.budget})
@@ -233,28 +205,6 @@ class Run:
                 counted[unit] = amount
                 room -= not known
         return counted
-
-    def replica_for(self, task: TaskRun, unit: int, agent: str | None) -> int:
-        """The replica that does the unit: the least busy one, the lowest number among equals; in a vote one for each voter."""
-        spec = self.plan.agents.get(agent or "")
-        if spec is None or agent is None:
-            return 0
-        if task.cleans is not None:
-            return task.cleans.replica
-        before = self.repeats.get((task.number, unit))
-        if before is not None:
-            # The replica may still be working on it, and it alone has the record of effects that were begun.
-            return before.replica
-        if (last := self.replicas_last.get((task.number, unit))) is not None and last < spec.replicas_max:
-            return last  # So it is for a retry: another replica would repeat the effects.
-        if task.spec.vote is not None:
-            voters, voter = task.spec.vote.voters, task.spec.voter_of(unit)
-            siblings = voters.count(agent)
-            if siblings > 1 or task.spec.for_each is None:
-                # Consecutive replicas, as many as the agent has votes: no two votes on one item meet at the same replica.
-                return (task.spec.item_of(unit) * siblings + voters[:voter].count(agent)) % spec.replicas_max
-        loads = self.replica_loads.get(agent)
-        return 0 if loads is None else loads.least_busy(spec.replicas_max)
 
     def asked_by(self, gate: str) -> Asked | None:
         """The request behind a gate that an attempt has opened; None for any other name."""
@@ -516,51 +466,9 @@ class Run:
         labels = (f"{key}={value}" for key, value in spec.labels.items())
         return tuple(label for label in labels if label in self.label_loads)
 
-    def not_yet_added(self, adder: TaskRun, source: bytes) -> bytes | None:
-        """The new part of what `adder` adds; None if it has added all of it before. Raises `PlanInvalid`, `UsageError`."""
-        mine = {one.name: one for one in adder.added}
-        new = {}
-        for name, entry in added_entries(source).items():
-            if name not in mine:
-                new[name] = entry
-            elif json.loads(mine[name].source) != entry:
-                raise UsageError(
-                    f"{adder.name} has added a task {name!r} before, with other content",
-                    hint="derive what an attempt adds from its arguments only, or give the new task another name",
-                )
-        if not new:
-            return None
-        most = self.plan.limits.dynamic_tasks
-        if self.added_count + len(new) > most:
-            raise UsageError(
-                f"{self.added_count} tasks were added to this run, and {len(new)} more would exceed the plan's limit of {most}",
-                hint="raise limits.dynamic_tasks in the plan",
-            )
-        taken = next((name for name in new if name in self.tasks), None)
-        if taken is not None:
-            raise UsageError(f"this run has a task {taken!r} already", hint="choose another name")
-        wanted = json.dumps(new, ensure_ascii=False, separators=(",", ":")).encode()
-        self.added_specs(adder, wanted)
-        return wanted
-
-    def added_specs(self, adder: TaskRun, source: bytes) -> dict[str, TaskSpec]:
-        """The tasks that `adder` adds. Raises `PlanInvalid`, `UsageError`."""
-        known = {**self.plan.tasks, **{one.name: one.spec for one in adder.added}}
-        found = parse_added(source, self.plan, {**known, adder.name: adder.spec}, adder.name)
-        waiting = {one.name for one in downstream([adder]) if one is not adder}
-        waiting -= {one.name for one in adder.added}
-        for spec in found.values():
-            for need in spec.needs:
-                if need in waiting:
-                    raise UsageError(
-                        f"{spec.name} cannot wait for {need}: {need} waits for {adder.name}, and so for all that it adds",
-                        hint=f"remove {need} from the needs and expressions of {spec.name}",
-                    )
-        return found
-
     def _tasks_added(self, event: ev.TasksAdded) -> None:
         adder = self.tasks[event.task]
-        specs = self.added_specs(adder, event.source)
+        specs = added_specs(self, adder, event.source)
         self.added_count += len(specs)
         waiting = [one for one in adder.dependants if one.adder is not adder and not one.state.terminal]
         entries = added_entries(event.source)

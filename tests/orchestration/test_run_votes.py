@@ -172,7 +172,7 @@ def test_an_answer_that_cannot_be_read_back_fails_the_task_and_is_no_abstention(
     def broken(ref: ArtifactRef) -> Any:
         raise Gone("gone")
 
-    world.machine._scopes._load = broken
+    world.machine._step.scopes._load = broken
     world.succeed("judge", {"vote": "a"}, 0)
     world.succeed("judge", {"vote": "a"}, 1)
     one = world.open.pop(world.asked("judge", 2).lease)
@@ -183,7 +183,9 @@ def test_an_answer_that_cannot_be_read_back_fails_the_task_and_is_no_abstention(
 @pytest.mark.parametrize(("cases", "fits"), [(33, True), (34, False)])
 def test_the_fan_out_limit_counts_votes(cases: int, fits: bool) -> None:
     world = World(plan(judge(), agents=[agent(name) for name in JURY.voters]), start=False)
-    world.machine._limits = world.machine._scopes._limits = world.machine._limits.but(fan_out_max=100)
+    world.machine._step.limits = world.machine._step.scopes._limits = world.machine._step.limits.but(
+        fan_out_max=100
+    )
     world.take(world.machine.accept("r-1", "text", codec.encode({"cases": [0] * cases}), "ada", 1.0))
     assert (world.states()["judge"] == "running") is fits
     if not fits:

@@ -1,0 +1,283 @@
+"""The attempts of a run in its process (`run.py`): calls of agents, runs of other plans, and the requests of their work."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.errors import AIPError, Cancelled, ErrorRecord, InputNeeded, from_record, plain, to_record
+from aip.governance.kill.fence import Lineage
+from aip.governance.policy.approval import refuse_unanswerable
+from aip.orchestration import run_messages as msg
+from aip.orchestration.added_tasks import added_specs, not_yet_added
+from aip.orchestration.decision import grants_for
+from aip.orchestration.parse import check, parse
+from aip.orchestration.parse.plan_file import added_source
+from aip.orchestration.parse.problem import invalid
+from aip.orchestration.run_state import Run
+from aip.orchestration.run_tasks import MESSAGES_CLEAN_UP
+from aip.runtime import codec
+from aip.runtime.delivery.calls import Listener
+from aip.runtime.delivery.router import Overtaken
+from aip.runtime.envelope import WAITED_S_MAX
+from aip.runtime.guard.approval import APPROVED
+from aip.runtime.guard.question import encode_answers, questions_in
+from aip.runtime.guard.sessions import PLAN_SETTING
+from aip.runtime.journal.disk_space import with_room
+from aip.runtime.waits import CANCEL
+from aip.settings import DEFAULT_LIMITS
+
+from ..clients.resolver import RegistryResolver
+from ..clients.run import RunClient
+from ..ipc.request import handles
+from ..records.run_spec import RunSpec
+from .room import across_full_disk
+from .service_end import end_messages
+from .shared import Shared
+from .sub_run import LentBudgets, child_id, child_spec, outcome, outputs_of
+
+if TYPE_CHECKING:
+    from .run import ActiveRun
+
+INPUT_CHARS_MAX = 2_000  # Of an attempt's input, in its error.
+
+
+class RunAttempts:
+    """Performs the machine's commands to start attempts, and submits their outcomes to it."""
+
+    def __init__(self, active: ActiveRun, shared: Shared) -> None:
+        self._active = active
+        self._shared = shared
+        self._lent = LentBudgets()
+        self._resolver = RegistryResolver(active.peers, active.rng)
+
+    async def perform(self, command: msg.Dispatch | msg.StartRun) -> None:
+        if isinstance(command, msg.StartRun):
+            await self._sub_run(command)
+        elif command.task == MESSAGES_CLEAN_UP and command.cancels is None:
+            await self._end_messages(command)
+        else:
+            await self._call_agent(command)
+
+    async def _end_messages(self, dispatch: msg.Dispatch) -> None:
+        active = self._active
+        name, lease = dispatch.attempt, dispatch.lease
+        since_s = active.machine.run.tasks[dispatch.task].started_at_s or 0.0
+        try:
+            await end_messages(
+                active.peers, active.run, since_s, lambda text: self._listener(dispatch)(None, text)
+            )
+        except AIPError as failed:
+            active.driver.submit(msg.Failed(name, lease, to_record(failed)))
+        else:
+            active.driver.submit(msg.Succeeded(name, lease, codec.encode(None)))
+
+    async def _call_agent(self, dispatch: msg.Dispatch) -> None:
+        active = self._active
+        lease, name = dispatch.lease, dispatch.attempt
+        try:
+            if active.needs_cells and active.machine.run.tasks[dispatch.task].spec.heartbeat_s is None:
+                with contextlib.suppress(TimeoutError):  # It takes only a tenth of a time limit.
+                    async with asyncio.timeout(
+                        dispatch.deadline_s and (dispatch.deadline_s - time.time()) / 10
+                    ):
+                        await active.until_cells()
+            await self._shared.gate.until_open()
+            value = await active.values.stored(
+                await across_full_disk(self._shared.gate, lambda: self._send(dispatch))
+            )
+        except asyncio.CancelledError:
+            error = to_record(Cancelled(f"attempt {name} was cancelled"))
+            active.driver.submit(msg.Failed(name, lease, error, active.accounts.spent_by(dispatch)))
+        except AIPError as failed:
+            active.check_kill_order()
+            failed = refuse_unanswerable(
+                failed, active.run, active.people.has_anybody, active.people.owner_stands_in
+            )
+            active.driver.submit(
+                msg.Failed(name, lease, _with_input(failed, dispatch), active.accounts.spent_by(dispatch))
+            )
+        else:
+            active.driver.submit(msg.Succeeded(name, lease, value, active.accounts.spent_by(dispatch)))
+
+    async def _sub_run(self, start: msg.StartRun) -> None:
+        """Start a run of another plan, or find it again, and wait for its end."""
+        active = self._active
+        lease, name, account = start.lease, start.attempt, start.budget_account
+        key = f"{start.idempotency_key}#{start.number}"
+        child = child_id(active.run, key)
+        spent: dict[str, int] = {}
+        try:
+            lent: dict[str, int] = {}
+            if active.accounts.has_budget:
+                active.ledger.begin(account, active.machine.run.tasks[start.task].generation, start.budget)
+            if start.budget:
+                made = active.spec.plans[start.plan]
+                asked = parse(made.plan_source, made.plan_file, DEFAULT_LIMITS).limits.budget
+                lent = self._lent.lend(account, child, start.budget, asked)
+            spec = child_spec(active.spec, start.plan, key, start.arguments, lent)
+            spec = msgspec.structs.replace(spec, untrusted=active.plan.labels.get(PLAN_SETTING, ""))
+            active.policy.labels.pass_on(active.run, child)
+
+            async def submit() -> None:
+                await self._shared.gate.until_open()
+                # Kill orders on this run include the child.
+                with contextlib.closing(Lineage(active.site.fence / "lineage", active.name)) as lineage:
+                    lineage.record_spawn(f"run/{active.run}", f"run/{child}")
+                await self._shared.orchestrator.submit(spec)
+
+            await with_room(submit)
+            active.driver.submit(msg.Progress(name, lease, f"run {child}", None))
+
+            def on_waiting(is_waiting: bool, reason: str) -> None:
+                text = f"run {child}: {reason}" if is_waiting and reason else f"run {child}"
+                active.driver.submit(msg.Progress(name, lease, text, None))
+                active.driver.submit(msg.Waiting(name, lease, is_waiting))
+
+            view = await outcome(active.peers, active.site.home, child, on_waiting)
+            active.policy.labels.pass_on(child, active.run)
+            spent = {unit: amount for unit, amount in view["spend"]["spent"].items() if amount}
+            if active.accounts.has_budget:
+                active.ledger.charge(account, child, spent)
+                spent = active.ledger.newly_spent(account)
+            value = await active.values.stored(codec.encode(outputs_of(view, child)))
+        except asyncio.CancelledError:
+            # If this process is leaving, its successor finds the child again. A kill order includes the child anyway.
+            if not active.driver.closed and active.kill_order() is None:
+                act = RunClient(active.peers, child, timeout_s=1.0).act
+                with contextlib.suppress(AIPError):  # It has ended.
+                    await act("cancel", f"run/{active.run}", reason=f"{name} was cancelled")
+            active.driver.submit(
+                msg.Failed(name, lease, to_record(Cancelled(f"attempt {name} was cancelled")), {})
+            )
+        except AIPError as failed:
+            active.check_kill_order()
+            active.driver.submit(msg.Failed(name, lease, _with_input(failed, start), spent))
+        else:
+            active.driver.submit(msg.Succeeded(name, lease, value, spent))
+        finally:
+            self._lent.give_back(account, child)
+
+    async def _send(self, dispatch: msg.Dispatch) -> bytes:
+        active = self._active
+        capability = dispatch.capability or ""
+        address = await self._address(dispatch, capability)
+        if dispatch.agent is None:
+            active.driver.submit(msg.AgentFound(dispatch.attempt, dispatch.lease, address))
+        timeout_s = (
+            active.site.limits.call_timeout_s * 60
+            if dispatch.deadline_s is None
+            else dispatch.deadline_s - time.time()
+        )
+        task = active.machine.run.tasks[dispatch.task]
+        account = dispatch.budget_account if active.accounts.has_budget else ""
+        if account:
+            active.ledger.begin(account, task.generation, dispatch.budget)
+        fields: dict[str, Any] = {"answers": encode_answers(dispatch.answers)} if dispatch.answers else {}
+        ends_at = time.time() + timeout_s
+        if dispatch.deadline_s is None and active.calls_vendors:
+            ends_at = fields["deadline_max"] = ends_at + WAITED_S_MAX
+        of_task, attempt = dispatch.cancels or (dispatch.task, dispatch.attempt)
+        envelope = active.cell.request(
+            f"run/{active.run}",
+            active.next_sequence(),
+            address,
+            capability,
+            dispatch.arguments if dispatch.arguments is not None else {},
+            timeout_s=timeout_s,
+            run=active.run,
+            budget=account,
+            conversation=active.run,
+            tenant=active.spec.project,
+            credential=active.people.credential(ends_at, task.spec.may),
+            idempotency_key=dispatch.idempotency_key,
+            labels=(
+                *dispatch.labels.items(),
+                ("task", of_task),
+                ("attempt", attempt),
+                *(((CANCEL, "1"),) if dispatch.cancels else ()),
+                *(((APPROVED, dispatch.approved),) if dispatch.approved else ()),
+            ),
+            **fields,
+        )
+        try:
+            return await active.cell.follow(envelope, self._listener(dispatch)) or b"\xc0"
+        except Overtaken as late:
+            if late.details.get("message_id") != envelope.id:
+                raise  # A call that the agent made.
+            again = dispatch  # It has not started, so this is still the same attempt.
+        except InputNeeded as needed:
+            # A run has people, but neither a model of its caller's nor open folders.
+            declined = {one.id: None for one in questions_in(needed) if one.kind != "question"}
+            if not declined or declined.keys() <= dispatch.answers.keys():
+                raise
+            again = msgspec.structs.replace(dispatch, answers={**dispatch.answers, **declined})
+        return await self._send(again)
+
+    async def _address(self, dispatch: msg.Dispatch, capability: str) -> str:
+        active = self._active
+        if dispatch.agent is None:
+            return dispatch.found or await self._resolver.resolve(capability, active.people.person)
+        return active.agents.of(dispatch.agent, dispatch.replica)
+
+    def _listener(self, dispatch: msg.Dispatch) -> Listener:
+        active = self._active
+
+        def report_progress(fraction: float | None, text: str) -> None:
+            active.driver.submit(msg.Progress(dispatch.attempt, dispatch.lease, text, fraction))
+
+        return report_progress
+
+    @handles(RunClient.approved)
+    async def _approved(self, attempt: str, digest: str) -> list[str]:
+        active = self._active
+        run = active.machine.run
+        known_as = (
+            (one, one.task.cleans.attempt if one.task.cleans else one.id) for one in run.in_flight.values()
+        )
+        one = next((one for one, id in known_as if id == attempt), None)
+        grants = [] if one is None else grants_for(run, one.task, one.unit)
+        return [grant.by for grant in grants if grant.digest == digest]
+
+    @handles(RunClient.add_tasks)
+    async def _add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:
+        active = self._active
+        source = added_source(tasks)
+        _check_added_tasks(active.machine.run, active.spec, attempt, source)
+        step = active.machine.handle(msg.AddTasks(attempt, source), time.time())
+        active.driver.apply(step)
+        if step.refusals:
+            raise from_record(step.refusals[0].error)
+        await active.driver.durable()
+        active.feed.note("run.tasks_added", active.run, {"attempt": attempt, "tasks": sorted(tasks)})
+
+
+def _with_input(error: AIPError, dispatch: msg.Dispatch | msg.StartRun) -> ErrorRecord:
+    """The error with its attempt, and the beginning of the attempt's input."""
+    error.details.update(attempt=dispatch.number, unit=dispatch.unit)
+    given = plain(dispatch.arguments)
+    text = json.dumps(given, ensure_ascii=False)
+    error.details["input"] = given if len(text) <= INPUT_CHARS_MAX else f"{text[:INPUT_CHARS_MAX]}…"
+    return to_record(error)
+
+
+def _check_added_tasks(run: Run, spec: RunSpec, attempt: str, source: bytes) -> None:
+    """Check tasks that an agent adds against the manifests of the plan's agents, as `aip plan check` does for those of a plan.
+
+    Raises `PlanInvalid`.
+    """
+    adder = next((one.task for one in run.in_flight.values() if one.id == attempt), None)
+    fresh = None if adder is None else not_yet_added(run, adder, source)
+    if adder is None or fresh is None:
+        return  # The attempt has ended, or this is a repetition. The machine decides which.
+    added = added_specs(run, adder, fresh)
+    siblings = {one.name: one.spec for one in adder.added}
+    tasks = {**run.plan.tasks, **siblings, adder.name: adder.spec, **added}
+    if problems := check(replace(run.plan, tasks=tasks), spec.manifests()):
+        raise invalid(problems)

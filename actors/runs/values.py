@@ -1,0 +1,42 @@
+"""The inputs and results of a run: small ones are in its journal, and large ones are artifacts that it holds."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from aip.orchestration import run_events as ev
+from aip.orchestration.artifact import ArtifactRef
+from aip.runtime import codec
+from aip.settings import DEFAULT_LIMITS
+
+from .room import across_full_disk
+from .shared import Shared
+
+LOADED_MAX = 256  # Opened artifacts kept in memory.
+
+
+class RunValues:
+    def __init__(self, run: str, shared: Shared) -> None:
+        self._run = run
+        self._gate, self._store = shared.gate, shared.artifacts
+        self._loaded: dict[ArtifactRef, Any] = {}
+
+    def store_if_large(self, data: bytes) -> ev.Value:
+        if len(data) <= DEFAULT_LIMITS.inline_bytes_max:
+            return data
+        ref = self._store.put(data)
+        self._store.hold(self._run, [ref])
+        return ref
+
+    async def stored(self, data: bytes) -> ev.Value:
+        async def store() -> ev.Value:
+            return self.store_if_large(data)
+
+        return await across_full_disk(self._gate, store)
+
+    def load(self, ref: ArtifactRef) -> Any:
+        if ref not in self._loaded:
+            if len(self._loaded) >= LOADED_MAX:
+                del self._loaded[next(iter(self._loaded))]
+            self._loaded[ref] = codec.decode(self._store.get(ref))
+        return self._loaded[ref]

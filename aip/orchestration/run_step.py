@@ -1,0 +1,159 @@
+"""The step that a run's machine (`run.py`) is taking: its events and commands, and the changes that all its parts make."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from ..errors import AIPError, ErrorRecord, to_record
+from ..settings import Limits
+from . import run_events as ev
+from . import run_messages as msg
+from . import vote
+from .alarms import Alarms
+from .artifact import ArtifactRef
+from .expression import EFFORT
+from .plan import Role
+from .result_expiry import ResultExpiry
+from .run_lifecycle import TaskState
+from .run_state import Run
+from .run_tasks import TaskRun
+from .run_values import Load, Scopes
+from .unit_queue import UnitQueue
+
+# In steps of expressions, about 50 ms. Then the other runs of the process have their turn.
+STEP_EFFORT_MAX = 250_000
+
+# By the plan's name of an agent, if it has one, and a capability.
+IsDurable = Callable[[str | None, str], bool]
+
+
+class RunStep:
+    """One for each machine. Its queues and alarms last from step to step, and are derived from the state again after a crash."""
+
+    def __init__(
+        self,
+        run: Run,
+        load: Load,
+        limits: Limits,
+        weights: Mapping[str, float] | None,
+        is_durable: IsDurable | None,
+    ) -> None:
+        self.run = run
+        self.limits = limits
+        self.is_durable = is_durable
+        self.has_messages = False  # Of a cancelled service: they need a clean-up.
+        self.scopes = Scopes(run, load, limits)
+        self.queue = UnitQueue(run, weights)
+        self.alarms = Alarms(run.order)
+        self.expiry = ResultExpiry(run.plan)
+        # Tasks whose state may have consequences that are not drawn yet.
+        self.changed: deque[TaskRun] = deque()
+        self.gates: list[TaskRun] = []  # Gates that are ready to open.
+        self.unneeded: set[ArtifactRef] = set()  # Released in this step; its end may need them again.
+        self.now_s = 0.0
+        self.result = msg.Step()
+        self._effort_max = 0
+
+    def begin(self, now_s: float) -> None:
+        # The journal's times never decrease, even if the clock was set back.
+        self.now_s = max(self.now_s, now_s)
+        self.result = msg.Step()
+        self.unneeded.clear()
+        self._effort_max = EFFORT.steps + STEP_EFFORT_MAX
+
+    @property
+    def is_long(self) -> bool:
+        return EFFORT.steps > self._effort_max
+
+    def emit(self, event: ev.AnyEvent) -> None:
+        self.run.apply(event)
+        self.result.events.append(event)
+
+    def command(self, command: msg.Command) -> None:
+        self.result.commands.append(command)
+
+    def take_in_new_tasks(self) -> None:
+        self.changed.extend(self.register_new_tasks())
+
+    def register_new_tasks(self) -> list[TaskRun]:
+        new = self.queue.add_new()
+        for task in new:
+            self.expiry.add(task.spec)
+        return new
+
+    def skip(self, task: TaskRun, reason: str) -> None:
+        self.emit(ev.TaskSkipped(self.now_s, task.name, reason))
+        self._after_end(task)
+
+    def end(self, task: TaskRun, state: TaskState, error: ErrorRecord | None = None) -> None:
+        self.emit(ev.TaskEnded(self.now_s, task.name, state, error))
+        self._after_end(task)
+
+    def _after_end(self, task: TaskRun) -> None:
+        """Look at the dependants of an ended task, and at tasks that wait for budget it may have given back."""
+        self.scopes.forget(task)
+        self.queue.forget(task)
+        self.changed.extend(task.dependants)
+        if task.spec.role is Role.APPROVAL and task.adder is not None:
+            self.changed.append(task.adder)
+        for gate in task.added:
+            if gate.spec.role is Role.APPROVAL and not gate.state.terminal:
+                self.end(gate, TaskState.CANCELLED)  # Its answer is no longer needed.
+        if self.expiry.is_used:
+            self.set_expiry(task)
+            for need in task.needs:
+                self.set_expiry(need)
+
+    def fail_unit(self, task: TaskRun, unit: int, error: AIPError) -> None:
+        """Fail a unit of which no attempt can be made."""
+        record = located(task, unit, to_record(error))
+        self.emit(ev.UnitFailed(self.now_s, task.name, unit, record))
+        self.changed.append(task)
+
+    def delay(self, task: TaskRun, unit: int, until_s: float) -> None:
+        if until_s <= self.now_s:
+            self.queue.push_due(task, unit)
+        else:
+            self.alarms.set(until_s, task, unit)
+
+    def charge(self, act: msg.Charge) -> None:
+        if act.reservation and act.reservation not in self.run.calls_in_flight:
+            return  # A repetition.
+        task, spent = self.run.tasks.get(act.task), self.run.countable(act.spent)
+        if spent or act.reservation:
+            name, in_report = ("", False) if task is None else (task.name, task.is_in_flight)
+            self.emit(ev.CallsCharged(self.now_s, spent, None, name, act.reservation, in_report))
+
+    def set_expiry(self, task: TaskRun) -> None:
+        at_s = self.expiry.at_s(task)
+        if at_s is not None:
+            self.alarms.set(max(at_s, self.now_s), task)
+
+    def expire_output(self, task: TaskRun) -> None:
+        """Release the artifacts of the task's result if their time has come."""
+        at_s, run = self.expiry.at_s(task), self.run
+        if run.unfinished and (run.ending or run.phase is not Role.WORK) and not run.has_ended:
+            return  # The arguments of a clean-up may need it. The end of the run looks again.
+        if at_s is not None and at_s <= self.now_s:
+            assert task.units is not None
+            refs = {value for value in task.units.values if isinstance(value, ArtifactRef)}
+            self.emit(ev.OutputExpired(self.now_s, task.name))
+            self.unneeded.update(refs)
+
+
+def located(task: TaskRun, unit: int | None, error: ErrorRecord) -> ErrorRecord:
+    """The error with its place in the plan; in a `for_each` with the item's index, in a vote with the voter's name."""
+    if unit is not None and task.spec.vote is not None:
+        voter = vote.voter_names(task.spec.vote)[task.spec.voter_of(unit)]
+        error = msgspec.structs.replace(error, details={"voter": voter, **error.details})
+    return located_item(task, None if unit is None else task.spec.item_of(unit), error)
+
+
+def located_item(task: TaskRun, item: int | None, error: ErrorRecord) -> ErrorRecord:
+    details = {"task": task.name, "position": str(task.spec.position), **error.details}
+    if item is not None and task.spec.for_each is not None:
+        details.setdefault("index", item)
+    return msgspec.structs.replace(error, details=details)
