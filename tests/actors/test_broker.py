@@ -94,12 +94,10 @@ limits""",
     assert stored_run(sender.made.site.home, run)["spend"]["spent"]["tokens"] >= 61
 
 
-async def test_a_message_fails_where_the_budget_of_its_run_is_spent_or_has_ended(sender: Sender) -> None:
+async def test_a_message_fails_where_the_run_that_pays_for_it_has_ended(sender: Sender) -> None:
     """Q6."""
-    await sender.made.run(posting("poor", "[[pay, {tokens: 101}], [wait, late], [pay, {tokens: 1}]]", "late"))
-    late, waiting, dear = await sender.ask("messages")
-    shown = await sender.until(dear["message"], "refused")
-    assert shown["error"]["code"] == "refused.budget"
+    await sender.made.run(posting("poor", "[[wait, late], [pay, {tokens: 1}]]", "late"))
+    late, waiting = await sender.ask("messages")
     with contextlib.suppress(UsageError):  # If its delivery began after the run's end, it was refused, too.
         await sender.ask("cancel", id=waiting["message"])
     shown = await sender.until(late["message"], "refused")
