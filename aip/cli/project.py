@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from ..projects import Project, ProjectStore
 
 KEY_LIFE_S = 90 * 86_400.0  # Forgotten keys expire.
+ALL_USERS = "limit the sum of all users with `limits.budget.per_day` in the plan of each offered service"
 
 
 @click.group(
@@ -333,6 +334,8 @@ def key(
         _revoke(session, name, revoke)
         return
     limits = budget_of(budget, ("usd_micro", "tokens", "model_calls"))
+    if limits and names_users:
+        raise UsageError("--budget is only for the model proxy, and would not limit users", hint=ALL_USERS)
     if limits and (set(scopes) - {PROXY_SCOPE} or role != "operator"):
         raise UsageError(
             "a key with a budget is only for the model proxy",
@@ -382,6 +385,8 @@ def key(
     session.say(
         f"copy it now: it is not shown again. It expires {text.moment(record.expires_at)}; next  {then}"
     )
+    if names_users:
+        session.say(f"each name that it sends has a new `per_person` budget: {ALL_USERS}")
     if deploy:
         session.say("warning: this key runs any code as the platform's user, with access to all projects")
     if role == "user" and not any(use.startswith("chat:") for use in uses):

@@ -80,3 +80,13 @@ def test_the_use_of_a_project_comes_from_the_running_platform(
     assert "slots        50\n" in shown
     assert "usd          0.25 today\n" in shown
     assert json.loads(typed("project show acme -o json").stdout)["use"] == use
+
+
+def test_a_key_that_names_users_says_what_limits_their_sum(platform: Double, typed: Type) -> None:
+    platform.up = False
+    made, refused = (
+        typed(f"project key default --role user --for user:shop --names-users{more}")
+        for more in ("", " --budget usd=5")
+    )
+    assert (made.exit_code, refused.exit_code) == (0, 2)
+    assert all("limits.budget.per_day" in one.stderr for one in (made, refused))
