@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 import string
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Literal
 
 Kind = Literal["person", "trigger", "agent", ""]
@@ -30,6 +30,7 @@ _ADDRESS = re.compile(r"[^@\s]+@[^@\s.]+\.[^@\s]+")  # Not `CLIENT@clients`, as 
 _WORD = re.compile(r"[\w.@:+/%=-]+")
 # Only ASCII: Unicode's lower case of the Kelvin sign is `k`, which would make one person of two mailboxes.
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
+_SWAPPED = str.maketrans(string.ascii_letters, string.ascii_letters.swapcase())
 
 
 def kind_of(id: str) -> Kind:
@@ -75,6 +76,15 @@ def spelled_in(ids: Collection[str], id: str) -> str:
         return id
     wanted = folded(id)
     return next((one for one in ids if len(one) == len(id) and folded(one) == wanted), id)
+
+
+def unlisted_spelling(ids: Sequence[str]) -> str:
+    """A further spelling of the address that `ids` spell. It stands for an address that a policy does not name."""
+    before, _, address = ids[-1].rpartition("/" if "/" in ids[-1] else ":")
+    swapped = address.translate(_SWAPPED)
+    mixed = (swapped[:at] + address[at] + swapped[at + 1 :] for at in range(len(address)))
+    found = (ids[-1][: len(before) + 1] + one for one in (swapped, *mixed))
+    return next((one for one in found if one not in ids), ids[0])
 
 
 def address_parts(texts: Iterable[str]) -> tuple[str, ...]:

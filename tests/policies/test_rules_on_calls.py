@@ -344,3 +344,27 @@ def test_a_condition_finds_an_address_whatever_its_capitals(condition):
     for name, holds in (("ada.lane", True), ("Ada.LANE", True), ("bob", False)):
         scope = {"args": {}, "person": {"id": f"user:{name}@example.test"}}
         assert rule_conditions.evaluate(rules, scope, True) == ({"r": holds}, "")
+
+
+@pytest.mark.parametrize(
+    ("condition", "given", "holds"),
+    [
+        ("args.to == person.id", "user:Ada@Example.test", True),
+        ("args.to == person.id", "user:aDA@eXAMPLE.TEST", True),
+        ("args.to == person.id", "user:bob@example.test", False),
+        ("'user:' + args.to == person.id", "ada@example.test", True),
+        ("args.to != person.id", "user:Ada@Example.test", False),
+        ("args.to != person.id", "user:ada@example.test", True),
+        ("args.to == person.id && !args.to.endsWith('@EXAMPLE.test')", "user:Ada@Example.test", True),
+        ("person.id in args.to", ["user:ada@example.test", "user:ADA@EXAMPLE.TEST"], True),
+        (
+            "person.id in args.to",
+            ["ada@example.test"[:at].upper() + "ada@example.test"[at:] for at in range(16)],
+            None,
+        ),
+    ],
+)
+def test_capitals_in_an_argument_pass_no_rule_about_its_person(condition, given, holds):
+    rules = [Rule(name="r", capability=("x",), when=condition, then="deny")]
+    scope = {"args": {"to": given, "copy": "ADA@Example.test"}, "person": {"id": "user:Ada@Example.test"}}
+    assert rule_conditions.evaluate(rules, scope, True)[0] == {"r": holds}

@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from ...formats.spelling import identity, normal_name
-from ...principals import address_parts, is_address, spellings_by
+from ...principals import address_parts, is_address, spellings_by, unlisted_spelling
 from ...runtime.envelope import OWN
 from .bundle import Bundle
 from .decision import Decision
@@ -58,10 +58,7 @@ def decide_person(bundle: Bundle, input: Input, decide: Callable[[Input], Decisi
     ids = spellings_of_person(bundle, input.principal.id)
     if len(ids) == 1:
         return decide(input)
-    # The same address, with capitals that the bundle does not have.
-    before, _, address = ids[-1].rpartition("/" if "/" in ids[-1] else ":")
-    unnamed = ids[-1][: len(before) + 1] + address.swapcase()
-    return _strictest([decide_for(id) for id in ids], decide_for(unnamed))
+    return _strictest([decide_for(id) for id in ids], decide_for(unlisted_spelling(ids)))
 
 
 @lru_cache(PEOPLE_KEPT)
@@ -119,19 +116,19 @@ def _address_parts(bundle: Bundle) -> tuple[str, ...]:
 
 
 def _all_texts(bundle: Bundle) -> set[str]:
-    return {*(text for module in bundle.served for text, _ in strings(module.text)), *_texts(bundle.data)}
+    return {*(text for module in bundle.served for text, _ in strings(module.text)), *texts_in(bundle.data)}
 
 
-def _texts(value: Any) -> Iterator[str]:
+def texts_in(value: Any) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, Mapping):
         yield from value
         for one in value.values():
-            yield from _texts(one)
+            yield from texts_in(one)
     elif isinstance(value, list):
         for one in value:
-            yield from _texts(one)
+            yield from texts_in(one)
 
 
 def _tool_in(input: Any) -> str:
