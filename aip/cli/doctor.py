@@ -144,7 +144,7 @@ class Facts:
         tuple[str, str, str], ...
     ] = ()  # Agent, what and why of recent requests, the latest first.
     audit_problem: str = ""
-    undecided_names: str = ""
+    name_problems: tuple[tuple[str, str], ...] = ()  # Each with its hint.
     silent: tuple[tuple[str, float], ...] = ()  # Processes of the running platform, each with its seconds.
 
 
@@ -258,9 +258,7 @@ def _settings(facts: Facts) -> Finding:
 
 
 def _names(facts: Facts) -> list[Finding]:
-    return (
-        [Finding("people", Status.WARN, facts.undecided_names, names.CURE)] if facts.undecided_names else []
-    )
+    return [Finding("people", Status.WARN, problem, hint) for problem, hint in facts.name_problems]
 
 
 def _signers(facts: Facts) -> Finding:
@@ -543,7 +541,7 @@ def gather(home: Home) -> Facts:
         parts=growth.measure(home, time.time()),
         is_linux=is_linux(),
         silent=tuple(frozen.silent_processes(home.platform / "health").items()) if record else (),
-        undecided_names=_undecided_names(home),
+        name_problems=_name_problems(home),
         **_ledger_of(home),
         **ungoverned_of(home, time.time()),
     )
@@ -563,11 +561,11 @@ def ungoverned_of(home: Home, now_s: float) -> dict[str, Any]:
     return {"ungoverned": tuple(sorted(found, key=found.__getitem__, reverse=True))}
 
 
-def _undecided_names(home: Home) -> str:
+def _name_problems(home: Home) -> tuple[tuple[str, str], ...]:
     try:
-        return names.names_file(home).current().undecided()
+        return tuple(names.names_file(home).current().problems())
     except (AIPError, OSError) as error:
-        return str(error)
+        return ((str(error), "restore it from a backup"),)
 
 
 def _ledger_of(home: Home) -> dict[str, Any]:

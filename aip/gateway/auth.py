@@ -50,7 +50,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from aip.actors.records.run_spec import Submitter
 
 from ..errors import AIPError, Denied, PlatformUnavailable, UsageError
-from ..principals import folded, person_of_issuer
+from ..principals import person_of_issuer
 from ..projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
 from ..projects.project import MEMBER, id_of, is_key, proven, user_of
 from . import end_users
@@ -255,18 +255,22 @@ class AuthMiddleware:
 
         Raises `KeyRefused` where there is neither, `Denied` where that person is no member here.
         """
+        caller = await self._proven(headers, certified)
+        person = await self._tokens.spelled(caller.person)
+        return caller if person == caller.person else replace(caller, person=person)
+
+    async def _proven(self, headers: Headers, certified: str) -> Caller:
         credential = bearer_of(headers)
         if not credential and certified:
-            return self._member(await self._tokens.spelled(certified), headers, {})
+            return self._member(certified, headers, {})
         if not credential:
             raise KeyRefused("authentication required", hint="send Authorization: Bearer KEY")
         page = self._projects.page()
         if is_key(credential):
             key = proven(credential, page.keys, self._clock())
-            project, person = page.project(key.project), await self._tokens.spelled(key.person)
             return Caller(
-                person,
-                project,
+                key.person,
+                page.project(key.project),
                 key.role,
                 key.scopes,
                 key.id,
@@ -368,15 +372,22 @@ class Tokens:
         return await self.person_in(await keys.verified(text, keys.issuer.audience), keys.issuer)
 
     async def person_in(self, claims: Mapping[str, Any], issuer: Issuer) -> str:
-        """The person of verified claims. Raises `KeyRefused`."""
-        subject = subject_in(claims, issuer)
+        """The person of verified claims. Raises `KeyRefused`, and `NotAllowed` for an earlier name that is undecided."""
+        plain = person_of_issuer("", subject := subject_in(claims, issuer))
         if self._people is None:
-            return folded(person_of_issuer("", subject))
-        return await self._people.of_issuer(issuer.issuer, subject)
+            return plain
+        if person := await self._people.of_issuer(issuer.issuer, subject):
+            return person
+        raise NotAllowed(
+            f"an earlier version did not record from which issuer {plain} comes; the roles and chats of that name are kept",
+            hint="ask the platform's owner to list the subject under `earlier_people` of its issuer in gateway.yaml, "
+            "and to restart the gateway",
+            person=plain,
+        )
 
     async def spelled(self, person: str) -> str:
-        """The person of a key or a certificate, whatever capitals their address has there."""
-        return folded(person) if self._people is None else await self._people.spelled(person)
+        """The name of a person who has been admitted, whatever capitals their address has this time."""
+        return person if self._people is None else await self._people.spelled(person)
 
     def attributes(self, text: str) -> dict[str, Any]:
         """The person's attributes: the claims that gateway.yaml names for the issuer. Call it after `person`, which verifies."""

@@ -6,17 +6,20 @@ import asyncio
 import getpass
 import json
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
+
+from aip.actors.records.stored_ledger import stored_ledger
 
 from ..client.conversations import tenants_with_messages
 from ..errors import AIPError, PlatformUnavailable
 from ..governance.audit import log_path
 from ..governance.audit.lookup import lines_of_kinds
 from ..governance.audit.segments import lines
-from ..principals import is_address
+from ..principals import APP, folded, is_address, issuer_of, kind_of
 from ..projects import DEFAULT, ProjectStore, Role
-from ..projects.earlier_names import Admission, Evidence, Trusted
+from ..projects.earlier_names import Evidence, Session, Trusted
 from ..projects.names import Names, names_file
 from ..projects.project_store import Page
 from ..settings import Home
@@ -25,7 +28,7 @@ from .settings import Issuer
 if TYPE_CHECKING:
     from aip.actors.clients.broker import BrokerClient
 
-ADMITTED = ("role.granted", "credential.issued")  # Kinds of audit entries.
+GRANTED, ISSUED, LOGGED_IN = KINDS = "role.granted", "credential.issued", "login.granted"  # Of audit entries.
 
 
 class People:
@@ -37,11 +40,21 @@ class People:
             names.settle([*map(_trusted, issuers)], page, lambda: _evidence(home, page), time.time())
 
     async def spelled(self, person: str) -> str:
-        """The name of a key's or a certificate's person."""
-        return (await self._names(True)).spelled(person) if is_address(person) else person
+        """The one spelling of a caller who has been admitted. Records that of a new address."""
+
+        def record() -> None:
+            with self._file.changed() as names:
+                names.record(person)
+
+        if not is_address(person) or issuer_of(person).startswith(f"{APP}/"):  # As `user_of` writes those.
+            return folded(person)
+        if (await self._names(True)).is_new(person):
+            await asyncio.to_thread(record)
+        return self._file.current().spelled(person)
 
     async def of_issuer(self, url: str, subject: str) -> str:
-        names = await self._names("@" in subject or bool(self._file.current().sharing))
+        """See `Names.person`."""
+        names = await self._names(bool(self._file.current().sharing))
         if url not in names.issuers:
             raise PlatformUnavailable(
                 f"the name of the issuer {url} is no longer recorded",
@@ -67,15 +80,14 @@ class People:
 
 
 def _trusted(one: Issuer) -> Trusted:
+    usual = one.project or DEFAULT
+    grants = (grant.rpartition("/") for grant in (one.console.groups.values() if one.console else ()))
     return Trusted(
         one.issuer,
         one.name,
         one.has_staff,
-        admits_to=(one.project or DEFAULT) if one.role else "",
-        has_console=one.console is not None,
-        has_user_groups=any(
-            grant.endswith("user") for grant in (one.console.groups.values() if one.console else ())
-        ),
+        admits_to=usual if one.role else "",
+        grants=frozenset((project or usual, Role.named(role)) for project, _, role in grants),
         names_by_email=one.person == "email",
         attributes=frozenset(one.attributes),
         earlier_people=one.earlier_people,
@@ -83,28 +95,38 @@ def _trusted(one: Issuer) -> Trusted:
 
 
 def _evidence(home: Home, page: Page) -> Evidence:
-    """The memberships and keys of an earlier home. Those that have ended are only in its audit log."""
-    owner = f"user:{getpass.getuser()}"
-    found = [Admission(person, role, one.name) for one in page.all() for person, role in one.members.items()]
-    with_own_keys = {owner, *(key.person for key in page.keys.values() if not key.code or key.parent)}
-
-    def of_key(person: str, role: Role, attributes: Iterable[str]) -> Admission:
-        return Admission(person, role, "", None if person in with_own_keys else frozenset(attributes))
-
-    found += (of_key(key.person, key.role, key.attributes) for key in page.keys.values())
-    found.append(Admission(owner, Role.ADMIN))
-    if not (path := log_path(home.audit)).exists():
-        return Evidence(found)
+    """The people of an earlier home. Memberships and keys that have ended are only in its audit log."""
+    members = {person for one in page.all() for person in one.members}
+    named = {f"user:{getpass.getuser()}", *(key.person for key in page.keys.values() if not key.code)}
+    sessions = [
+        Session(key.person, key.project, key.role, frozenset(key.attributes))
+        for key in page.keys.values()
+        if key.code
+    ]
+    path, granted, seen = log_path(home.audit), set[str](), set[tuple[str, str]]()
     try:
-        for line in lines_of_kinds(path, ADMITTED):
-            is_wanted = line.endswith(b"\n") and any(kind.encode() in line for kind in ADMITTED)
+        for line in lines_of_kinds(path, KINDS) if path.exists() else ():
+            is_wanted = line.endswith(b"\n") and any(kind.encode() in line for kind in KINDS)
             entry = json.loads(line) if is_wanted else {}
-            if entry.get("kind") in ADMITTED and "role" in (detail := entry["detail"]):
-                person, role = entry["subject"], Role.named(detail["role"])
-                if entry["kind"] == "role.granted":
-                    found.append(Admission(person, role, detail.get("project", DEFAULT)))
-                else:  # The keys that are no longer stored were those of consoles.
-                    found.append(of_key(person, role, ()))
-        return Evidence(found, json.loads(next(lines(path), b"{}")).get("index", 0) == 0)
+            if (kind := entry.get("kind")) not in KINDS:
+                continue
+            person, detail = entry["subject"], entry["detail"]
+            project = detail.get("project") or DEFAULT
+            if kind == LOGGED_IN:
+                seen.add(("" if project == DEFAULT else project, person))
+            elif kind == GRANTED:
+                granted.add(person)
+            elif kind_of(person) != "person":
+                named.add(person)
+            elif "role" in detail:  # If the key is the owner's, the person is `named`.
+                sessions.append(Session(person, project, Role.named(detail["role"])))
+        # A log that was lost has begun anew, also at 0.
+        is_whole = (
+            path.exists() and members <= granted and json.loads(next(lines(path), b"{}")).get("index") == 0
+        )
     except (AIPError, OSError, ValueError):
-        return Evidence(found, is_whole=False)
+        is_whole = False
+    with suppress(AIPError, OSError):  # `aip doctor` reports a damaged ledger.
+        days = stored_ledger(home).spending.days.values()
+        seen.update((tenant, person) for rows in days for tenant, person, _ in rows if person)
+    return Evidence(named | members | granted, sessions, sorted(seen), is_whole)

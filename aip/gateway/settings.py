@@ -90,7 +90,7 @@ class Issuer(_Section):
     issuer: Annotated[str, Field(min_length=1)]
     # In the names of its people, `user:NAME/SUBJECT`; "" for `user:SUBJECT`. Issuers with one name have the same people.
     name: Annotated[str, Field(pattern=f"^{ISSUER}$"), AfterValidator(_issuer_name)] | None = None
-    # Subjects that are this issuer's in a home of a version without such names; patterns, for those that are undecided.
+    # Subjects whose plain names from an earlier version are this issuer's; patterns, for those that are undecided.
     earlier_people: Annotated[
         tuple[Annotated[str, Field(min_length=1)], ...], Field(max_length=EARLIER_MAX)
     ] = ()

@@ -5,26 +5,28 @@ keys and certificates have too, and each other one has its name in those of its 
 are recorded, so that adding, removing or reordering issuers hands nobody's conversations and roles to another person.
 The plain names pass on only where all issuers are replaced at once, as when a gateway's one issuer moves.
 
-**Earlier homes** gave plain names to the people of all issuers, spelled as in their tokens, and did not record whose a name was.
-Their names are listed once: those of members and keys when the gateway starts, those of conversations on first need.
+**An e-mail address** keeps the capitals with which it was first admitted, so stores have one key for the person, and policies and
+agents see the issuer's spelling. Addresses in lower case are recorded too, or later capitals would count as the first. After
+`ADDRESSES_MAX` of them new ones are written in lower case, for good: with room again, such a person would get a second spelling.
 
-    an address with capitals        stays the spelling of that person
-    a name, with several issuers    goes to the one issuer that can have admitted its person (`earlier_names.py`). If there are
-                                    several, it goes to none, until gateway.yaml says whose it is (`earlier_people`).
+**Earlier homes** gave plain names to the people of all issuers, and did not record whose a name was. Their names are listed once:
+those of conversations on first need, the others when the gateway starts. With several issuers, a name goes to the only one that
+can have admitted its person (`earlier_names.py`). Otherwise its tokens are refused, until gateway.yaml says whose it is
+(`earlier_people`).
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from urllib.parse import urlsplit
 
 import msgspec
 
 from ..errors import UsageError
-from ..principals import ISSUER_CHARS_MAX, RESERVED, folded, person_of_issuer
+from ..principals import ISSUER_CHARS_MAX, RESERVED, folded, is_address, is_same, issuer_of, person_of_issuer
 from ..settings import Home
 from .earlier_names import UNDECIDED, Evidence, Trusted, holders, holders_of_others
 from .project_store import Page
@@ -33,19 +35,22 @@ from .shared_file import SharedFile
 FILE_NAME = "names.json"
 HASH_CHARS = 8
 SHOWN_MAX = 20
+ADDRESSES_MAX = 50_000  # Each is about 100 bytes of a file that is read and written whole.
 CURE = "list their subjects, or '*', under `earlier_people` of their issuer in gateway.yaml; then restart the gateway"
 
 
 class Names(msgspec.Struct):
     issuers: dict[str, str] = {}  # Their names, by URL.
     began_at: float = 0.0  # When a gateway first recorded them.
+    spellings: dict[str, list[str]] = {}  # By folded address. Only an earlier home can have several.
+    is_full: bool = False  # No further address is recorded.
     # Of an earlier home:
     sharing: tuple[str, ...] = ()  # The names of its issuers, if it had several.
     unlisted: list[str] | None = None  # Until `list_earlier`: the people who were known without the broker.
-    admitting: dict[str, str] = {}  # By tenant: the holder of the names that only its conversations have.
-    spellings: dict[str, list[str]] = {}  # By folded address, if one of them has capitals.
+    admitting: dict[str, tuple[str, str]] = {}  # See `holders_of_others`.
+    seen: list[tuple[str, str]] = []  # Until `list_earlier`: see `Evidence`.
     shared: dict[str, str] = {}  # By folded name: the name of the issuer that has it, or `UNDECIDED`.
-    claimed: dict[str, list[str]] = {}  # By issuer's name: its `earlier_people`.
+    claimed: dict[str, list[str]] = {}  # By issuer's name: its `earlier_people`, as folded names.
 
     def settle(
         self, trusted: Sequence[Trusted], page: Page, earlier: Callable[[], Evidence], now: float
@@ -76,13 +81,19 @@ class Names(msgspec.Struct):
         } | in_use
         self.sharing = tuple(renamed.get(name, name) for name in self.sharing)
         self.shared = {person: renamed.get(name, name) for person, name in self.shared.items()}
-        self.admitting = {tenant: renamed.get(name, name) for tenant, name in self.admitting.items()}
+        self.admitting = {
+            tenant: (renamed.get(one, one), renamed.get(other, other))
+            for tenant, (one, other) in self.admitting.items()
+        }
         self.claimed = {}
         for one in trusted:
-            self.claimed.setdefault(in_use[one.url], []).extend(one.earlier_people)
+            self.claimed.setdefault(in_use[one.url], []).extend(
+                folded(f"user:{who}") for who in one.earlier_people
+            )
         if is_upgrade:
             evidence, named = earlier(), {one: in_use[one.url] for one in trusted}
-            self.unlisted = sorted({one.person for one in evidence.admissions})
+            self.unlisted = sorted(evidence.named.union(one.person for one in evidence.sessions))
+            self.seen = evidence.seen
             if len(trusted) > 1:
                 self.sharing = tuple(in_use.values())
                 self.shared, self.admitting = (
@@ -100,18 +111,32 @@ class Names(msgspec.Struct):
         """Complete the names of an earlier home, by the tenants and people of conversations from before `began_at`."""
         if self.unlisted is None:
             return
-        earlier, known, self.unlisted = list(with_conversations), self.unlisted, None
-        people = dict.fromkeys((*(person for _, person in earlier), *known))
-        with_capitals = {folded(person) for person in people if folded(person) != person}
-        for person in people:
-            if (name := folded(person)) in with_capitals:
-                self.spellings.setdefault(name, []).append(person)
+        earlier = [one for one in (*with_conversations, *self.seen) if not issuer_of(one[1])]
+        people = dict.fromkeys((*(person for _, person in earlier), *self.unlisted))
+        self.unlisted, self.seen = None, []
+        for person in filter(is_address, people):
+            self.spellings.setdefault(folded(person), []).append(person)
+        self._close_if_full()
         others: dict[str, str] = {}
         for tenant, person in earlier if self.sharing else ():
-            holder = self.admitting.get(tenant, UNDECIDED)
+            holder = self.admitting.get(tenant, (UNDECIDED, UNDECIDED))["@" in person]
             if others.setdefault(folded(person), holder) != holder:
                 others[folded(person)] = UNDECIDED
         self.shared = others | self.shared
+
+    def is_new(self, person: str) -> bool:
+        """Whether `record` would enter an address."""
+        return not self.is_full and is_address(person) and folded(person) not in self.spellings
+
+    def record(self, person: str) -> None:
+        if self.is_new(person):
+            self.spellings[folded(person)] = [person]
+            self._close_if_full()
+
+    def _close_if_full(self) -> None:
+        if len(self.spellings) >= ADDRESSES_MAX:
+            self.is_full = True
+            self.spellings = {name: known for name, known in self.spellings.items() if known != [name]}
 
     def spelled(self, person: str) -> str:
         """The spelling under which a person's data is stored."""
@@ -120,16 +145,13 @@ class Names(msgspec.Struct):
 
     def holder(self, person: str) -> str:
         """The name of the issuer that has a plain name, or `UNDECIDED`."""
-        if (found := self.shared.get(name := folded(person))) is None:
-            return ""
-        named = {
-            issuer for issuer, all in self.claimed.items() if name in (folded(f"user:{one}") for one in all)
-        }
+        found = self.shared.get(name := folded(person), "")
+        named = {issuer for issuer, people in self.claimed.items() if name in people}
         if not named and found == UNDECIDED:
             named = {
                 issuer
                 for issuer, patterns in self.claimed.items()
-                if any(fnmatchcase(name, folded(f"user:{one}")) for one in patterns)
+                if any(fnmatchcase(name, one) for one in patterns)
             }
         return found if not named else named.pop() if len(named) == 1 else UNDECIDED
 
@@ -137,20 +159,36 @@ class Names(msgspec.Struct):
         """Says which earlier names no issuer has; "" if there are none. `CURE` is the hint."""
         found = sorted(person for person in self.shared if self.holder(person) == UNDECIDED)
         more = f" and {len(found) - SHOWN_MAX:,} more" if len(found) > SHOWN_MAX else ""
-        shown = ", ".join(found[:SHOWN_MAX])
-        return (
-            shown
-            and f"an earlier version did not record the issuer of {shown}{more}, so no token has their roles and chats"
-        )
+        shown = found[:SHOWN_MAX]
+        if self.unlisted is not None and any(UNDECIDED in one for one in self.admitting.values()):
+            shown.insert(0, "end users (listed after the next request with a token)")
+        if not shown:
+            return ""
+        return f"an earlier version did not record the issuer of {', '.join(shown)}{more}, so their tokens are refused"
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Each with its hint."""
+        if undecided := self.undecided():
+            yield undecided, CURE
+        if self.is_full and self.spellings:  # Otherwise no issuer has sent capitals.
+            yield (
+                f"limit of {ADDRESSES_MAX:,} recorded e-mail addresses reached, so new ones are written in lower case",
+                "make a central OPA server and the code of agents compare addresses in lower case",
+            )
 
     def person(self, url: str, subject: str) -> str:
-        """The name of an issuer's subject."""
+        """The name of an issuer's subject, not yet `spelled`; "" if it may be an earlier name that is undecided."""
         issuer, plain = self.issuers[url], person_of_issuer("", subject)
-        return self.spelled(plain if self.holder(plain) == issuer else f"user:{issuer}/{subject}")
+        if (holder := self.holder(plain)) == UNDECIDED and issuer in self.sharing:
+            return ""
+        return plain if holder == issuer else f"user:{issuer}/{subject}"
 
     def forget(self, person: str) -> None:
         self.spellings.pop(folded(person), None)
         self.shared.pop(folded(person), None)
+        self.seen = [one for one in self.seen if not is_same(one[1], person)]
+        if self.unlisted is not None:
+            self.unlisted = [one for one in self.unlisted if not is_same(one, person)]
 
 
 # Made with the module: see `aip/actors/records/run_spec.py`.

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shutil
 import time
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from aip.actors.runs.people import roles_of
 from aip.agent.context import Principal
+from aip.cli.doctor import doctor
 from aip.errors import Denied, UsageError
 from aip.gateway.app import application
 from aip.governance.audit import log_path
@@ -30,7 +34,7 @@ from aip.orchestration.platform_ledger import (
     pseudonym,
 )
 from aip.principals import is_same
-from aip.projects import DEFAULT, Project, ProjectStore, Role
+from aip.projects import DEFAULT, Project, ProjectStore, Role, names
 from aip.projects.names import names_file
 from aip.projects.project import check_member, mint
 from aip.runtime.guard.approvers import approving_role, check_not_excluded
@@ -40,6 +44,11 @@ from aip.settings.file import SettingsInvalid
 SIGNER = ed25519.Ed25519PrivateKey.generate()
 STAFF, PARTNERS = {"issuer": "https://id.example/staff"}, {"issuer": "https://id.example/partners"}
 CUSTOMERS = {"issuer": "https://shop.example", "role": "user"}
+SIGN_ON = {"issuer": "https://id.example/sso", "console": {"client_id": "aip", "groups": {"ops": "operator"}}}
+# Its projects, its ledger, and the audit entries about access are as commit 84fc0344 wrote them, with three issuers.
+# The admin 1 is of STAFF, the operator 2 of CUSTOMERS, 5 is in `ops` of SIGN_ON, bob has a key, and the others are customers.
+EARLIER_HOME = Path(__file__).parent / "earlier_home"
+UNDECIDED = "did not record from which issuer"
 
 
 class Gateway:
@@ -79,8 +88,15 @@ def home(tmp_path: Path) -> Home:
     return home
 
 
+def audit(home: Home, changes: Sequence[tuple[str, str, dict[str, Any]]], first: int = 0) -> None:
+    home.audit.mkdir(exist_ok=True)
+    with log_path(home.audit).open("a") as log:
+        for kind, subject, detail in changes:
+            print(json.dumps({"index": first, "kind": kind, "subject": subject, "detail": detail}), file=log)
+
+
 def grant(home: Home, members: dict[str, Role], *, is_earlier: bool = False) -> None:
-    with ProjectStore(home).changed(lambda changes: None) as page:
+    with ProjectStore(home).changed(partial(audit, home)) as page:
         page.format = 1 if is_earlier else page.format
         page.put(Project(DEFAULT, members=members))
 
@@ -118,40 +134,78 @@ async def test_one_issuer_keeps_the_plain_names_when_it_moves_and_may_share_them
         Gateway(home, {**STAFF, "name": "webhook"})
 
 
-async def test_the_people_of_an_earlier_home_keep_their_names_and_no_other_issuer_gets_them(
-    home: Home,
-) -> None:
-    grant(home, {"user:1": Role.ADMIN, "user:2": Role.USER}, is_earlier=True)
-    gateway = Gateway(home, CUSTOMERS, STAFF, chatted=("user:1", "user:2", "user:3"))
-    for subject in "124":
+async def test_an_earlier_home_gives_a_name_only_to_the_issuer_that_must_have_it(home: Home) -> None:
+    shutil.copytree(EARLIER_HOME, home.root, dirs_exist_ok=True)
+    gateway = Gateway(home, CUSTOMERS, STAFF, SIGN_ON, chatted=("user:1", "user:5", "user:6"))
+    for subject in ("3", "6", "Ada@Example.org", "low@example.org"):
+        assert await gateway.of(CUSTOMERS, subject) == f"user:{subject} user"
+        assert (await gateway.of(STAFF, subject)).startswith(f"user:/{subject} is not a member")
+    assert await gateway.of(CUSTOMERS, "LOW@example.org") == "user:low@example.org user"
+    assert (await gateway.of(SIGN_ON, "5")).startswith("user:5 ")
+    for subject in "45":
         assert await gateway.of(CUSTOMERS, subject) == f"user:shop.example/{subject} user"
-    assert await gateway.of(STAFF, "3") == "user:/3 is not a member of any project"
-    gateway = Gateway(home, {**CUSTOMERS, "name": "customers"}, PARTNERS, STAFF)
-    assert await gateway.of(PARTNERS, "1") == "user:id.example/1 is not a member of any project"
-    for issuer, subject, role in ((STAFF, "1", "admin"), (STAFF, "2", "user"), (CUSTOMERS, "3", "user")):
+    for issuer in (CUSTOMERS, STAFF):
+        for subject in ("1", "2", "bob"):
+            assert UNDECIDED in await gateway.of(issuer, subject)
+    (finding,) = (one for one in doctor(home) if one.check == "people")
+    assert "user:1, user:2" in finding.text
+    assert "user:3" not in finding.text
+
+    customers = {**CUSTOMERS, "name": "customers", "earlier_people": ["2", "9"]}
+    gateway = Gateway(home, customers, PARTNERS, {**STAFF, "earlier_people": ["*"]}, SIGN_ON)
+    for issuer, subject, role in (
+        (STAFF, "1", "admin"),
+        (CUSTOMERS, "2", "operator"),
+        (CUSTOMERS, "3", "user"),
+        (CUSTOMERS, "9", "user"),
+    ):
         assert await gateway.of(issuer, subject) == f"user:{subject} {role}"
+    assert await gateway.of(CUSTOMERS, "1") == "user:customers/1 user"
+    assert "not a member" in await gateway.of(PARTNERS, "1")
     assert not names_file(home).current().undecided()
 
 
-@pytest.mark.parametrize(("first", "customer"), [(0, "user:8"), (500, "user:shop.example/8")])
-async def test_the_audit_log_tells_of_staff_whose_keys_are_gone(
-    home: Home, first: int, customer: str
+@pytest.mark.parametrize(("first", "members"), [(500, {}), (0, {"user:1": Role.ADMIN})])
+async def test_an_audit_log_without_its_beginning_proves_no_issuer(
+    home: Home, first: int, members: dict[str, Role]
 ) -> None:
-    grant(home, {}, is_earlier=True)
-    entry = {"index": first, "kind": "credential.issued", "subject": "user:7", "detail": {"role": "operator"}}
-    home.audit.mkdir(exist_ok=True)
-    log_path(home.audit).write_text(json.dumps(entry) + "\n")
-    gateway = Gateway(home, STAFF, CUSTOMERS, chatted=("user:7", "user:8"))
-    assert await gateway.of(CUSTOMERS, "7") == "user:shop.example/7 user"
-    assert await gateway.of(CUSTOMERS, "8") == f"{customer} user"
-    assert (await gateway.of(STAFF, "7")).startswith("user:7 ")
+    grant(home, members, is_earlier=True)
+    log_path(home.audit).unlink()
+    audit(home, [("credential.issued", "user:5", {"role": "operator"})], first)
+    gateway = Gateway(home, SIGN_ON, CUSTOMERS, chatted=("user:8",))
+    assert "end users" in names_file(home).current().undecided()
+    for issuer, subject in ((SIGN_ON, "5"), (CUSTOMERS, "8")):
+        assert UNDECIDED in await gateway.of(issuer, subject)
+
+
+async def test_the_audit_log_tells_of_people_whose_roles_keys_and_chats_are_gone(home: Home) -> None:
+    grant(home, {"user:1": Role.ADMIN}, is_earlier=True)
+    grant(home, {})
+    for person, role in (
+        ("user:5", "operator"),
+        ("user:6", "user"),
+        ("user:7", "user"),
+        ("user:7", "operator"),
+    ):
+        audit(home, [("credential.issued", person, {"role": role})])
+    audit(home, [("login.granted", "user:8", {"project": DEFAULT})])
+    gateway = Gateway(home, SIGN_ON, CUSTOMERS, chatted=("user:1", "user:5"))
+    for subject, name in (("5", "shop.example/5"), ("6", "6"), ("8", "8")):
+        assert await gateway.of(CUSTOMERS, subject) == f"user:{name} user"
+    for subject in "17":
+        assert UNDECIDED in await gateway.of(CUSTOMERS, subject)
+
+
+async def test_an_issuer_of_addresses_has_no_other_earlier_name(home: Home) -> None:
+    grant(home, {"user:1": Role.ADMIN}, is_earlier=True)
+    assert await Gateway(home, {**PARTNERS, "person": "email"}, STAFF).of(STAFF, "1") == "user:1 admin"
 
 
 async def test_an_earlier_name_that_two_issuers_may_have_waits_for_the_owners_word(home: Home) -> None:
     grant(home, {"user:1": Role.ADMIN, "user:2": Role.VIEWER}, is_earlier=True)
     gateway = Gateway(home, STAFF, PARTNERS)
     for issuer in (PARTNERS, STAFF):
-        assert "not a member" in await gateway.of(issuer, "1")
+        assert UNDECIDED in await gateway.of(issuer, "1")
     assert "user:1, user:2" in names_file(home).current().undecided()
     gateway = Gateway(home, {**STAFF, "earlier_people": ["*"]}, {**PARTNERS, "earlier_people": ["2"]})
     assert [await gateway.of(STAFF, "1"), await gateway.of(PARTNERS, "2")] == [
@@ -162,32 +216,39 @@ async def test_an_earlier_name_that_two_issuers_may_have_waits_for_the_owners_wo
     assert not names_file(home).current().undecided()
 
 
-async def test_a_key_of_single_sign_on_tells_its_issuer(home: Home) -> None:
-    grant(home, {"user:1": Role.ADMIN}, is_earlier=True)
-    key(home, "user:1", Role.ADMIN, code="digest")
-    gateway = Gateway(home, STAFF, {**PARTNERS, "console": {"client_id": "aip"}})
-    assert "not a member" in await gateway.of(STAFF, "1")
-    assert await gateway.of(PARTNERS, "1") == "user:1 admin"
-
-
 async def test_an_issuer_that_is_added_after_the_upgrade_gets_no_earlier_name(home: Home) -> None:
     grant(home, {"user:1": Role.ADMIN}, is_earlier=True)
     Gateway(home, STAFF)
     assert "not a member" in await Gateway(home, PARTNERS, STAFF).of(PARTNERS, "1")
 
 
-@pytest.mark.parametrize(
-    ("chatted", "name"), [((), "user:ada@example.org"), (("user:ADA@example.org",), "user:ADA@example.org")]
-)
-async def test_capitals_in_an_address_make_no_other_person(
-    home: Home, chatted: tuple[str, ...], name: str
+@pytest.mark.parametrize("first", ["Ada@Example.org", "ada@example.org"])
+@pytest.mark.parametrize("is_earlier", [False, True])
+async def test_an_address_keeps_the_capitals_with_which_it_first_came(
+    home: Home, first: str, is_earlier: bool
 ) -> None:
-    grant(home, {}, is_earlier=True)
-    gateway = Gateway(home, STAFF, chatted=chatted)
-    grant(home, {"user:Ada@Example.org": Role.OPERATOR})
-    assert await gateway.who(key(home, "user:ada@EXAMPLE.org")) == f"{name} user"
-    for subject in ("ada@example.org", "ADA@example.org"):
-        assert await gateway.of(STAFF, subject) == f"{name} operator"
+    grant(home, {}, is_earlier=is_earlier)
+    gateway = Gateway(home, STAFF, chatted=(f"user:{first}",) * is_earlier)
+    assert "not a member" in await gateway.of(STAFF, "eve@example.org")
+    grant(home, {"user:ADA@example.org": Role.OPERATOR})
+    for subject in (*[first] * (not is_earlier), "ADA@example.org", "ada@example.org", "Ada@Example.org"):
+        assert await gateway.of(STAFF, subject) == f"user:{first} operator"
+    assert await Gateway(home, STAFF).who(key(home, "user:ada@EXAMPLE.org")) == f"user:{first} user"
+    assert [*names_file(home).current().spellings] == ["user:ada@example.org"]
+
+
+async def test_beyond_the_limit_addresses_are_in_lower_case_and_stay_so(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(names, "ADDRESSES_MAX", 2)
+    gateway = Gateway(home, CUSTOMERS)
+    for subject, name in (("Ada", "Ada"), ("bob", "bob"), ("Eve", "eve"), ("Bob", "bob"), ("ada", "Ada")):
+        assert await gateway.of(CUSTOMERS, f"{subject}@example.org") == f"user:{name}@example.org user"
+    assert "lower case" in next(names_file(home).current().problems())[0]
+    with names_file(home).changed() as recorded:
+        recorded.forget("user:ADA@example.org")
+    assert await gateway.of(CUSTOMERS, "Eve@example.org") == "user:eve@example.org user"
+    assert "example.org" not in (home.state / names.FILE_NAME).read_text()
 
 
 async def test_only_an_application_names_users_and_they_are_its_own(home: Home) -> None:
@@ -254,10 +315,3 @@ def test_what_an_address_with_capitals_has_spent_before_the_upgrade_counts() -> 
         Hold("new", account, {"tokens": count}, pseudonym(ada), former_pseudonym(ada)) for count in (4, 5)
     )
     assert [ledger.refusal(one, 0) is None for one in holds] == [True, False]
-
-
-async def test_a_customer_who_has_signed_on_keeps_an_earlier_name(home: Home) -> None:
-    grant(home, {}, is_earlier=True)
-    key(home, "user:5", code="digest")
-    gateway = Gateway(home, *({**one, "console": {"client_id": "aip"}} for one in (STAFF, CUSTOMERS)))
-    assert await gateway.of(CUSTOMERS, "5") == "user:5 user"
