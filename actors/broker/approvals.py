@@ -31,6 +31,7 @@ from ..clients.broker import BrokerClient
 from ..clients.client_cell import sender_of
 from ..ipc.request import handles
 from ..runs.people import roles_of
+from .history import note_answers
 from .project import ProjectMessages
 from .store import MessageStore
 
@@ -60,7 +61,9 @@ class BrokerApprovals:
         elif any(one.kind == "question" for one in approvals.waits_of(*messages.get(id))):
             known = decode_answers(messages.get(id)[1].answers)
             if (given := known | decode_answers(answers)) != known:
+                before = messages.get(id)
                 delivery.write(messages.answer(id, encode_answers(given), now))
+                note_answers(self._broker, self._store, before, given, person_of(message.credential))
         await project.journal.durable()
         delivery.serve(message.line)
         return views.whole(*messages.get(id))

@@ -41,6 +41,7 @@ from ..clients.client_cell import sender_of
 from ..ipc.request import handles
 from .approvals import BrokerApprovals
 from .files import no_file
+from .history import note_answers
 from .project import ProjectMessages
 from .requests import LISTED_MAX, WAIT_S
 from .store import MessageStore
@@ -311,9 +312,9 @@ class BrokerChat:
         if answered := {_name(one): one.answer for one in new if waiting[one.id]["kind"] == "question"}:
             message, progress = project.messages.get(turn.id)
             given = decode_answers(progress.answers) | answered
-            await project.commit(
-                project.messages.answer(turn.id, encode_answers(given), self._broker.clock())
-            )
+            written = project.messages.answer(turn.id, encode_answers(given), self._broker.clock())
+            note_answers(self._broker, self._store, (message, progress), given, who.person)
+            await project.commit(written)
             project.delivery.serve(message.line)
         for one in new:
             if _name(one) not in answered:

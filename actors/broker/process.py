@@ -66,6 +66,7 @@ from .expiry import BrokerExpiry
 from .failed_work import FailedWork
 from .file_requests import FileRequests
 from .guard import ATTEMPT_S, LOOK_EVERY_S
+from .history import BrokerHistory
 from .kept_effects import EFFECTS, KeptEffects
 from .outside_events import OutsideEvents
 from .project import ProjectMessages, has_ended
@@ -98,6 +99,7 @@ class Broker(Process):
             approvals,
             self._kept_effects,
             FileRequests(store),
+            BrokerHistory(store),
             self._failed_work,
             BrokerTriggers(store, self._failed_work),
             EndedServices(store, self.site.home),

@@ -34,6 +34,7 @@ from ..clients.broker import BrokerClient
 from ..clients.client_cell import sender_of
 from ..ipc.request import handles
 from .guard import LOOK_EVERY_S
+from .history import note_answers
 from .project import ProjectMessages
 from .store import MessageStore
 
@@ -154,12 +155,14 @@ class BrokerRequests:
         sender: str = "",
         said: Sequence[Any] = (),
         wait: bool = False,
+        by: str = "",
     ) -> MessageView:
         project = self._store.find(id, tenant, sender)
         given = {**decode_answers(project.messages.get(id)[1].answers), **answers}
         written = [project.messages.answer(id, encode_answers(given), self._broker.clock())]
         if said:
             written.append(project.messages.say(id, *map(codec.encode, said)))
+        note_answers(self._broker, self._store, project.messages.get(id), given, by)
         await project.commit(*written)
         project.delivery.serve(project.messages.get(id)[0].line)
         return await (self._settled(id, tenant) if wait else self._show(id, tenant))

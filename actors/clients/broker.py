@@ -225,6 +225,7 @@ class BrokerClient(OnDemandClient):
         sender: str = ...,
         said: Sequence[Any] = ...,
         wait: bool = ...,
+        by: str = ...,
     ) -> MessageView:
         """Answer the questions of a message's agent, by their ids or names. `said` is added to the conversation."""
 
@@ -420,6 +421,10 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def download(self, who: Who, link: str) -> tuple[str, bytes]: ...
+
+    @idempotent
+    async def decided(self, id: str, digest: str, tenant: str) -> tuple[bytes, bool]:
+        """The encoded `Decided` of a message or None, and whether it is of a conversation. Raises `NotFound`."""
 
     @idempotent
     async def origin(self, id: str, tenant: str) -> Origin: ...

@@ -185,7 +185,7 @@ def decide(
     if row["kind"] == "approval":
         platform.decide_message(of, name, approve, comment=comment, by=by, role=role, **more)
     elif row["mine"] or project is None:  # The home's owner can answer every message.
-        platform.answer_message(of, {name: answer})
+        platform._answer_as(by, of, {name: answer})
     else:
         raise Denied(f"{by} may not answer the question of message {of}", hint="its sender answers it")
     return _decided(id, approve, answer)

@@ -654,7 +654,10 @@ class Platform(PlatformAPI):
         )
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
-        return self.get(self.broker.answer(id, answers))
+        return self._answer_as(whoami(), id, answers)
+
+    def _answer_as(self, by: str, id: str, answers: Mapping[str, Any]) -> MessageView:
+        return self.get(self.broker.answer(id, answers, by=by))
 
     def waiting_messages(
         self, by: str = "", role: str = "", project: str | None = None

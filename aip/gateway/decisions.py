@@ -1,7 +1,8 @@
 """Past decisions and their receipts, read from the audit log.
 
-A person reads their own decisions, and an admin all of the project. Comments and corrections may quote a conversation, so only
-the person who wrote them reads them here. The log has no arguments.
+A person reads their own decisions, and an admin all of the project. The log has no arguments, questions or answers: one decision
+at a time gets them from the records of its work (`decided_requests.py`). An admin reads those and the correction of another
+person's decision only outside conversations, as in the inbox, and never its comment.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from aip.actors.records.run_spec import ownership
 
 from ..client.approvals import is_of_message
 from ..errors import NotFound, UsageError
+from ..governance.audit.content import CONTENT
 from ..governance.audit.entry_fields import detail_of, tenant_of, text_of
 from ..governance.audit.erasure import Disclosure
 from ..governance.audit.index import LIMIT_MAX, AuditIndex, Query
@@ -24,9 +26,12 @@ from ..governance.audit.signed_log import SignedLog, verifiers
 from ..governance.audit_export import receipt
 from ..governance.audit_export.receipt import DECIDED, VOID, Entry
 from ..ids import name_in_plan, plain_type
+from ..messaging.states import Decided
 from ..orchestration.run_tasks import QUESTION_SUFFIX
 from ..principals import is_same
 from ..projects import Role
+from ..runtime import codec
+from ..runtime.guard.waiting import row_of, shown
 from ..settings import Home
 from .auth import Caller
 
@@ -35,7 +40,9 @@ LISTED_MAX = 500
 EXAMINED = 1_000  # Entries at a time.
 EXAMINED_MAX = 20_000  # A page ends after so many, whether or not it is full. Its cursor goes on there.
 ANSWERED = "run.decide"  # Also written for approvals, which have a better entry.
+OF_MESSAGE = "question.answered"
 RESOLVED, RESOLUTION_VOID = "effect.resolved", "effect.resolution_void"
+ASKED = DECIDED, ANSWERED, OF_MESSAGE
 
 _CURSOR = re.compile(r"([0-9]{1,12}\.[0-9]{1,20})-([0-9]{1,18})\Z")
 _WORDS = {"approve": "approved", "deny": "denied"}
@@ -60,6 +67,16 @@ class DecisionRow(TypedDict):
     has_receipt: bool
 
 
+class DecisionView(DecisionRow):
+    """`arguments` are those before the correction. `record` is `kept`, or says why the request is missing: `expired`, `erased`,
+    `private`, or `sealed` without the key."""
+
+    record: str
+    question: str
+    arguments: Any
+    answer: Any
+
+
 class Decisions:
     """Make one for each request. Its methods block."""
 
@@ -79,7 +96,7 @@ class Decisions:
             voids = index.search(Query(kinds=(VOID, RESOLUTION_VOID), limit=LIMIT_MAX)).entries
             for _ in range(EXAMINED_MAX // EXAMINED):
                 until = math.nextafter(place[0], math.inf) if place[0] < math.inf else None
-                found = index.search(Query(kinds=(DECIDED, ANSWERED, RESOLVED), until=until, limit=EXAMINED))
+                found = index.search(Query(kinds=(*ASKED, RESOLVED), until=until, limit=EXAMINED))
                 for entry in found.entries:
                     if (entry["at"], entry["index"]) >= place:
                         continue
@@ -112,6 +129,39 @@ class Decisions:
         data = receipt.make(log, id, self._disclosed)
         return data, receipt.verify(data, verifiers(path))
 
+    def entry(self, id: str) -> Entry:
+        """The decrypted entry of the last decision or answer with this id. Raises `NotFound`."""
+        with AuditIndex(self._home.audit) as index:
+            index.catch_up()
+            kinds = (*ASKED, VOID)
+            found = index.search(Query(subject=id.partition("/")[0], kinds=kinds, limit=LIMIT_MAX)).entries
+        voids = [one for one in found if one["kind"] == VOID]
+        for one in found:
+            is_read = one["kind"] != VOID and self._reads(one, of_all=True) and not _is_void(one, voids)
+            if is_read and self._row(one)["id"] == id:
+                return self._disclosed(one)
+        raise NotFound(f"you have no decision {id[:120]!r}", hint="GET /v1/inbox/history lists yours")
+
+    def view(self, entry: Entry, found: Decided | None, is_private: bool) -> DecisionView:
+        """A decision with the request that its work still has."""
+        row, content = self._row(entry), detail_of(entry).get(CONTENT)
+        hidden: DecisionView = {**row, "record": "expired", "question": "", "arguments": None, "answer": None}
+        if content is not None:  # Else it was decrypted.
+            return {**hidden, "record": "erased" if content == "erased" else "sealed"}
+        if found is None:
+            return hidden
+        if is_private and not is_same(row["by"], self._caller.person):
+            return {**hidden, "record": "private"}
+        asked = row_of("", "", {**shown(found.asked), "question": found.asked.question})
+        return {
+            **hidden,
+            "record": "kept",
+            "question": asked["question"],
+            "arguments": asked["arguments"],
+            "answer": codec.as_json(codec.decode(found.answer)) if found.answer else None,
+            "correction": _correction(entry),
+        }
+
     def _reads(self, entry: Entry, of_all: bool) -> bool:
         caller, work = self._caller, entry["subject"]
         if not is_same(text_of(entry, "by"), caller.person) and not (of_all and caller.role is Role.ADMIN):
@@ -140,7 +190,8 @@ class Decisions:
             decision = "answered" if detail.get("approve") else "declined"
         else:
             name = text_of(entry, "task") or text_of(entry, "digest") or entry["index"]
-            id, kind, agent = f"{entry['subject']}/{name}", "approval", text_of(entry, "agent")
+            id, agent = f"{entry['subject']}/{name}", text_of(entry, "agent")
+            kind = "question" if entry["kind"] == OF_MESSAGE else "approval"
             decision = _WORDS.get(text_of(entry, "decision"), text_of(entry, "decision"))
         return {
             "id": id,
@@ -153,10 +204,15 @@ class Decisions:
             "capability": text_of(entry, "capability") or text_of(entry, "effect") or text_of(entry, "task"),
             "rule": text_of(entry, "rule"),
             "is_corrected": bool(detail.get("is_corrected")),
-            "correction": text_of(entry, "correction") if is_own else "",
+            "correction": _correction(entry) if is_own else "",
             "comment": text_of(entry, "comment") if is_own else "",
             "has_receipt": entry["kind"] == DECIDED,
         }
+
+
+def _correction(entry: Entry) -> str:
+    """The changed arguments, without the comment that the log has behind them."""
+    return text_of(entry, "correction").removesuffix(f" ({text_of(entry, 'comment')})")
 
 
 def _is_void(decision: Entry, voids: Iterable[Entry]) -> bool:

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 
 Shown = TypeVar("Shown", bound=Mapping[str, Any])
 
-_INBOX = tuple(("GET", f"/v1/inbox/{path}") for path in ("files/{sha256}", "context", "history", "receipt"))
+_INBOX = tuple(
+    ("GET", f"/v1/inbox/{path}") for path in ("files/{sha256}", "context", "history", "decision", "receipt")
+)
 ALLOWED_TO_APPROVERS = (
     *_INBOX,
     ("GET", "/v1/about"),

@@ -8,8 +8,10 @@ request gets the answer for a wait that does not exist.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from urllib.parse import quote
 
+import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -17,13 +19,16 @@ from aip.actors.clients.broker import Who
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.run_spec import read_spec, submitter_of
 
-from ..client.approvals import not_waiting
+from ..client.approvals import is_of_message, not_waiting
 from ..errors import NotFound, UsageError
 from ..file import File, links_in
+from ..governance.audit.entry_fields import text_of
+from ..governance.audit_export.receipt import Entry
+from ..messaging.states import Decided
 from ..results.approvals import ApprovalRow
 from ..runtime.guard.waiting import WaitQuery
 from ..settings import Home
-from . import approval_context
+from . import approval_context, decided_requests
 from .auth import Caller
 from .decisions import LISTED, LISTED_MAX, Decisions
 from .openapi import Operation, Parameter
@@ -137,6 +142,26 @@ async def history(request: Request) -> Response:
     return response
 
 
+async def _request_of(request: Request, entry: Entry) -> tuple[Decided | None, bool]:
+    """The request behind a decision, and whether it is of a conversation."""
+    service, tenant = service_of(request), request.state.caller.project.tenant
+    work, digest = entry["subject"], text_of(entry, "digest")
+    if not is_of_message(work):
+        gate = work, text_of(entry, "task"), digest, entry["at"]
+        return await asyncio.to_thread(decided_requests.of_run, service.home, *gate), False
+    with suppress(NotFound):
+        data, is_private = await service.cell.broker.decided(work, digest, tenant)
+        if found := msgspec.msgpack.decode(data, type=Decided | None):
+            return found, is_private
+    return await asyncio.to_thread(decided_requests.in_transcripts, service.home, tenant, work, digest)
+
+
+async def decision(request: Request) -> Response:
+    decisions = Decisions(service_of(request).home, _caller(request))
+    entry = await asyncio.to_thread(decisions.entry, _id(request))
+    return json_response(decisions.view(entry, *await _request_of(request, entry)))
+
+
 async def receipt(request: Request) -> Response:
     decisions = Decisions(service_of(request).home, _caller(request))
     data, proved = await asyncio.to_thread(decisions.receipt, _id(request))
@@ -167,6 +192,13 @@ INBOX_ROUTES = [
             Parameter("limit", f"The most to return, up to {LISTED_MAX}; {LISTED} without it", "integer"),
             Parameter("after", "The header `AIP-Next` of the page before"),
         ],
+    ),
+    Operation(
+        "/inbox/decision",
+        decision,
+        "One decision of the history, with its question, arguments and answer while its work has them",
+        parameters=[Parameter("id", "The id, as `/inbox/history` lists it")],
+        problems=["user.not_found"],
     ),
     Operation(
         "/inbox/receipt",

@@ -125,7 +125,7 @@ class CallersMessages:
         self, id: str, answers: Mapping[str, Any], said: Sequence[Any] = (), *, wait: bool = False
     ) -> MessageView:
         return await self._broker.answer(
-            await self._readable(id), answers, self._tenant, self._sender, said, wait
+            await self._readable(id), answers, self._tenant, self._sender, said, wait, self._caller.person
         )
 
     async def settled(self, id: str) -> MessageView:

@@ -33,7 +33,7 @@ from ..runtime.guard.question import decode_answers, encode_answers
 from ..runtime.guard.transitions import TRANSITIONS, Decision, Ending, Next, Verdict
 from ..runtime.waits import doubt_in, event_in, records
 from .messages import KEPT_S, RETRY_AFTER_S, Messages, QueueFull, Written
-from .states import Message, Progress, State, Wait, age_from, unanswered
+from .states import Decided, Message, Progress, State, Wait, age_from, unanswered, with_decided
 from .timers import AHEAD_S_MAX, wakes_at
 
 HELD_MAX = 200_000  # Of one project.
@@ -203,6 +203,7 @@ def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
 def _end_approval(messages: Messages, id: str, asked: Asked, ending: Ending, now: float) -> Written:
     progress, sequel = messages.get(id)[1], transitions.follows(asked, ending)
     is_held = progress.state is State.HELD  # An attempt is not cut off: it ends when it asks again.
+    decided = with_decided(progress, Decided(asked))
     if sequel.goes_on or not is_held:
         try:
             answers = progress.answers
@@ -213,9 +214,11 @@ def _end_approval(messages: Messages, id: str, asked: Asked, ending: Ending, now
                 raise
         else:
             approved = (*progress.approved, *sequel.grants)
-            return _go_on(messages, id, asked.digest, now, answers=answers, approved=approved)
+            return _go_on(
+                messages, id, asked.digest, now, answers=answers, approved=approved, decided=decided
+            )
     error = to_record(approval.denied(ending.by, ending.comment[:COMMENT_CHARS_MAX]))
-    return messages.stop(id, State.REFUSED if ending.by else State.EXPIRED, now, error=error)
+    return messages.stop(id, State.REFUSED if ending.by else State.EXPIRED, now, error=error, decided=decided)
 
 
 def _go_on(messages: Messages, id: str, name: str, now: float, **changes: Any) -> Written:

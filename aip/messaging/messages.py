@@ -69,7 +69,9 @@ from .states import (
     Progress,
     State,
     age_from,
+    answered,
     unanswered,
+    with_decided,
 )
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
@@ -85,7 +87,8 @@ KEPT_S = 7 * 86_400.0  # From acceptance until a message expires, and from its e
 RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sender.
 
 # The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers, 4 chats,
-# 5 several waits of one message, 6 conversations with branches, in pages, 7 clean-ups, 8 outside events and turns' effects.
+# 5 several waits of one message, 6 conversations with branches, in pages, 7 clean-ups, 8 outside events, turns' effects
+# and decided requests.
 FORM = Form((Lift(),) * 7)
 
 Written = tuple[int, bytes]
@@ -406,9 +409,14 @@ class Messages:
                 check_in_time(id, wait.due_at, now)
         given = decode_answers(answers)
         waits = tuple(filter(None, (unanswered(one, given) for one in progress.waits)))
+        changes = {
+            "answers": answers,
+            "waits": waits,
+            "decided": with_decided(progress, *answered(progress, given)),
+        }
         if progress.state is State.ASKING:
-            return self.move(id, State.ACCEPTED, now, answers=answers, error=None, due_at=now, waits=waits)
-        return self.resume(id, now, answers=answers, waits=waits)
+            return self.move(id, State.ACCEPTED, now, error=None, due_at=now, **changes)
+        return self.resume(id, now, **changes)
 
     def resume(self, id: str, now: float, **changes: Any) -> Written:
         """Let a message that has waited join its line. One that is there already only takes the changes."""
@@ -829,4 +837,6 @@ def _size(message: Message, progress: Progress | None = None) -> int:
         size_bytes += sum(map(len, message.said))
     if progress and (progress.waits or progress.state is State.HELD or progress.state in UNANSWERED):
         size_bytes += len(_encode((progress.error, progress.waits)))
+    if progress and progress.decided:
+        size_bytes += len(_encode(progress.decided))
     return size_bytes + len(progress.answer) + len(progress.answers) if progress else size_bytes

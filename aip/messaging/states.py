@@ -23,7 +23,7 @@ A message whose work has begun is also refused, in any open state, when its serv
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from functools import lru_cache
 from typing import Any, Literal
@@ -35,7 +35,8 @@ from ..errors import (
     from_record,
 )
 from ..ids import QUEUE
-from ..runtime.guard.approval import Grant
+from ..runtime import codec
+from ..runtime.guard.approval import ARGUMENTS_CHARS_MAX, LOGIN_FIELD, Asked, Grant
 from ..runtime.guard.question import questions_in
 from ..runtime.new_message import Timer
 from .addresses import unversioned
@@ -43,6 +44,7 @@ from .event_ids import is_trigger
 from .failures import AGAIN, FRESH
 
 Line = tuple[str, str]  # Sender and recipient, without their versions; only the recipient for a queue.
+DECIDED_CHARS_MAX = ARGUMENTS_CHARS_MAX + 2**13  # Of the latest decisions that a message keeps.
 _QUEUE = f"{QUEUE}/"
 
 
@@ -160,6 +162,17 @@ class Wait(msgspec.Struct, frozen=True, array_like=True):
     due_at: float
 
 
+class Decided(msgspec.Struct, frozen=True, array_like=True):
+    """A request that a person has decided or answered, for the inbox's history. The audit log has only its digest."""
+
+    asked: Asked
+    answer: bytes = b""
+
+    @property
+    def size_chars(self) -> int:
+        return self.asked.size_chars + len(self.asked.question) + len(self.answer)
+
+
 class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     state: State
     at: float  # When the message came into this state.
@@ -179,6 +192,28 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_dismissed: bool = False  # A person has given this dead letter up.
     starts: int = 0  # The stalls in code without a record.
     probes_until: float = 0.0  # Until then, an attempt probes the cause of the last one first.
+    decided: tuple[Decided, ...] = ()
+
+
+def with_decided(progress: Progress, *more: Decided) -> tuple[Decided, ...]:
+    """The latest decisions of a message with these, as far as they fit."""
+    kept = list(progress.decided)
+    for one in more:
+        asked = msgspec.structs.replace(one.asked, approvers=(), takes=None, description="")
+        kept += [Decided(asked, one.answer)] if one.size_chars <= DECIDED_CHARS_MAX else []
+    while sum(one.size_chars for one in kept) > DECIDED_CHARS_MAX:
+        del kept[0]
+    return tuple(kept)
+
+
+def answered(progress: Progress, answers: Mapping[str, Any]) -> Iterator[Decided]:
+    """The open questions to a person that have one of these answers. Logins are left out."""
+    for wait in progress.waits:
+        for one in questions_in(from_record(wait.error)):
+            asked = Asked(run="", digest=one.id, question=one.text, approvers=())
+            key = one.id if one.id in answers else one.name
+            if key and key in answers and one.kind == "question" and LOGIN_FIELD not in one.schema:
+                yield Decided(asked, b"" if answers[key] is None else codec.encode(answers[key]))
 
 
 def age_from(message: Message, progress: Progress) -> float:

@@ -144,7 +144,7 @@ class InMessage:
         decision = Decision(approve, by, ROLES.get(by, ()), **more)
         self.write(approvals.decide(self.messages, id, digest, decision, self.now))
 
-    def answer_message(self, id: str, answers: Mapping[str, Any]) -> None:
+    def _answer_as(self, by: str, id: str, answers: Mapping[str, Any]) -> None:
         self.write(self.messages.answer(id, encode_answers(answers), self.now))
 
     def pass_time(self, duration_s: float) -> None:

@@ -19,6 +19,7 @@ from test_ray_teams import Say, scripted
 
 import aip
 from aip.client import Platform
+from aip.gateway.decided_requests import in_transcripts
 from aip.governance.audit.segments import log_path
 from aip.governance.audit.signed_log import verifiers
 from aip.governance.audit_export import receipt
@@ -40,6 +41,7 @@ inputs: {file: {type: string}}
 agents: {payer: {use: "payers:Payer"}}
 tasks:
   total: {agent: payer, capability: total}
+  note: {needs: [pay], agent: payer, capability: note}
   close: {needs: [pay], gate: {question: "Close the day?", approvers: ["user:max"]}}
   pay: {agent: payer, capability: settle, with: {file: "${{ inputs.file }}", usd: "${{ tasks.total.output }}"}}
 """
@@ -51,12 +53,32 @@ class Payer(aip.Agent):
     def total(self) -> int:
         return 4711
 
+    @aip.capability
+    async def note(self, ctx: aip.Context) -> str:
+        return await ctx.question("Which account?")
+
     @aip.capability(durable=True)
     async def settle(self, file: str, usd: int, ctx: aip.Context) -> None:
         await ctx.call_own("wire", {"document": file, "usd": usd})
 
     @aip.capability(effect=True, approval=aip.Approval("user:max"))
     def wire(self, document: aip.File, usd: int) -> None: ...
+"""
+TELLER = """
+import aip
+from aip.runtime.terms import Terms
+
+class Teller(aip.Agent):
+    open_ended = True
+
+    def terms_of(self, capability):
+        return Terms(approval=aip.Approval("user:moe"))
+
+    async def handle(self, capability, arguments, ctx): ...
+
+    @aip.capability
+    async def seat(self, ctx: aip.Context) -> str:
+        return await ctx.question("Which table?")
 """
 
 
@@ -169,6 +191,19 @@ def test_a_manager_reads_corrects_and_approves_and_others_reach_none_of_it(
     of_admin = people("adam", Role.ADMIN).http.get("/v1/inbox/history?all=true").json()
     assert {**last, "correction": ""} in of_admin
 
+    past = read(manager, "decision", row).json()
+    assert (past["record"], past["arguments"], past["correction"]) == (
+        "kept",
+        row["arguments"],
+        'usd = "800"',
+    )
+    assert [read(other, "decision", row).status_code for other in others] == [404] * len(others)
+    past = read(people("adam", Role.ADMIN), "decision", row).json()
+    assert (past["record"], past["arguments"], past["correction"]) == ("private", None, "")
+    found, is_private = in_transcripts(home, "", *row["id"].split("/"))  # For when the message is forgotten.
+    assert found is not None
+    assert (found.asked.arguments, is_private) == (row["arguments"], True)
+
 
 def test_the_approver_opens_a_file_that_came_with_the_call(payables: Payables, people: People) -> None:
     manager, file = payables.manager, aip.File("bill.txt", "Total 900")
@@ -178,6 +213,47 @@ def test_the_approver_opens_a_file_that_came_with_the_call(payables: Payables, p
     (row,) = until(lambda: manager.sdk.approvals(id=waits.value.details["message_id"]))
     assert (row["condition"], read(manager, f"files/{file.sha256}", row).content) == ("usd > 500", file.data)
     manager.sdk.decide_approval(row["id"], False)
+
+
+def test_the_history_has_arguments_and_answers_until_they_are_erased(
+    payables: Payables, people: People, home: Home, tmp_path: Path
+) -> None:
+    (tmp_path / "tellers.py").write_text(TELLER)
+    payables.platform.deploy(tmp_path, "tellers:Teller")
+    erin, moe, admin = people("erin"), people("moe", Role.APPROVER), people("adam", Role.ADMIN)
+    bill = aip.File("bill.txt", "Total 90\n" * 20_000)
+    erin.sdk.send("teller/a", {"usd": 90, "document": bill}, capability="wire")
+    (call,) = until(moe.sdk.approvals)
+    assert (
+        read(moe, f"files/{bill.sha256}", call).content == bill.data
+    )  # It went as bytes, past any parameter.
+    moe.sdk.decide_approval(call["id"], True, arguments={**call["arguments"], "usd": 9}, comment="a typo")
+    erin.sdk.send("teller/a", {}, capability="seat")
+    (question,) = until(lambda: erin.sdk.approvals(kinds=["question"]))
+    erin.sdk.decide_approval(question["id"], True, answer="by the window")
+    (listed,) = until(lambda: erin.http.get("/v1/inbox/history").json(), 20)
+    assert (listed["id"], listed["kind"], listed["decision"]) == (question["id"], "question", "answered")
+    kill9(pids(payables.platform)["broker"])
+
+    def past(person: Person, row: dict[str, Any], *names: str) -> list[Any]:
+        return list(map(read(person, "decision", row).json().get, names))
+
+    names = "record", "arguments", "correction", "comment"
+    shown = ["kept", {"usd": 90, "document": bill.link}, "usd = 9"]
+    assert (past(moe, call, *names), past(admin, call, *names)) == ([*shown, "a typo"], [*shown, ""])
+    assert past(erin, question, "question", "answer") == ["Which table?", "by the window"]
+    assert [read(*pair).status_code for pair in ((erin, "decision", call), (moe, "decision", question))] == [
+        404,
+        404,
+    ]
+    assert "window" not in CommandLine(home)("audit", "query", "--kind", "question.answered", "-o", "json")
+
+    payables.platform.get(payables.platform.broker.erase_messages("user:erin", "", []))
+    assert past(moe, call, "record", "arguments") == ["expired", None]
+    CommandLine(home)("audit", "erase", "user:erin", "--reason", "asked for", "--yes")
+    for person, decision in ((moe, "approved"), (erin, "answered")):
+        (row,) = person.http.get("/v1/inbox/history").json()
+        assert past(person, row, "decision", *names, "answer") == [decision, "erased", None, "", "", None]
 
 
 def test_a_link_to_the_file_of_another_conversation_opens_nothing(payables: Payables) -> None:
@@ -223,10 +299,18 @@ def test_the_approver_of_a_task_reads_its_file_and_its_steps(
     manager.sdk.decide_approval(row["id"], True)
     (gate,) = until(lambda: [one for one in manager.sdk.approvals() if one["task"] == "close"])
     assert [one["name"] for one in read(manager, "context", gate).json()["steps"]] == ["pay"]
+    quinn = people("quinn")
+    (question,) = until(lambda: [one for one in quinn.sdk.approvals(kinds=["question"]) if one["run"] == run])
+    quinn.sdk.decide_approval(question["id"], True, answer="rent")
+    until(lambda: read(quinn, "decision", question).status_code == 200)
+    answered = read(quinn, "decision", question).json()
+    assert (answered["question"], answered["answer"]) == ("Which account?", "rent")
     manager.sdk.decide_approval(gate["id"], False)
     until(lambda: read(manager, "receipt", row).json().get("outcome") == "succeeded")
     until(lambda: len(manager.http.get("/v1/inbox/history").json()) > 1)
     listed = [(one["id"], one["decision"]) for one in manager.http.get("/v1/inbox/history").json()]
     assert listed == [(gate["id"], "denied"), (row["id"], "approved")]
     assert until(lambda: read(manager, "receipt", gate).json().get("action")) == "close"
+    past = [read(manager, "decision", one).json() for one in (gate, row)]
+    assert (past[0]["question"], past[1]["arguments"]) == ("Close the day?", row["arguments"])
     assert people("max", Role.APPROVER, "rival2").http.get("/v1/inbox/history").json() == []

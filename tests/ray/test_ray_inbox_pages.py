@@ -189,6 +189,9 @@ def test_a_manager_follows_a_notification_reads_the_invoice_corrects_and_approve
     page.get_by_role("link", name="History").click()
     page.get_by_role("link", name="approved, corrected").first.click()
     expect(item.get_by_role("region", name="Receipt")).to_contain_text("Approved by mara")
+    expect(item).to_contain_text("Before the correction")
+    for words in ("8000", 'usd = "800"', "the file invoice.pdf"):
+        expect(item).to_contain_text(words)
     page.context.close()
 
 
@@ -295,6 +298,9 @@ def test_axe_finds_nothing_in_any_kind(
     page.goto(page.url.partition("?")[0] + "?inbox&history")
     page.get_by_role("link", name="approved").first.wait_for()
     check("history")
+    page.get_by_role("link", name="approved").first.click()
+    expect(item).to_contain_text("Before the correction")
+    check("decision")
     page.context.close()
 
 
@@ -343,4 +349,18 @@ def test_a_picture_is_shown_and_a_refused_correction_leads_to_its_new_item(offic
     expect(item.get_by_label("day")).to_have_value("2026-01-15")
     item.get_by_role("button", name="Deny").click()
     expect(item.get_by_role("region", name="Receipt")).to_contain_text("Not done")
+    page.context.close()
+
+
+def test_the_history_shows_an_answer(office: Any, opened: Any) -> None:
+    message = office.http.post(
+        "/v1/messages", json={"target": "office/c", "capability": "seat", "message": {}}
+    ).json()
+    (row,) = until(lambda: office.http.get("/v1/approvals", params={"id": message["message"]}).json())
+    outside(lambda: office.sdk.decide_approval(row["id"], True, answer=17))
+    until(lambda: row["id"] in office.http.get("/v1/inbox/history").text)
+    page = opened(office, "/console?inbox&history")
+    page.get_by_role("link", name="A question answered").first.click()
+    for words in ("Answered", "Which table?", "17"):
+        expect(page.get_by_role("article")).to_contain_text(words)
     page.context.close()

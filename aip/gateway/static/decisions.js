@@ -1,6 +1,7 @@
 // What was decided: the confirmation with its receipt, and the rows of the history.
 import {html, nothing} from './lit-html-3.3.3.js'
-import {download, get, keep} from './api.js'
+import {download, exactly, get, keep, request} from './api.js'
+import {argumentsView} from './arguments.js'
 import {address, icon, joined, moment, person, text} from './parts.js'
 
 /**
@@ -9,6 +10,7 @@ import {address, icon, joined, moment, person, text} from './parts.js'
  *   entries: number[]}} Receipt
  * @typedef {{id: string, kind: string, decision: string, at_s: number, by: string, requested_by: string, agent: string,
  *   capability: string, is_corrected: boolean, correction: string, comment: string, has_receipt: boolean}} Decision
+ * @typedef {Decision & {record: string, question: string, arguments: any, answer: any}} DecisionView
  */
 
 const EVERY_MS = 1_500
@@ -18,6 +20,14 @@ const NO_OUTCOME = 'none recorded'
 const WORDS = {approve: 'Approved', deny: 'Denied', expired: 'Expired'}
 /** @type {Record<string, string>} */
 const STATES = {approved: 'succeeded', happened: 'succeeded', answered: 'succeeded', denied: 'failed', declined: 'failed'}
+/** @type {Record<string, string>} */
+const MISSING = {
+  expired: 'The record of what was asked has expired.',
+  erased: 'What was asked has been erased with the data of its person.',
+  private: 'What was asked belongs to a conversation. Only the person who decided reads it.',
+  sealed: 'What was asked is encrypted, and this gateway lacks the key.',
+}
+export const USUAL_QUESTION = 'May this be done?' // It says nothing that the buttons do not.
 
 /** @type {(words: string) => string} */
 export const capital = words => words.charAt(0).toUpperCase() + words.slice(1)
@@ -83,15 +93,51 @@ export function receiptOf(app, id, isNew) {
 }
 
 /**
- * A row of the history, which opens its receipt if it has one.
+ * Reads a past decision, with the request that it was about.
+ * @param {any} app
+ * @param {string} id
+ */
+export function pastDecision(app, id) {
+  /** @type {DecisionView | null} */
+  let found = null
+  let isKnown = false
+  let problem = ''
+  request(`/inbox/decision?${new URLSearchParams({id})}`)
+    .then(async answer => { found = exactly(await answer.text()) })
+    .catch(error => { problem = error.status === 404 ? '' : error.message })
+    .then(() => {
+      isKnown = true
+      app.draw()
+    })
+
+  return {
+    isKnown: () => isKnown,
+    found: () => found,
+    view() {
+      if (problem) return html`<p class="problem">The decision cannot be read: ${text(problem)}</p>`
+      if (!found) return nothing
+      return html`${found.question && found.question !== USUAL_QUESTION ? html`<p class="value">${text(found.question)}</p>` : nothing}
+        ${found.has_receipt ? nothing : facts([['Agent', text(found.agent)], ['By', person(found.by)], ['Time', moment(found.at_s)]])}
+        ${found.record in MISSING ? html`<p class="note">${MISSING[found.record]}</p>` : nothing}
+        ${found.arguments === null ? nothing
+    : html`<h3>Arguments${found.is_corrected ? html`<span>Before the correction</span>` : nothing}</h3>${argumentsView(found.arguments)}`}
+        ${found.correction ? html`<h3>Correction</h3><p class="value">${text(found.correction)}</p>` : nothing}
+        ${found.answer === null ? nothing : html`<h3>Answer</h3>${argumentsView(found.answer)}`}
+        ${found.comment ? html`<h3>Comment</h3><p class="value">${text(found.comment)}</p>` : nothing}`
+    },
+  }
+}
+
+/**
+ * A row of the history, which opens its decision. That of an effect in doubt has no more to show.
  * @param {Decision} one
  * @param {string} opened The id of the open item.
  */
 export function decisionRow(one, opened) {
-  const body = html`<b>${icon(STATES[one.decision] ?? '')}${text(one.capability)} <span class="dim">${text(one.decision)}${
+  const body = html`<b>${icon(STATES[one.decision] ?? '')}${text(one.kind === 'question' ? 'A question' : one.capability)} <span class="dim">${text(one.decision)}${
     one.is_corrected ? ', corrected' : ''}</span></b>
     ${one.correction || one.comment ? html`<span class="brief">${text(one.correction || one.comment)}</span>` : nothing}
-    <small>${joined([one.agent, one.requested_by && `from ${person(one.requested_by)}`, one.by && `by ${person(one.by)}`, moment(one.at_s)])}</small>`
-  return html`<li>${!one.has_receipt ? html`<div>${body}</div>`
+    <small>${joined([one.agent || (one.kind === 'question' && one.capability), one.requested_by && `from ${person(one.requested_by)}`, one.by && `by ${person(one.by)}`, moment(one.at_s)])}</small>`
+  return html`<li>${one.kind === 'doubt' ? html`<div>${body}</div>`
     : html`<a href=${address({approval: one.id})} aria-current=${one.id === opened}>${body}</a>`}</li>`
 }

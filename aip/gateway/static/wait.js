@@ -2,7 +2,7 @@
 import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly, get, keep, post, request} from './api.js'
 import {argumentsForm, argumentsView, changed, corrected, fieldsIn} from './arguments.js'
-import {capital, facts, receiptOf} from './decisions.js'
+import {USUAL_QUESTION, capital, facts, pastDecision, receiptOf} from './decisions.js'
 import {contextOf, filesOf} from './evidence.js'
 import {failure} from './failures.js'
 import {address, count, icon, loginOf, moment, person, text} from './parts.js'
@@ -17,7 +17,6 @@ import {address, count, icon, loginOf, moment, person, text} from './parts.js'
 
 const EVERY_MS = 3_000
 const COMMENT_CHARS_MAX = 500
-const USUAL_QUESTION = 'May this be done?' // It says nothing that the buttons do not.
 /** @type {Record<string, string>} */
 const KINDS = {
   approval: 'Approval', question: 'Question', doubt: 'In doubt', budget: 'Budget', failed: 'Failed', stalled: 'Stalled', event: 'Outside event',
@@ -70,6 +69,8 @@ export function waitPane(app, id, then, onward) {
   let row = null
   /** @type {ReturnType<typeof receiptOf> | null} */
   let receipt = null
+  /** @type {ReturnType<typeof pastDecision> | null} */
+  let past = null
   /** @type {import('./arguments.js').Edits} */
   const edits = new Map()
   /** @type {{files: () => unknown, context: () => unknown} | null} */
@@ -100,7 +101,10 @@ export function waitPane(app, id, then, onward) {
     if (state.done || state.isBusy) return EVERY_MS
     state.isGone = !found
     row = found ?? row
-    if (!found) receipt ??= receiptOf(app, id, false)
+    if (!found) {
+      receipt ??= receiptOf(app, id, false)
+      past ??= pastDecision(app, id)
+    }
     if (found) {
       const hasSteps = found.mine && found.kind === 'approval'
       evidence ??= {files: filesOf(app, found), context: hasSteps ? contextOf(app, id) : () => nothing}
@@ -194,14 +198,16 @@ export function waitPane(app, id, then, onward) {
   }
 
   function ended() {
-    const proved = receipt?.found()
-    if (!state.done && !receipt?.isKnown()) return html`<p class="empty">Reading…</p>`
-    const title = state.done || (proved ? 'Decided' : 'This no longer waits')
+    const decided = state.done ? null : past?.found()
+    const proved = receipt?.found() || decided
+    if (!state.done && !(receipt?.isKnown() && past?.isKnown())) return html`<p class="empty">Reading…</p>`
+    const title = state.done || (decided ? capital(decided.decision) : proved ? 'Decided' : 'This no longer waits')
     return html`<header><h2 id="item" tabindex="-1">${state.done ? icon(state.done === 'Denied' ? 'failed' : 'succeeded') : nothing}${title}</h2>
-        ${state.done && row ? html`<p class="description">${text(titleOf(row))}</p>` : nothing}</header>
+        ${state.done && row ? html`<p class="description">${text(titleOf(row))}</p>` : nothing}
+        ${decided?.has_receipt ? html`<p class="description">${text(decided.capability)}</p>` : nothing}</header>
       ${state.done || proved ? nothing : html`<p class="dim">It was decided, it has expired, or you may not see it.
         ${/^r-\w+$/.test(id) && app.has('runs') ? runLink(id, 'Open its run') : nothing}</p>`}
-      ${state.sent === null ? nothing : argumentsView(state.sent)}
+      ${state.sent === null ? nothing : argumentsView(state.sent)}${state.done ? nothing : past?.view()}
       ${again ? html`<p class="ask" role="status"><span><b>This work still waits for you.</b> ${text(again.question)}
         <a href=${address({approval: again.id})}>Open it</a></span></p>` : nothing}
       ${receipt?.view()}${state.done && !again ? onward() : nothing}`

@@ -1,0 +1,52 @@
+"""The broker's part of the inbox's history (`aip/gateway/decisions.py`): audit entries for answers, and decided requests."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from aip.messaging.states import Message, Progress, answered
+from aip.runtime.guard.conversations import conversation_owner
+from aip.runtime.guard.credential import person_of
+
+from ..base.process import Process, only_clients
+from ..clients.broker import BrokerClient
+from ..ipc.request import handles
+from .store import MessageStore
+
+
+class BrokerHistory:
+    def __init__(self, store: MessageStore) -> None:
+        self._store = store
+
+    @handles(BrokerClient.decided)
+    async def _decided(self, id: str, digest: str, tenant: str) -> tuple[bytes, bool]:
+        only_clients("read past decisions")
+        message, progress = self._store.find(id, tenant).messages.get(id)
+        found = next((one for one in reversed(progress.decided) if one.asked.digest == digest), None)
+        is_private = any(map(conversation_owner, (message.sender, message.recipient)))
+        return msgspec.msgpack.encode(found), is_private
+
+
+def note_answers(
+    broker: Process,
+    store: MessageStore,
+    before: tuple[Message, Progress],
+    answers: Mapping[str, Any],
+    by: str,
+) -> None:
+    """Enter in the audit log who has answered a message's questions; without `by`, the owner. It gets no text or answer."""
+    (message, progress), owner = before, store.guard.policy.credentials.owner
+    for one in answered(progress, answers):
+        detail = {
+            "digest": one.asked.digest,
+            "decision": "answered" if one.answer else "declined",
+            "by": by or owner,
+            "person": person_of(message.credential) or owner,
+            "agent": message.recipient,
+            "capability": message.capability,
+            **({"tenant": message.tenant} if message.tenant else {}),
+        }
+        broker.feed.note("question.answered", message.id, detail)
