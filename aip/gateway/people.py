@@ -54,12 +54,20 @@ class People:
 
     async def of_issuer(self, url: str, subject: str) -> str:
         """See `Names.person`."""
+
+        def presume() -> None:
+            with self._file.changed() as names:
+                names.presume(url, subject)
+
         names = await self._names(bool(self._file.current().sharing))
         if url not in names.issuers:
             raise PlatformUnavailable(
                 f"the name of the issuer {url} is no longer recorded",
                 hint="aip gateway down, then aip gateway up",
             )
+        if names.is_presumable(url, subject):
+            await asyncio.to_thread(presume)
+            names = self._file.current()
         return names.person(url, subject)
 
     async def _names(self, needs_earlier: bool) -> Names:

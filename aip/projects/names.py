@@ -11,8 +11,9 @@ agents see the issuer's spelling. Addresses in lower case are recorded too, or l
 
 **Earlier homes** gave plain names to the people of all issuers, and did not record whose a name was. Their names are listed once:
 those of conversations on first need, the others when the gateway starts. With several issuers, a name goes to the only one that
-can have admitted its person (`earlier_names.py`). Otherwise its tokens are refused, until gateway.yaml says whose it is
-(`earlier_people`).
+can have admitted its person (`earlier_names.py`). Otherwise it is undecided until gateway.yaml lists it (`earlier_people`).
+Meanwhile a member goes on working, from the first issuer for staff that sends the name. All other tokens of such a name are
+refused, so a wrong presumption shows, and an issuer for end users never gets a member's roles or chats.
 """
 
 from __future__ import annotations
@@ -50,6 +51,10 @@ class Names(msgspec.Struct):
     admitting: dict[str, tuple[str, str]] = {}  # See `holders_of_others`.
     seen: list[tuple[str, str]] = []  # Until `list_earlier`: see `Evidence`.
     shared: dict[str, str] = {}  # By folded name: the name of the issuer that has it, or `UNDECIDED`.
+    staff: tuple[str, ...] = ()  # Those of `sharing` that are not set up for end users.
+    presumed: dict[
+        str, str
+    ] = {}  # By folded name of a member: the first of `staff` to send it, or `UNDECIDED`.
     claimed: dict[str, list[str]] = {}  # By issuer's name: its `earlier_people`, as folded names.
 
     def settle(
@@ -80,6 +85,8 @@ class Names(msgspec.Struct):
             url: name for url, name in self.issuers.items() if name not in in_use.values()
         } | in_use
         self.sharing = tuple(renamed.get(name, name) for name in self.sharing)
+        self.staff = tuple(renamed.get(name, name) for name in self.staff)
+        self.presumed = {person: renamed.get(name, name) for person, name in self.presumed.items()}
         self.shared = {person: renamed.get(name, name) for person, name in self.shared.items()}
         self.admitting = {
             tenant: (renamed.get(one, one), renamed.get(other, other))
@@ -96,6 +103,8 @@ class Names(msgspec.Struct):
             self.seen = evidence.seen
             if len(trusted) > 1:
                 self.sharing = tuple(in_use.values())
+                self.staff = tuple(name for one, name in named.items() if one.has_staff)
+                self.presumed = dict.fromkeys(map(folded, evidence.named), UNDECIDED)
                 self.shared, self.admitting = (
                     holders(named, evidence),
                     holders_of_others(named, evidence, page),
@@ -164,7 +173,7 @@ class Names(msgspec.Struct):
             shown.insert(0, "end users (listed after the next request with a token)")
         if not shown:
             return ""
-        return f"an earlier version did not record the issuer of {', '.join(shown)}{more}, so their tokens are refused"
+        return f"an earlier version did not record the issuer of {', '.join(shown)}{more}, so their tokens may be refused"
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Each with its hint."""
@@ -176,16 +185,27 @@ class Names(msgspec.Struct):
                 "make a central OPA server and the code of agents compare addresses in lower case",
             )
 
+    def is_presumable(self, url: str, subject: str) -> bool:
+        """Whether this is the first token for staff with the undecided name of a member."""
+        plain = person_of_issuer("", subject)
+        is_free = self.presumed.get(folded(plain)) == UNDECIDED == self.holder(plain)
+        return is_free and self.issuers[url] in self.staff
+
+    def presume(self, url: str, subject: str) -> None:
+        if self.is_presumable(url, subject):
+            self.presumed[folded(person_of_issuer("", subject))] = self.issuers[url]
+
     def person(self, url: str, subject: str) -> str:
         """The name of an issuer's subject, not yet `spelled`; "" if it may be an earlier name that is undecided."""
         issuer, plain = self.issuers[url], person_of_issuer("", subject)
         if (holder := self.holder(plain)) == UNDECIDED and issuer in self.sharing:
-            return ""
+            return plain if self.presumed.get(folded(plain)) == issuer else ""
         return plain if holder == issuer else f"user:{issuer}/{subject}"
 
     def forget(self, person: str) -> None:
         self.spellings.pop(folded(person), None)
         self.shared.pop(folded(person), None)
+        self.presumed.pop(folded(person), None)
         self.seen = [one for one in self.seen if not is_same(one[1], person)]
         if self.unlisted is not None:
             self.unlisted = [one for one in self.unlisted if not is_same(one, person)]

@@ -144,9 +144,10 @@ async def test_an_earlier_home_gives_a_name_only_to_the_issuer_that_must_have_it
     assert (await gateway.of(SIGN_ON, "5")).startswith("user:5 ")
     for subject in "45":
         assert await gateway.of(CUSTOMERS, subject) == f"user:shop.example/{subject} user"
-    for issuer in (CUSTOMERS, STAFF):
-        for subject in ("1", "2", "bob"):
-            assert UNDECIDED in await gateway.of(issuer, subject)
+    for subject in ("1", "2", "bob"):
+        assert UNDECIDED in await gateway.of(CUSTOMERS, subject)
+    assert await gateway.of(STAFF, "1") == "user:1 admin"
+    assert UNDECIDED in await gateway.of(CUSTOMERS, "1")
     (finding,) = (one for one in doctor(home) if one.check == "people")
     assert "user:1, user:2" in finding.text
     assert "user:3" not in finding.text
@@ -201,11 +202,13 @@ async def test_an_issuer_of_addresses_has_no_other_earlier_name(home: Home) -> N
     assert await Gateway(home, {**PARTNERS, "person": "email"}, STAFF).of(STAFF, "1") == "user:1 admin"
 
 
-async def test_an_earlier_name_that_two_issuers_may_have_waits_for_the_owners_word(home: Home) -> None:
+async def test_a_member_goes_on_from_one_issuer_until_the_owner_has_decided(home: Home) -> None:
     grant(home, {"user:1": Role.ADMIN, "user:2": Role.VIEWER}, is_earlier=True)
     gateway = Gateway(home, STAFF, PARTNERS)
-    for issuer in (PARTNERS, STAFF):
-        assert UNDECIDED in await gateway.of(issuer, "1")
+    assert await gateway.of(PARTNERS, "1") == "user:1 admin"
+    gateway = Gateway(home, STAFF, PARTNERS)
+    assert UNDECIDED in await gateway.of(STAFF, "1")
+    assert await gateway.of(PARTNERS, "1") == "user:1 admin"
     assert "user:1, user:2" in names_file(home).current().undecided()
     gateway = Gateway(home, {**STAFF, "earlier_people": ["*"]}, {**PARTNERS, "earlier_people": ["2"]})
     assert [await gateway.of(STAFF, "1"), await gateway.of(PARTNERS, "2")] == [
@@ -213,6 +216,7 @@ async def test_an_earlier_name_that_two_issuers_may_have_waits_for_the_owners_wo
         "user:2 viewer",
     ]
     assert "not a member" in await gateway.of(STAFF, "2")
+    assert "not a member" in await gateway.of(PARTNERS, "1")
     assert not names_file(home).current().undecided()
 
 
