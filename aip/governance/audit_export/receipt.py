@@ -30,7 +30,7 @@ Entry = dict[str, Any]
 def make(log: SignedLog, id: str, disclosed: Callable[[Entry], Any]) -> bytes:
     """The receipt for the approval with this id, or for the only action of a message or run that had any."""
     work, _, name = id.partition("/")
-    entries = list(_entries(log, ("approval.", EFFECT_BEGUN), work))
+    entries = list(_entries(log, (DECIDED, VOID, USED, EFFECT_BEGUN), work))
     # After a crash an approval may have been decided again, and only that decision counts.
     last = {min(_names(one)): one for one in entries if one["kind"] in (DECIDED, VOID) and _names(one)}
     decisions = [one for one in last.values() if one["kind"] == DECIDED and one["subject"] == work]
