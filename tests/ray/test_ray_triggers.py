@@ -5,6 +5,7 @@ import json
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from datetime import datetime
 from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
@@ -263,6 +264,42 @@ def test_payables_goes_from_a_webhook_delivered_twice_to_one_corrected_payment(r
         answer = reached(running, id)["answer"]
         running.cancel(run)
     assert (ledger.read_text(), "800" in answer, "paid" in answer) == ("800\n", True, True)
+
+
+@pytest.mark.nightly
+def test_payables_works_under_the_strict_policy_with_its_rules(running, gateway, tmp_path):
+    folder, aip = shutil.copytree(EXAMPLE, tmp_path / "payables"), CommandLine(running.home)
+    calls = [
+        ("search_knowledge", {"query": "discount"}),
+        ("load_skill", {"name": "reminders"}),
+        ("add_invoice", {"invoice": INVOICE}),
+        ("pay", {"number": "A17", "usd": 80}),
+    ]
+
+    def clerk(request):
+        results = [one["content"] for one in request["messages"] if one["role"] == "tool"]
+        return Say(" ".join(results)) if len(results) == len(calls) else Say(calls=(calls[len(results)],))
+
+    with scripted(clerk) as model, ExitStack() as undo:
+        edit(folder / "plan.yaml", "http://127.0.0.1:8080/v1", model.url)
+        edit(folder / "plan.yaml", "INVOICES_WEBHOOK", "HOOKED")
+        edit(folder / "plan.yaml", "data: books", "data: strict")
+        aip("policy", "reload", folder / "rules.yaml")
+        undo.callback(aip, "policy", "rollback")
+        list(running.watch(run := running.submit(folder / "plan.yaml", {})))
+        undo.callback(running.cancel, run)
+        until(lambda: deliver(gateway, "payables/invoices", "s1", INVOICE).status_code != 404)
+        sent = deliver(gateway, "payables/invoices", "s1", INVOICE)
+        assert sent.is_success, sent.text
+        id = sent.json()["message"]
+        reached(running, id, "held")
+        (approval,) = running.approvals(id=id)
+        assert approval["approvers"] == ["role:approver", "role:admin"]
+        running.decide_approval(approval["id"])
+        answer = reached(running, id)["answer"]
+        assert ("error" in answer, answer.endswith(" paid")) == (False, True)
+        report = aip("schedule", "run", "payables.daily").split()[0]
+        assert list(running.watch(report))[-1]["state"] == "succeeded"
 
 
 @pytest.mark.nightly
