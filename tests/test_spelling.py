@@ -13,7 +13,7 @@ from aip.formats.spelling import PUBLISHED_CHARS_MAX, identity, normal_name, sho
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import KillOrder, KillOrders, check_target, operations
 from aip.ids import capability_name
-from aip.llm.model_tools import Reference, chosen
+from aip.model_input.model_tools import Reference, chosen
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.credential import Claims, Credential
 from aip.settings import Home

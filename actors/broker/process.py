@@ -29,7 +29,6 @@ from aip.errors import (
 )
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.ids import TOPIC, type_of
-from aip.llm import history_refs
 from aip.messaging import (
     Message,
     NewMessage,
@@ -40,6 +39,7 @@ from aip.messaging import (
 )
 from aip.messaging.addresses import is_url
 from aip.messaging.retries import probe_labels
+from aip.model_input import history_refs
 from aip.runtime import codec
 from aip.runtime.delivery.calls import RECEIPTS
 from aip.runtime.envelope import WAITED_S_MAX

@@ -19,7 +19,7 @@ from typing import Any
 
 from aip.errors import AIPError
 from aip.ids import is_well_known, project_of_pool
-from aip.llm.model_calls import ModelCalls
+from aip.model_routing.model_calls import ModelCalls
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers, BreakerState
 from aip.orchestration.budget import BudgetCheck
 from aip.results.agents import AgentView, BreakerView

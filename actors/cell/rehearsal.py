@@ -37,9 +37,9 @@ from aip.governance.policy import rollout
 from aip.governance.policy.engine import RegorusEngine
 from aip.governance.policy.input import DATA_LABEL
 from aip.ids import child_key, levels_below, project_of_pool, served_key, type_of
+from aip.model_profiles.serving import Served, served
 from aip.orchestration.budget import BudgetCheck
 from aip.orchestration.parse import agents, parse
-from aip.providers.serving import Served, served
 from aip.runtime import codec
 from aip.runtime.delivery.mailbox import PASSED_ON
 from aip.runtime.durable.blocked_io import ATTEMPTS_MAX

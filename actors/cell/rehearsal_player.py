@@ -49,7 +49,7 @@ class RehearsalPlayer(Player):
                 answer = await make(asked.target, asked.key)
         if asked.kind == "model":
             self.course.hear(codec.decode(answer))
-        elif asked.is_own and asked.name.startswith("tools-"):  # `aip/llm/tool_list.py`
+        elif asked.is_own and asked.name.startswith("tools-"):  # `aip/model_input/tool_list.py`
             answer = codec.encode(lists := self._with_programs(asked, codec.decode(answer)))
             for reference, tools in lists.items():
                 server = ".".join(reference.split(".")[:2])

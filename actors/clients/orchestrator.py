@@ -15,7 +15,7 @@ from ..ipc.request import Client, Request, idempotent
 
 if TYPE_CHECKING:
     from aip.council.agenda import Question, Vote
-    from aip.llm.vendor_gate import Report, Share
+    from aip.model_routing.vendor_gate import Report, Share
     from aip.orchestration.schedules import Schedule
     from aip.projects.quota import Use
     from aip.results.approvals import BudgetStatus
@@ -67,10 +67,10 @@ class OrchestratorClient(Client):
         "Membership": "aip.runtime.delivery.placement",
         "PoolSpec": "aip.actors.records.pool",
         "Question": "aip.council.agenda",
-        "Report": "aip.llm.vendor_gate",
+        "Report": "aip.model_routing.vendor_gate",
         "RunSpec": "aip.actors.records.run_spec",
         "Schedule": "aip.orchestration.schedules",
-        "Share": "aip.llm.vendor_gate",
+        "Share": "aip.model_routing.vendor_gate",
         "Use": "aip.projects.quota",
         "Vote": "aip.council.agenda",
     }

@@ -28,6 +28,7 @@ from aip.governance.kill import ENDING, KillOrder
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import PLAN
 from aip.ids import record_name
+from aip.model_profiles.serving import served
 from aip.orchestration import run_messages as msg
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import account_of
@@ -37,7 +38,6 @@ from aip.orchestration.plan import Plan
 from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_lifecycle import BY_KILL_ORDER, RunState
 from aip.orchestration.run_view import short_view, view
-from aip.providers.serving import served
 from aip.results.runs import RunView, Waiting
 from aip.runtime import codec
 from aip.runtime.delivery.mailbox import PASSED_ON

@@ -34,9 +34,9 @@ from ..agent.folders import FOLDER
 from ..errors import UsageError
 from ..file import File
 from ..formats.amounts import money_limit, per_million
-from ..llm.chat_history import alternating, state_of, without_chat
-from ..llm.model_tools import Found, offered, references
-from ..llm.tool_list import ToolList
+from ..model_input.chat_history import alternating, state_of, without_chat
+from ..model_input.model_tools import Found, offered, references
+from ..model_input.tool_list import ToolList
 from ..runtime import codec
 from ..runtime.guard.conversations import conversation_owner
 from .errors import Table, Unpriced, translated

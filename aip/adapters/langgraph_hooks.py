@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
 
-from ..llm.model_tools import digest
+from ..model_input.model_tools import digest
 from ..runtime.durable.asked import NODE, READ_IN_STEPS
 from ..runtime.durable.recorder import StepsDiverged
 from . import langgraph_by_hand as by_hand

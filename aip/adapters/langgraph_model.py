@@ -26,7 +26,7 @@ from langchain_core.utils.function_calling import convert_to_json_schema, conver
 from pydantic import Field
 
 from ..errors import UsageError
-from ..llm.model_tools import Tool
+from ..model_input.model_tools import Tool
 from .chat_completions import arguments_of
 from .errors import Interrupted
 from .hosted_search import CALL, annotations_of, search_call_of

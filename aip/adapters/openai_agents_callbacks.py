@@ -10,7 +10,7 @@ import inspect
 from types import ModuleType
 from typing import Any
 
-from ..llm.model_tools import digest
+from ..model_input.model_tools import digest
 from .context_changes import RECORDED, is_recordable
 from .recorded_call import AGAIN, TYPED
 from .shared_values import closure_of

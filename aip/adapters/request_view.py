@@ -1,4 +1,4 @@
-"""Fits the requests of a framework into its model's window (`llm/window.py`). The framework keeps all of its messages.
+"""Fits the requests of a framework into its model's window (`model_input/window.py`). The framework keeps all of its messages.
 
 A view follows from the messages and from the room that is known. A graph's record of a request is found by its digest, and a
 repeated attempt skips the nodes that have learnt the room. So each task or loop records the room that it begins with.
@@ -16,7 +16,7 @@ import msgspec
 
 from ..agent import Context, turn_of
 from ..errors import AIPError
-from ..llm.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
+from ..model_input.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
 from ..runtime.durable.turn_keys import Scope
 
 SMALL_BYTES = 8_192  # A smaller request is cut only after a refusal, and needs no record of the room.

@@ -38,9 +38,9 @@ import msgspec
 from ..agent import Context, turn_of
 from ..errors import AIPError, Denied, UsageError
 from ..ids import capability_name
-from ..llm.chat_history import Exchange, History, model_messages
-from ..llm.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
-from ..llm.tool_list import ends_the_ask
+from ..model_input.chat_history import Exchange, History, model_messages
+from ..model_input.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
+from ..model_input.tool_list import ends_the_ask
 from ..runtime.durable.asked import BY_HAND, CALLBACK, LIKE
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, StepsDiverged
 from ..runtime.durable.turn_keys import Scope

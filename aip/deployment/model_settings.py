@@ -7,12 +7,12 @@ from dataclasses import replace
 from typing import Any
 
 from ..errors import UsageError
+from ..model_profiles.catalogue import find, prices_of, with_listed
+from ..model_profiles.names import PROVIDERS, provider_in
+from ..model_profiles.traits import traits_of
 from ..orchestration.parse import Problem
 from ..orchestration.parse.agents import models_of
 from ..orchestration.plan import AgentSpec, Plan
-from ..providers.catalogue import find, prices_of, with_listed
-from ..providers.names import PROVIDERS, provider_in
-from ..providers.traits import traits_of
 
 _EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body"})  # `aip/models/extra_settings.py`
 # Parts of prices that make a bill higher than input and output alone.

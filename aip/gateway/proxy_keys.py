@@ -14,13 +14,13 @@ from aip.actors.serving.proxy_transcript import ProxyTranscript
 from .. import secret
 from ..errors import NotFound, Unavailable
 from ..ids import GUARDED
+from ..model_profiles.names import PROVIDERS
 from ..models.api_key import ApiKey, Token
 from ..models.prices import Prices
 from ..models.proxy.exchange import Reply
 from ..models.proxy.request import ProxyRequest
 from ..models.proxy.upstream import Upstream
 from ..projects.project import AccessKey
-from ..providers.names import PROVIDERS
 from ..runtime.spending import DAY_S, DAYS_MAX
 from ..runtime.transcripts.transcript import Work
 from ..settings import Home

@@ -19,7 +19,7 @@ from ..agent import Agent, Context, capability
 from ..documents import read
 from ..documents.folder import bytes_of, files_in
 from ..errors import InvalidPayload, NotFound
-from ..llm.model_tools import KEPT_CHARS_MAX, cut
+from ..model_input.model_tools import KEPT_CHARS_MAX, cut
 from ..settings import Home
 
 MAIN = "SKILL.md"

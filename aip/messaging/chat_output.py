@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from ..errors import InvalidPayload
-from ..llm.model_tools import cut
+from ..model_input.model_tools import cut
 from ..runtime import codec
 from .chat_log import Output, squeezed
 from .turn_log import TurnLog, text_of

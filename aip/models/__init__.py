@@ -1,4 +1,12 @@
-"""Models as agents, and agents that think with them."""
+"""Models as agents, and agents that think with them.
+
+    aip.models           `ModelAgent`, which speaks the vendors' APIs and meters each call; `LLMAgent`; the proxy
+    aip.model_routing    which model answers a call, and when: fallbacks and rate limits
+    aip.model_input      what a model is shown: history, tools, the context window
+    aip.model_profiles   what is known of a model by its name: provider, prices, window, settings
+
+Only this package is public. The others lie below it, since adapters, chats and plans use them without it.
+"""
 
 from .agent import ChatAnswer, ModelAgent
 from .config import ModelConfig, Prices

@@ -1,4 +1,4 @@
-"""A model call at its vendor's gate (`llm/vendor_gate.py`): what each outcome says of the vendor's capacity.
+"""A model call at its vendor's gate (`model_routing/vendor_gate.py`): what each outcome says of the vendor's capacity.
 
 outcome                                   the gate                      the call
 an answer in good time                    widens its window
@@ -22,8 +22,8 @@ import hashlib
 import math
 from collections.abc import Mapping
 
-from ..llm.vendor_call import BATCH, CHAT, VendorCall
-from ..llm.vendor_gate import Lane
+from ..model_routing.vendor_call import BATCH, CHAT, VendorCall
+from ..model_routing.vendor_gate import Lane
 from ..runtime.backoff import CHAT_WAIT_S_MAX, Backoff
 from .config import ModelConfig
 from .errors import CutOff, ModelFailed, RateLimited

@@ -20,8 +20,8 @@ from typing_extensions import TypedDict
 
 from ..agent import Agent, Context, Reservation, Turn, capability
 from ..errors import BulkheadFull, InvalidPayload
-from ..llm.fallback import model_name
-from ..llm.vendor_call import vendor_call
+from ..model_routing.fallback import model_name
+from ..model_routing.vendor_call import vendor_call
 from ..runtime.spending import MODEL_CALLS, Charge
 from ..runtime.turns.actions import Actions, cell_turn
 from ..runtime.turns.turn import CellTurn

@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ..errors import AgentFailed, AIPError, InvalidPayload, Refused
-from ..llm.model_tools import ERROR_CHARS_MAX, Tool, digest, error_text
-from ..llm.tool_list import ends_the_ask
+from ..model_input.model_tools import ERROR_CHARS_MAX, Tool, digest, error_text
+from ..model_input.tool_list import ends_the_ask
 from .chat import ToolCall, object_in
 
 STEPS_MAX = 2_000  # Whatever is configured.

@@ -22,7 +22,7 @@ from ..agent import Context, turn_of
 from ..documents import mime_of
 from ..errors import AIPError, BudgetExceeded, NotFound
 from ..file import SCHEME, File, links_in
-from ..llm.model_tools import NO_ROOM, cut
+from ..model_input.model_tools import NO_ROOM, cut
 from .chat import Request
 from .config import ModelConfig
 from .meter import PdfPart

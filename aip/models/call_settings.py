@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Meta
 
 from ..errors import InvalidPayload
-from ..providers.traits import traits_of
+from ..model_profiles.traits import traits_of
 from .errors import Rejected
 from .extra_settings import FILLED, paths_in
 

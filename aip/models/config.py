@@ -1,7 +1,7 @@
 """`ModelConfig`: a model in a plan, which is an endpoint and its prices.
 
     models:
-      judge: anthropic:claude-sonnet-5-5               # `aip/providers/names.py`
+      judge: anthropic:claude-sonnet-5-5               # `aip/model_profiles/names.py`
       writer:
         base_url: https://api.example.com/v1
         model: small-1
@@ -23,8 +23,8 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 
 from .. import secret
 from ..errors import UsageError
-from ..providers.catalogue import with_listed
-from ..providers.names import with_defaults
+from ..model_profiles.catalogue import with_listed
+from ..model_profiles.names import with_defaults
 from . import extra_settings
 from .prices import Prices as Prices
 
@@ -76,7 +76,7 @@ class ModelConfig(BaseModel):
     fallback: tuple[str, ...] = Field(default=(), max_length=FALLBACKS_MAX)  # Other models of the plan.
     serves: tuple[
         str, ...
-    ] = ()  # Patterns of the names in code that it answers for (`providers/serving.py`).
+    ] = ()  # Patterns of the names in code that it answers for (`model_profiles/serving.py`).
     web_search: bool = False  # Calls may use the vendor's search, whose cost has no bound.
 
     @model_validator(mode="before")

@@ -28,7 +28,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from .. import secret
-from ..providers.names import how_to_serve
+from ..model_profiles.names import how_to_serve
 from ..runtime.backoff import retry_after_s
 from . import cloud, embeddings
 from .api_key import REFUSED, ApiKey

@@ -30,7 +30,7 @@ import msgspec
 
 from ..errors import DeadlineExceeded, Refused
 from ..formats.amounts import HeldBudget, Reserve, figure, money_limit, unit_name
-from ..providers.traits import traits_of
+from ..model_profiles.traits import traits_of
 from ..runtime.backoff import Backoff, asked_pause_s
 from . import embeddings, meter, structured_output, tool_forms
 from .chat import Answer, Request, answer_error

@@ -1,4 +1,4 @@
-"""A model's own part in a fallback (`llm/fallback.py`): its answers name it, and its outages name the models after it.
+"""A model's own part in a fallback (`model_routing/fallback.py`): its answers name it, and its outages name the models after it.
 
 The turn of a calling agent goes on to these. A task or a client has no turn, so the model calls them itself, with the caller's
 credential, labels and budget.
@@ -12,7 +12,7 @@ from typing import Any
 
 from ..agent import Context
 from ..errors import AIPError
-from ..llm.fallback import NEXT, OUTAGES, Fallback, model_name
+from ..model_routing.fallback import NEXT, OUTAGES, Fallback, model_name
 from ..runtime import codec
 from ..runtime.envelope import WAITED_S_MAX
 from ..runtime.turns.actions import cell_turn

@@ -30,8 +30,8 @@ model answers or an error ends the ask. Tool calls are messages of this agent, a
 decides about each. The caller's budget pays for each model call, within what is left of the ask's own budget.
 
 An ask is durable: after a crash, a question or an approval it gets the recorded answers of its model and its tools, and continues
-after them (`runtime/durable/recorder.py`). A full window does not end it (`llm/window.py`), nor a tool server that is down
-(`llm/tool_list.py`).
+after them (`runtime/durable/recorder.py`). A full window does not end it (`model_input/window.py`), nor a tool server that is
+down (`model_input/tool_list.py`).
 
 In a chat the broker keeps the conversation, and `ask_stream` gets it as `history` (docs/guides/chat.md). `memory.turns_max`
 bounds what the model sees of it. With that setting, other asks remember too (`conversation.py`).
@@ -62,8 +62,8 @@ from ..agent.folders import FOLDER
 from ..errors import AIPError, NotFound, UsageError
 from ..file import File
 from ..ids import levels_below, name_in_plan, plain_type
-from ..llm.chat_history import Details, Exchange, History, alternating, state_of, without_chat
-from ..llm.model_tools import (
+from ..model_input.chat_history import Details, Exchange, History, alternating, state_of, without_chat
+from ..model_input.model_tools import (
     ENDS_THE_TURN,
     KEPT_CHARS_MAX,
     TOOLS_MAX,
@@ -74,8 +74,8 @@ from ..llm.model_tools import (
     references,
     result_text,
 )
-from ..llm.tool_list import ToolList
-from ..llm.window import READ, READ_TOOL, WINDOW_BYTES_MAX, Window, room_bytes, size_bytes
+from ..model_input.tool_list import ToolList
+from ..model_input.window import READ, READ_TOOL, WINDOW_BYTES_MAX, Window, room_bytes, size_bytes
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, WAITS
 from ..runtime.durable.turn_keys import Scope
 from ..runtime.guard.conversations import conversation_owner

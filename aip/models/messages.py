@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ..providers.traits import traits_of
+from ..model_profiles.traits import traits_of
 from .call_settings import in_force, location_in, search_in
 from .chat import (
     NAME_CHARS_MAX,

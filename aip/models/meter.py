@@ -29,7 +29,7 @@ import msgspec
 
 from ..errors import InvalidPayload
 from ..formats.amounts import per_million
-from ..providers.traits import traits_of
+from ..model_profiles.traits import traits_of
 from .chat import Request, as_mapping
 from .config import TOKENS_MAX, ModelConfig
 from .prices import Prices, Rates

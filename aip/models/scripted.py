@@ -12,7 +12,7 @@ import msgspec
 
 from ..agent import Agent, Context, capability, unknown_capability
 from ..errors import AgentFailed
-from ..llm.fallback import model_name
+from ..model_routing.fallback import model_name
 from ..runtime import codec
 from ..runtime.turns.agent_type import AgentType
 from . import attachments, embeddings, structured_output

@@ -25,7 +25,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from ..agent import Context, turn_of
 from ..errors import AgentFailed, AgentLost, BudgetExceeded, Refused, UnknownCapability, UsageError
 from ..ids import child_key, levels_below, type_of
-from ..llm.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
+from ..model_input.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 from ..runtime.envelope import WAITED_S_MAX
 from ..runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ..runtime.transcripts.transcript import party

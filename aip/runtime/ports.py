@@ -110,7 +110,7 @@ class Resolver(Protocol):
         """The address of an agent of the run's plan: of one of its replicas. Raises `NotFound`."""
 
     async def models(self, run: str) -> list[Any]:
-        """The models of the run's plan, as `aip.providers.serving.Served`; none if the run has ended."""
+        """The models of the run's plan, as `aip.model_profiles.serving.Served`; none if the run has ended."""
 
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
         """Keep a file for the person and the conversation behind a message. With `is_read` it must be readable."""

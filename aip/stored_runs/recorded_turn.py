@@ -13,7 +13,7 @@ import msgspec
 from ..errors import ApprovalDenied, ApprovalNeeded, Denied, ErrorRecord
 from ..governance.policy.enforcement import PolicyDenied
 from ..ids import capability_name
-from ..llm.history_refs import GONE
+from ..model_input.history_refs import GONE
 from ..runtime import codec
 from ..runtime.guard.credential import CredentialInvalid
 from ..runtime.transcripts.index import agent_name

@@ -19,8 +19,8 @@ import msgspec
 
 from ..errors import Corrupt, InvalidPayload, NotFound, UsageError
 from ..ids import person_name
-from ..llm import history_refs
-from ..llm.chat_history import History
+from ..model_input import history_refs
+from ..model_input.chat_history import History
 from ..runtime.journal.log import open_copy
 from ..runtime.journal.state_journal import replay
 from ..runtime.transcripts import lifetime

@@ -1,4 +1,4 @@
-"""Transcripts with the earlier turns that they refer to (`aip/llm/history_refs.py`), read without a platform."""
+"""Transcripts with the earlier turns that they refer to (`aip/model_input/history_refs.py`), read without a platform."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from ..errors import Corrupt
 from ..ids import key_of
-from ..llm.chat_history import History
+from ..model_input.chat_history import History
 from ..runtime.journal.log import open_copy
 from ..runtime.journal.state_journal import replay
 from ..runtime.transcripts.transcript import Work

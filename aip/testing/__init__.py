@@ -63,14 +63,14 @@ from ..governance.effects.request_auth import KEY_BYTES, Stamp, StampVerifier, c
 from ..governance.effects.vault import Vault
 from ..governance.kill import KillCheck, KillOrder, KillOrders, Level, check_target
 from ..ids import check_address, event_queue, project_of
-from ..llm.model_calls import ModelCalls
+from ..model_profiles.catalogue import with_listed
+from ..model_profiles.names import with_defaults
+from ..model_profiles.serving import Served, served
+from ..model_routing.model_calls import ModelCalls
 from ..orchestration.budget import BudgetCheck, Ledger
 from ..orchestration.budget import BudgetLeases as BudgetLeases
 from ..orchestration.conditions import holds
 from ..orchestration.parse.plan_file import added_source
-from ..providers.catalogue import with_listed
-from ..providers.names import with_defaults
-from ..providers.serving import Served, served
 from ..runtime import codec
 from ..runtime.delivery.placement import CellRecord, Membership, Placement
 from ..runtime.envelope import Envelope, Kind

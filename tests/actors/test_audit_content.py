@@ -12,7 +12,7 @@ from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.governance.audit import AuditChain, Batch, Note, log_path
 from aip.governance.audit.content import ANYBODY
 from aip.governance.audit.erasure import Disclosure, PersonKeyFolder, Vault
-from aip.llm.model_tools import digest
+from aip.model_input.model_tools import digest
 from aip.runtime.envelope import Envelope, decode_record, record
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.credential import Credentials

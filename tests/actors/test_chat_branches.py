@@ -10,9 +10,9 @@ import pytest
 from test_chat import Desk, Model, Scene, scene  # noqa: F401
 
 from aip.actors.broker import live_turns
-from aip.llm.history_refs import GONE
 from aip.messaging import messages
 from aip.messaging.chat_context import CUT_OFF, REPLACED, STANDS, STOPPED
+from aip.model_input.history_refs import GONE
 from aip.stored_runs.transcript_reader import TranscriptReader
 from aip.stored_runs.transcripts import transcript_reader
 

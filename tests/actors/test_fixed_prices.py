@@ -13,8 +13,8 @@ from aip.actors.records.run_spec import RunSpec, read_spec, write_spec
 from aip.deployment.build import prepare
 from aip.deployment.upgrade import with_current_code
 from aip.errors import PlanInvalid
+from aip.model_profiles import catalogue as model_catalogue
 from aip.orchestration.parse import parse
-from aip.providers import catalogue as model_catalogue
 from aip.settings import Home
 
 HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\nmodels: {w: 'openai:gpt-6-sol'}\n"

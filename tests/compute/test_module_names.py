@@ -59,6 +59,15 @@ def test_former_names_give_the_same_modules(tmp_path, first):
     subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
 
 
+def test_a_package_that_was_divided_gives_all_of_its_modules(tmp_path):
+    code = (
+        "from aip.llm import fallback, window; import aip.llm.vendor_gate, aip.providers.names, aip.model_routing.fallback;"
+        "assert fallback is aip.model_routing.fallback and window is aip.model_input.window;"
+        "assert aip.llm.vendor_gate is aip.model_routing.vendor_gate and aip.providers.names is aip.model_profiles.names"
+    )
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
+
+
 def test_a_file_of_the_program_comes_before_a_former_name(tmp_path):
     (tmp_path / "actors.py").write_text("MINE = True")
     code = "import aip.client, aip.actors.launch.launcher, actors; assert actors.MINE"

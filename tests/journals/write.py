@@ -38,7 +38,6 @@ from aip.identity.card import Card
 from aip.identity.did import did_of
 from aip.identity.outside_agents import OutsideAgents
 from aip.identity.reputation import Beta, Evidence, Factor
-from aip.llm.chat_history import Exchange
 from aip.memory import contents
 from aip.memory.contents import Contents
 from aip.memory.items import Item, Relation
@@ -46,6 +45,7 @@ from aip.messaging import Message, Messages, Webhook, approvals, messages
 from aip.messaging.chats import Chat, Output, Turn, given_turns
 from aip.messaging.topics import Subscription
 from aip.messaging.turn_log import Event
+from aip.model_input.chat_history import Exchange
 from aip.orchestration import platform_ledger
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as inp

@@ -10,11 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aip.errors import AgentFailed, InvalidPayload
-from aip.llm.chat_history import Exchange, alternating
 from aip.messaging import Message, Messages, State, chat_context, chat_output, chats
 from aip.messaging.chat_output import Answering
 from aip.messaging.chats import Chat, ChatLimit, Chats, Output, Turn
 from aip.messaging.turn_log import Cursor, Event, TurnLog
+from aip.model_input.chat_history import Exchange, alternating
 from aip.runtime.journal.records import Record
 
 TIMES = itertools.count(1.0, 0.001)

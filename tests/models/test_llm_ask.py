@@ -25,7 +25,14 @@ from aip.errors import (
     UnknownCapability,
     UsageError,
 )
-from aip.llm.model_tools import NAME_CHARS_MAX, RESULT_CHARS_MAX, Reference, chosen, offered, result_text
+from aip.model_input.model_tools import (
+    NAME_CHARS_MAX,
+    RESULT_CHARS_MAX,
+    Reference,
+    chosen,
+    offered,
+    result_text,
+)
 from aip.models.ask_limits import (
     CALLS_AT_ONCE_MAX,
     AskLimits,

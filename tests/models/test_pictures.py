@@ -16,7 +16,7 @@ from vendors import error, mistral_refuses
 import aip
 from aip.adapters import openai_agents
 from aip.errors import InvalidPayload
-from aip.llm.model_tools import PICTURE_CHARS_MAX, PICTURES_MAX, Pictures, result_text
+from aip.model_input.model_tools import PICTURE_CHARS_MAX, PICTURES_MAX, Pictures, result_text
 from aip.models import LLMAgent, meter
 from aip.models.chat import Request
 from aip.models.config import ModelConfig

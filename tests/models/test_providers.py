@@ -15,13 +15,13 @@ from scripted_server import Say, scripted
 from aip.deployment.model_settings import incomplete_prices, unused_prefixes, with_prices
 from aip.errors import PlanInvalid
 from aip.gateway.untrusted_plan import violations
+from aip.model_profiles.names import PROVIDERS
 from aip.models import ModelAgent, ModelConfig, Prices
 from aip.orchestration.egress import is_egress
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.plan_schema import plan_schema
 from aip.orchestration.plan import Plan
 from aip.projects import Project
-from aip.providers.names import PROVIDERS
 from aip.testing import configured, platform
 
 NOW_S = 1_798_000_000.0  # In December 2026.

@@ -18,6 +18,7 @@ from scripted_server import USAGE, Drop, Half, Raw, Reply, Say, Status, scripted
 
 from aip.errors import BudgetExceeded, InvalidPayload
 from aip.gateway.proxy_http import keyed_app
+from aip.model_profiles.traits import traits_of
 from aip.models.api_key import ApiKey
 from aip.models.config import ModelConfig
 from aip.models.prices import Prices
@@ -26,7 +27,6 @@ from aip.models.proxy.exchange import ProxyExchange
 from aip.models.proxy.limits import output_limits
 from aip.models.proxy.request import PromptBound, ProxyRequest
 from aip.models.proxy.upstream import Upstream
-from aip.providers.traits import traits_of
 
 KEY, REAL = "local-key", "sk-the-real-key-of-the-vendor"
 HELLO = [{"role": "user", "content": "héllo"}]

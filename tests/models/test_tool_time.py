@@ -11,7 +11,7 @@ from scripted_server import Say, scripted
 
 import aip
 from aip.errors import DeadlineExceeded, EffectInDoubt
-from aip.llm.model_tools import Reference, chosen, offered
+from aip.model_input.model_tools import Reference, chosen, offered
 from aip.models import LLMAgent
 from aip.settings import DEFAULT_LIMITS
 from aip.testing import configured, platform

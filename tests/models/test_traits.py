@@ -14,12 +14,12 @@ from scripted_server import USAGE, Raw, Reply, Say, Status, scripted
 from vendors import events
 
 from aip.deployment.model_settings import unbounded_models, with_prices
+from aip.model_profiles.traits import traits_of
 from aip.models import meter
 from aip.models.chat import Request, StreamedAnswer, text_of
 from aip.models.config import ModelConfig
 from aip.models.tool_forms import NOT_ON_TOP, with_plain_tools
 from aip.orchestration.parse import parse
-from aip.providers.traits import traits_of
 from aip.testing import platform
 
 WRITER = "models.writer/any"

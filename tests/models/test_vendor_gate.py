@@ -17,9 +17,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.llm.model_calls import ModelCalls
-from aip.llm.vendor_call import vendor_call
-from aip.llm.vendor_gate import SILENT_S, Report, Share, VendorGates, divide
+from aip.model_routing.model_calls import ModelCalls
+from aip.model_routing.vendor_call import vendor_call
+from aip.model_routing.vendor_gate import SILENT_S, Report, Share, VendorGates, divide
 from aip.models.admission import Admission, lane_of
 from aip.models.chat import Answer, Request, read_answer
 from aip.models.config import ModelConfig

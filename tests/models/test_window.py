@@ -15,9 +15,9 @@ from scripted_server import Reply, Say, Status, scripted
 
 import aip
 from aip.errors import InputNeeded
-from aip.llm.chat_history import Exchange
-from aip.llm.model_tools import Reference, chosen
-from aip.llm.window import Window
+from aip.model_input.chat_history import Exchange
+from aip.model_input.model_tools import Reference, chosen
+from aip.model_input.window import Window
 from aip.models import LLMAgent, PromptTooLong, Unreachable
 from aip.models.conversation import Conversation
 from aip.testing import configured, platform

@@ -14,7 +14,7 @@ from aip.actors.launch import launcher
 from aip.client import connect
 from aip.client.remote import Place, RemotePlatform
 from aip.errors import AIPError
-from aip.llm.model_tools import digest
+from aip.model_input.model_tools import digest
 from aip.runtime import codec
 from aip.settings import Home
 

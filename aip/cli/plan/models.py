@@ -7,13 +7,13 @@ from typing import Any
 
 from ...errors import AIPError, NotFound
 from ...formats.amounts import dollars
+from ...model_profiles.catalogue import version
+from ...model_profiles.names import how_to_get_a_model
 from ...orchestration.parse import Problem
 from ...orchestration.parse.agents import models_of
 from ...orchestration.parse.check import MODELS
 from ...orchestration.parse.vocabulary import CLOUD_KEYS
 from ...orchestration.plan import Plan
-from ...providers.catalogue import version
-from ...providers.names import how_to_get_a_model
 from ...settings import Home
 from ..framework import text
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from ...providers.names import ANSWER_TOKENS
-from ...providers.traits import traits_of
+from ...model_profiles.names import ANSWER_TOKENS
+from ...model_profiles.traits import traits_of
 from ..config import ModelConfig
 from ..meter import most_usd_micro
 from .request import ProxyRequest

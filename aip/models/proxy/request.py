@@ -17,7 +17,7 @@ from typing import Any, Literal
 import msgspec
 
 from ...errors import InvalidPayload, NotFound
-from ...providers.traits import traits_of
+from ...model_profiles.traits import traits_of
 from ..config import TOKENS_MAX
 from ..embeddings import TEXT_TOKENS
 from ..errors import Unbounded

@@ -15,8 +15,8 @@ import aiohttp
 import httpx2
 
 from ...errors import UsageError
-from ...providers import catalogue
-from ...providers.names import PROVIDERS, with_defaults
+from ...model_profiles import catalogue
+from ...model_profiles.names import PROVIDERS, with_defaults
 from ..api_key import REFUSED, ApiKey
 from ..config import ModelConfig
 from ..endpoint import CONNECT_S_MAX, KEEP_ALIVE_S, proxy_for

@@ -217,7 +217,7 @@ def _refuse_in_container(found: Section) -> None:
 
 def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
     """An entry of `models:`."""
-    from ...providers.names import PROVIDERS, with_defaults
+    from ...model_profiles.names import PROVIDERS, with_defaults
 
     if isinstance(node.value, str):
         node = Node({"model": node}, node.line, node.column, keys={"model": (node.line, node.column)})
@@ -355,7 +355,7 @@ def _agent_config(found: Section) -> Mapping[str, Any]:
     config = _constants(found, "config")
     if "use" not in found or str(found["use"].value) not in MODEL_AGENTS:
         return config
-    from ...providers.names import with_defaults
+    from ...model_profiles.names import with_defaults
 
     # Here and not in the agent's process: the rules of projects and policies have to see its address and its key.
     return with_defaults(config)

@@ -160,7 +160,7 @@ class _Check:
             message = f"agents.{agent.name}.config.serves is for the plan's `models`"
             yield _problem("check.config", agent.position, message, "move this model there")
             return
-        from ...providers.serving import clashes
+        from ...model_profiles.serving import clashes
 
         for other in takewhile(lambda one: one is not agent, self._plan.agents.values()):
             theirs = other.config.get("serves", ()) if other.name.startswith(MODELS) else ()

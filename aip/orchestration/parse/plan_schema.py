@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from ...formats.amounts import DURATION_FORM, SIZE_FORM
-from ...providers.names import PROVIDERS
+from ...model_profiles.names import PROVIDERS
 from ...runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ...settings import DEFAULT_LIMITS
 from ..budget import AMOUNT_MAX

@@ -11,8 +11,8 @@ from typing import Any
 
 from ...identity.did import did_of, method_of
 from ...identity.proof import SigningKey, sign_jws
-from ...llm.model_tools import DOC_CHARS_MAX
 from ...messaging.content import file_parameter
+from ...model_input.model_tools import DOC_CHARS_MAX
 
 PATH, VERSION, LEGACY = "/a2a", "1.0", "0.3"
 WELL_KNOWN = "/.well-known/agent-card.json"

@@ -43,8 +43,8 @@ from ...governance.effects.http import BODY_BYTES_MAX, WebClient, WebConfig, is_
 from ...governance.effects.proxy import Proxy
 from ...governance.effects.vault import Vault
 from ...ids import capability_name
-from ...llm.model_tools import digest
 from ...message import Message as WholeMessage
+from ...model_input.model_tools import digest
 from ...runtime.backoff import Backoff, retry_after_s
 from ...settings import Home
 from ..mcp.untrusted import clean

@@ -25,7 +25,7 @@ from pydantic import BaseModel
 
 from ...errors import InvalidPayload
 from ...formats.spelling import shortened
-from ...llm.model_tools import NAME_CHARS_MAX, free_name
+from ...model_input.model_tools import NAME_CHARS_MAX, free_name
 from .schemas import Output
 from .untrusted import clean
 

@@ -41,9 +41,9 @@ from mcp_types import CallToolResult, Result
 from ...agent import Agent, Context
 from ...errors import AIPError, Denied, Fenced, InputDeclined, InputNeeded, InvalidPayload
 from ...ids import type_of
-from ...llm.model_tools import digest
-from ...llm.vendor_call import vendor_slot
-from ...llm.vendor_gate import Lane
+from ...model_input.model_tools import digest
+from ...model_routing.vendor_call import vendor_slot
+from ...model_routing.vendor_gate import Lane
 from ...projects import DEFAULT
 from ...runtime.guard.conversations import is_of_another
 from ...runtime.terms import Terms

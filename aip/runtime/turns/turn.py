@@ -60,7 +60,7 @@ class Fallback(Protocol):
 
 
 class Extension(Protocol):
-    """The part of a cell that knows some capabilities by name. `aip/llm/model_calls.py` has that for models."""
+    """The part of a cell that knows some capabilities by name. `aip/model_routing/model_calls.py` has that for models."""
 
     def fallback(self, turn: CellTurn, failed: Envelope, timeout_s: float | None) -> Fallback | None: ...
     def references(self, envelope: Envelope) -> References | None: ...

@@ -15,7 +15,7 @@ import aip.testing
 from aip.actors.sandboxed import Sandboxed
 from aip.compute.sandbox import Demand, inspect_sandboxed
 from aip.errors import ApprovalNeeded, EffectInDoubt, InputNeeded, Killed, to_record
-from aip.llm.fallback import NEXT
+from aip.model_routing.fallback import NEXT
 from aip.models import Unreachable
 from aip.runtime.guard.approval import APPROVED, Grant, asked, label
 

@@ -16,7 +16,7 @@ from pydantic.alias_generators import to_camel
 import aip
 from aip.agent import manifest
 from aip.formats.spelling import PUBLISHED_CHARS_MAX, shortened
-from aip.llm.model_tools import TOOLS_MAX
+from aip.model_input.model_tools import TOOLS_MAX
 from aip.models import LLMAgent
 from aip.protocols.mcp import long_runs
 from aip.protocols.mcp.prompts import AgentPrompts

@@ -10,8 +10,8 @@ from ..runtime.executor import Tasks
 from ..runtime.turns.turn import CellTurn
 
 if TYPE_CHECKING:
+    from ..model_input.history_refs import HistoryRefs
     from .fallback import Fallback
-    from .history_refs import HistoryRefs
     from .vendor_queue import Gates, VendorQueues
 
 
@@ -33,7 +33,7 @@ class ModelCalls:
         )
 
     def references(self, envelope: Envelope) -> HistoryRefs | None:
-        from .history_refs import LABEL, HistoryRefs
+        from ..model_input.history_refs import LABEL, HistoryRefs
 
         return HistoryRefs.of(envelope.payload, dict(envelope.labels).get(LABEL))
 

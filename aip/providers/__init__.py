@@ -1,1 +1,0 @@
-"""Providers of models: their names, prices and context windows."""
