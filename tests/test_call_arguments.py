@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.stored_runs.call_arguments import changes, words_in
+from aip.rehearsals.call_arguments import changes, words_in
 
 KNOWN = words_in(
     "I am Ada Lovelace, ada@example.com, in Paris. Order A17 and invoice 90210 cost 20 USD; B4 is fine."

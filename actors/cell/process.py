@@ -172,7 +172,9 @@ class CellProcess(Process):
         if self.pool.rehearses:
             from .rehearsal import Confinement
 
-            self._confinement = Confinement(self, *self.pool.rehearses)
+            self._confinement = Confinement(
+                self, self.pool, self.cell, self.policy, self.placement, self.ledger, self.steps
+            )
         if is_node_cell:
             self.cell.services.keep_at_control = partial(
                 OrchestratorClient(self.peers).keep_at_control, self.name

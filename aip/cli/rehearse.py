@@ -15,7 +15,7 @@ import click
 
 from ..errors import UsageError
 from ..formats.amounts import dollars
-from ..rehearsals import growth, report, violations
+from ..rehearsals.reporting import growth, report, violations
 from ..runtime.durable.blocked_io import BLOCKED_HINT
 from .framework import text
 from .framework.arguments import (

@@ -1,6 +1,6 @@
 """Turns the specification of a plan into that of its rehearsal, and reads the cases of one.
 
-The agents of each version get pools of their own, whose cells cannot act (`actors/cell/rehearsal.py`). The run has a task for
+The agents of each version get pools of their own, whose cells cannot act (`actors/cell/rehearsal`). The run has a task for
 each such pool, and ids of transcripts as its items. Each outcome is a transcript of the same person and message.
 """
 
@@ -32,15 +32,15 @@ from ..ids import SERVED_BY, base_type, is_well_known, plain_type
 from ..orchestration.parse import agents, parse
 from ..orchestration.plan import Plan
 from ..projects import DEFAULT, Demand
+from ..rehearsals.recorded_turn import Call, Course, RecordedTurn
+from ..rehearsals.turn_changes import differences
 from ..results.rehearsals import RehearsalCase, RehearsalSide, RehearsedCall
 from ..runtime.transcripts import lifetime
 from ..runtime.transcripts.index import agent_name
 from ..runtime.transcripts.transcript import work_id
 from ..settings import Home
-from ..stored_runs.recorded_turn import Call, Course, RecordedTurn
 from ..stored_runs.transcript_reader import LISTED_MAX, Viewer
 from ..stored_runs.transcripts import transcript_reader
-from ..stored_runs.turn_changes import differences
 
 CASES_MAX = 10_000
 AT_ONCE = 16  # Turns. Those that a crash or the budget cuts off ask their model again.

@@ -76,6 +76,7 @@ _MOVED = {
         "aip.runtime.turns",
     ): "activation audit_note caller_log context_propagation durable_turn own_effect state_labels turn",
     ("aip.runtime", "aip.stored_runs"): "transcript_reader transcript_search transcript_view",
+    ("aip.stored_runs", "aip.rehearsals"): "call_arguments recorded_turn turn_changes",
 }
 # Former name -> today's; each stands for what lies below it too.
 MODULES = {
@@ -89,6 +90,8 @@ MODULES = {
     "aip.actors.broker_expiry": "aip.actors.broker.expiry",
     "aip.actors.broker_guard": "aip.actors.broker.guard",
     "aip.actors.broker_requests": "aip.actors.broker.requests",
+    "aip.actors.cell.rehearsal_player": "aip.actors.cell.rehearsal.player",
+    "aip.actors.cell.rehearsal_sandbox": "aip.actors.cell.rehearsal.sandbox",
     "aip.actors.checkpoint_shard": "aip.actors.shard.process",
     "aip.actors.effect_gateway": "aip.actors.effects.process",
     "aip.actors.effects_client": "aip.actors.clients.effects",
@@ -192,6 +195,9 @@ SPLIT = {
     "aip.projects": {
         "aip.projects": "Book=ProjectStore Change=ProjectChange InLine=RunQueued Living=LiveAgents "
         "Sharing=FairScheduler Tally=ProjectUsage"
+    },
+    "aip.rehearsals": {
+        "aip.rehearsals.reporting": "DEFAULT_MAXIMA FALSE_ALARM GROWTHS KINDS NOISY_SHARE_MAX growth"
     },
     "aip.runtime.journal": {
         "aip.runtime.journal.log": "COPY_TRIES_MAX Chain DiskFull FAST_SYNC_S FIRST Form Found GroupCommit INDEX_MAX "

@@ -12,7 +12,7 @@ from starlette.responses import Response
 from ..deployment.rehearsal import cases_of, rehearsal_of
 from ..errors import UsageError
 from ..projects import Role
-from ..rehearsals import KINDS, report
+from ..rehearsals.reporting import KINDS, report
 from ..results.rehearsals import RehearsalCase
 from ..stored_runs.transcript_reader import LISTED, LISTED_MAX, STATES, TranscriptReader, Viewer
 from ..stored_runs.transcript_tree import tree

@@ -74,9 +74,7 @@ class ModelConfig(BaseModel):
     headers: dict[str, str] = Field(default_factory=dict)  # Of each request. A value may be `secret:NAME`.
     extra_body: dict[str, Any] = Field(default_factory=dict)  # Further fields of each request.
     fallback: tuple[str, ...] = Field(default=(), max_length=FALLBACKS_MAX)  # Other models of the plan.
-    serves: tuple[
-        str, ...
-    ] = ()  # Patterns of the names in code that it answers for (`model_profiles/serving.py`).
+    serves: tuple[str, ...] = ()  # Patterns of the model names in code that it answers for.
     web_search: bool = False  # Calls may use the vendor's search, whose cost has no bound.
 
     @model_validator(mode="before")

@@ -108,7 +108,7 @@ def imported() -> dict[str, set[str]]:
 def test_each_import_is_required_or_in_an_extra_of_its_file() -> None:
     allowed = dict.fromkeys(declared(), ("",))
     allowed |= {name: files for extra, files in USERS.items() for name in declared(extra)}
-    allowed["pydantic-evals"] = ("aip/rehearsals.py",)  # Only for an evaluator, which has imported it.
+    allowed["pydantic-evals"] = ("aip/rehearsals/",)  # Only for an evaluator, which has imported it.
     undeclared = [
         f"{file} imports {name}"
         for name, files in imported().items()

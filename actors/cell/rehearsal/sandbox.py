@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 from aip.agent import Context
 from aip.compute.sandbox import Demand, Sandbox, playback
 
-from ..sandboxed import Sandboxed, host_features
+from ...sandboxed import Sandboxed, host_features
 
 
 class SharedSandbox:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing, contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from aip.compute.sandbox.wire import RAISED
 from aip.errors import AgentFailed, AIPError, ApprovalDenied, ApprovalNeeded, from_record, to_record
+from aip.rehearsals.call_arguments import changes, words_in
+from aip.rehearsals.recorded_turn import OWN_STEP, Call, Course, RecordedTurn, Verdict, verdict_of
 from aip.runtime import codec
 from aip.runtime.durable.blocked_io import FLAG
 from aip.runtime.durable.playback import NotReplayed, Player
@@ -22,22 +24,32 @@ from aip.runtime.transcripts import typed_values
 from aip.runtime.transcripts.index import agent_name
 from aip.runtime.transcripts.transcript import Step
 from aip.runtime.turns.turn import CellTurn
-from aip.stored_runs.call_arguments import changes, words_in
-from aip.stored_runs.recorded_turn import OWN_STEP, Call, Course, RecordedTurn, Verdict, verdict_of
 
-if TYPE_CHECKING:
-    from .rehearsal import Confinement
+from ...guard.local_policy import LocalPolicy
+
+
+class Version(Protocol):
+    """The version of the plan that a cell rehearses."""
+
+    programs: set[str]
+    policy: LocalPolicy
+    has_own_policy: bool
+    rules_only: bool
+
+    def is_live(self, address: str, asked: str) -> bool: ...
+
+    def terms_of(self, agent: str, asked: str) -> Terms: ...
 
 
 class RehearsalPlayer(Player):
     takes_messages = True
     turn: CellTurn
 
-    def __init__(self, confinement: Confinement, recorded: RecordedTurn) -> None:
+    def __init__(self, version: Version, recorded: RecordedTurn) -> None:
         self.course = Course()
         self.is_older = not recorded.transcript.attempts[0].has_frameworks
         self.cut_off: AIPError | None = None  # Says nothing of the version, though its code may catch it.
-        self._confinement, self._recorded = confinement, recorded
+        self._version, self._recorded = version, recorded
         self._used: set[Step] = set()
         self._schemas: dict[tuple[str, str], Any] = {}  # Of the tools of servers, whose defaults rules read.
 
@@ -61,7 +73,7 @@ class RehearsalPlayer(Player):
         step = next((one for one in self._recorded.steps if one.begun.name == asked.name), None)
         recorded = codec.decode(step.ended.result or b"\x80") if step and step.ended else {}
         for reference in lists:
-            if ".".join(reference.split(".")[:2]) in self._confinement.programs:
+            if ".".join(reference.split(".")[:2]) in self._version.programs:
                 if reference not in recorded:
                     self.cut_off = NotReplayed(
                         f"the tools of {reference} are not on record, and only {FLAG} starts its program"
@@ -97,14 +109,14 @@ class RehearsalPlayer(Player):
     def _answer(self, asked: Asked, check: Callable[[], None]) -> bytes | None:
         """None for a step that is to be made."""
         check()
-        confinement, recorded = self._confinement, self._recorded
+        version, recorded = self._version, self._recorded
         if asked.kind == "step":
             return self._step(asked)
         if asked.kind != "model":
             return self._call(asked)
-        if confinement.has_own_policy and (refusal := self._refusal(asked, Terms())):
+        if version.has_own_policy and (refusal := self._refusal(asked, Terms())):
             raise refusal
-        if not confinement.rules_only:
+        if not version.rules_only:
             return None
         left = (
             one
@@ -129,7 +141,7 @@ class RehearsalPlayer(Player):
             asked.kind, agent_name(asked.target), asked.capability, codec.as_json(codec.decode(asked.payload))
         )
         terms, calls = (
-            asked.terms or self._confinement.terms_of(call.agent, call.capability),
+            asked.terms or self._version.terms_of(call.agent, call.capability),
             self._recorded.calls,
         )
         terms = replace(terms, schema=self._schemas.get((call.agent, call.capability), terms.schema))
@@ -144,7 +156,7 @@ class RehearsalPlayer(Player):
             then.name == "refused" or (error and error.code == ApprovalDenied.code)
         ):
             found = None  # It was never made.
-        is_live = self._confinement.is_live(asked.target, asked.capability)
+        is_live = self._version.is_live(asked.target, asked.capability)
         is_approximate &= found is not None and not is_live
         self.course.calls.append(
             call._replace(
@@ -172,7 +184,7 @@ class RehearsalPlayer(Player):
 
     def _refusal(self, asked: Asked, terms: Terms) -> AIPError | None:
         """Judge a call by the version's rules and the capability's terms, without asking an approver."""
-        turn, policy, given = self.turn, self._confinement.policy, codec.decode(asked.payload)
+        turn, policy, given = self.turn, self._version.policy, codec.decode(asked.payload)
         kind = (
             Kind.TELL
             if asked.kind == "tell"

@@ -19,8 +19,8 @@ from ..runtime.guard.credential import CredentialInvalid
 from ..runtime.transcripts.index import agent_name
 from ..runtime.transcripts.step_log import Log
 from ..runtime.transcripts.transcript import Step, Transcript, decode_entry
+from ..stored_runs.transcript_view import result_of
 from .call_arguments import facts_in, words_in
-from .transcript_view import result_of
 
 # The steps of AIP's own agents. They run again, unlike those of authors.
 OWN_STEP = re.compile(

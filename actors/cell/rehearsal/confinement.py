@@ -1,9 +1,9 @@
-"""The cell of a rehearsal (`aip/deployment/rehearsal.py`). The whole process is confined, so no turn or task can shed that.
+"""Confines the cell of a rehearsal, and runs its turns. The whole process is confined, so no turn or task can shed that.
 
 models, knowledge, skills             live, under the policy in force
 other calls, tells, effects           refused by the guard, unless the player has answered them
 messages, timers, checkpoints, files  dropped
-the plan's code                       runs in a sandbox (`rehearsal_sandbox.py`), unless side effects are allowed
+the plan's code                       runs in a sandbox (`sandbox.py`), unless side effects are allowed
 the data folder                       a copy, which ends with the cell
 """
 
@@ -14,7 +14,6 @@ import shutil
 import sys
 import threading
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -40,8 +39,10 @@ from aip.ids import child_key, levels_below, project_of_pool, served_key, type_o
 from aip.model_profiles.serving import Served, served
 from aip.orchestration.budget import BudgetCheck
 from aip.orchestration.parse import agents, parse
+from aip.rehearsals.recorded_turn import Course, RecordedTurn
 from aip.runtime import codec
 from aip.runtime.delivery.mailbox import PASSED_ON
+from aip.runtime.delivery.placement import Placement
 from aip.runtime.durable.blocked_io import ATTEMPTS_MAX
 from aip.runtime.durable.playback import NotReplayed
 from aip.runtime.durable.recorder import ENDS_THE_ATTEMPT, MODEL_CAPABILITIES
@@ -49,6 +50,7 @@ from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.checks import Callee, Guard
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.credential import Claims, attributes_of, end_after
+from aip.runtime.hosting.cell import Cell
 from aip.runtime.new_message import NewMessage
 from aip.runtime.ports import Activated
 from aip.runtime.terms import Approval, Terms
@@ -60,6 +62,7 @@ from aip.runtime.transcripts.transcript import (
     REHEARSAL,
     Attempt,
     Outcome,
+    Steps,
     Work,
     decode_entry,
     encode_entry,
@@ -68,22 +71,20 @@ from aip.runtime.transcripts.transcript import (
 from aip.runtime.turns.actions import cell_turn
 from aip.runtime.turns.services import TurnServices
 from aip.runtime.turns.turn import CellTurn
-from aip.stored_runs.recorded_turn import Course, RecordedTurn
 from aip.stored_runs.transcripts import transcript_reader
 
-from ..clients.checkpoints import ShardCheckpoints
-from ..clients.resolver import RegistryResolver
-from ..guard.local_policy import LocalPolicy
-from ..guard.principal import OPEN, PrincipalCheck
-from ..records.pool import REHEARSER_TYPE
-from ..records.run_spec import address_of, read_spec
-from ..runs.people import RunPeople
-from ..sandboxed import sandboxed_entry
-from .rehearsal_player import RehearsalPlayer
-from .rehearsal_sandbox import Rehearsed, SharedSandbox
-
-if TYPE_CHECKING:
-    from .process import CellProcess
+from ...base.process import Process
+from ...clients.checkpoints import ShardCheckpoints
+from ...clients.ledger import LedgerClient
+from ...clients.resolver import RegistryResolver
+from ...guard.local_policy import LocalPolicy
+from ...guard.principal import OPEN, PrincipalCheck
+from ...records.pool import REHEARSER_TYPE, PoolSpec
+from ...records.run_spec import address_of, read_spec
+from ...runs.people import RunPeople
+from ...sandboxed import sandboxed_entry
+from .player import RehearsalPlayer
+from .sandbox import Rehearsed, SharedSandbox
 
 KEYS_TRIED_MAX = 1_000  # For an address in this cell.
 
@@ -93,9 +94,19 @@ class Confinement:
 
     name = "rehearsal"
 
-    def __init__(self, process: CellProcess, run: str, side: str) -> None:
-        self.process, self.run, self.side = process, run, side
-        home, cell, in_force, placement = process.site.home, process.cell, process.policy, process.placement
+    def __init__(
+        self,
+        process: Process,
+        pool: PoolSpec,
+        cell: Cell,
+        in_force: LocalPolicy,
+        placement: Placement,
+        ledger: LedgerClient,
+        steps: Steps,
+    ) -> None:
+        assert pool.rehearses
+        home, (run, side) = process.site.home, pool.rehearses
+        self.process, self.cell, self.steps, self.run, self.side = process, cell, steps, run, side
         rehearsal = read_spec(home, run).rehearsal
         assert rehearsal is not None
         version = self.version = rehearsal.versions[side]
@@ -111,7 +122,7 @@ class Confinement:
         self.programs: set[str] = set()  # The tool servers that are not started.
         if not rehearsal.allows_side_effects:
             self.programs = set(agents.programs_of(self.plan.agents.values()))
-            self._move_to_sandbox()
+            self._move_to_sandbox(pool)
         self.players: dict[str, RehearsalPlayer] = {}  # By the address of their agent.
         self.policy, self.has_own_policy = in_force, rehearsal.has_new_rules and side == "rehearsed"
         if self.has_own_policy:
@@ -126,25 +137,24 @@ class Confinement:
         for model in () if self.rules_only else agents.models_of(self.plan.agents.values()):
             self._live[version.types[model.name]] = MODEL_CAPABILITIES
         checks = self, PrincipalCheck(in_force.credentials, process.kill_check.credential), in_force.check
-        cell.guard = Guard(process.kill_check, (*checks, BudgetCheck(process.ledger.leases)), again=checks)
+        cell.guard = Guard(process.kill_check, (*checks, BudgetCheck(ledger.leases)), again=checks)
         resolver = _Resolver(process.peers, process.rng)
         resolver.addresses = {name: address_of(kind, run, name, 0) for name, kind in version.types.items()}
         resolver.served = served((name, one.config) for name, one in self.plan.agents.items())
         services = _Services(
-            process.feed, resolver, process.ledger, None, in_force.credentials, in_force, cell.services.holds
+            process.feed, resolver, ledger, None, in_force.credentials, in_force, cell.services.holds
         )
         cell.services, services.players = services, self.players
         cell.checkpoints, cell.player_of = _Checkpoints(process.peers), self
 
-    def _move_to_sandbox(self) -> None:
-        process, pool = self.process, self.process.pool
+    def _move_to_sandbox(self, pool: PoolSpec) -> None:
         names = {kind: name for name, kind in self.version.types.items()}
-        kinds = [one for one in process.cell.host.types.values() if one.code_root and one.name in names]
+        kinds = [one for one in self.cell.host.types.values() if one.code_root and one.name in names]
 
         def data() -> Path | None:
             if not pool.data:
                 return None
-            return _copyable(process.site.home.data(project_of_pool(pool.pool), pool.data))
+            return _copyable(self.process.site.home.data(project_of_pool(pool.pool), pool.data))
 
         if kinds:
             sys.path.remove(kinds[0].code_root)
@@ -180,7 +190,7 @@ class Confinement:
     def __call__(self, envelope: Envelope) -> RehearsalPlayer:
         if (player := self.players.get(envelope.recipient)) is None:
             raise AgentLost("a rehearsed turn has moved to another cell")
-        player.turn = self.process.cell.host.turns[envelope.id]
+        player.turn = self.cell.host.turns[envelope.id]
         return player
 
     def terms_of(self, agent: str, asked: str) -> Terms:
@@ -296,7 +306,7 @@ class Rehearser(Agent):
             raise Denied("this run is not a rehearsal", hint="start one: aip rehearse FOLDER")
         if (log := await asyncio.to_thread(here.log, transcript)) is None:
             return
-        old, id, steps = log.work, work_id(here.run, here.side, transcript), here.process.steps
+        old, id, steps = log.work, work_id(here.run, here.side, transcript), here.steps
         labels = {name: old.labels[name] for name in ("message",) if name in old.labels}
         keep_s = int(here.plan.labels.get(lifetime.LABEL, lifetime.KEEP_S_MAX))
         labels[lifetime.LABEL] = str(max(1, min(keep_s, int(lifetime.shown_until_s(log) - clock()))))
@@ -343,7 +353,7 @@ class Rehearser(Agent):
 
 async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Course:
     """Raises what keeps the turn from being rehearsed."""
-    cell, work = here.process.cell, recorded.work
+    cell, work = here.cell, recorded.work
     order = here.process.kill_check.order_on(f"{here.plan.name}.{agent_name(work.agent)}")
     if order is not None and order.level > Level.THROTTLE:  # People's turns pass the service under this name.
         raise refusal(order)

@@ -24,12 +24,12 @@ from importlib import import_module
 from statistics import fmean
 from typing import Any
 
-from .errors import UsageError
-from .results.rehearsal_report import RehearsalChange, RehearsalReport
-from .results.rehearsals import RehearsalCase, RehearsalSide
-from .runtime.state.trial import chance
-from .stored_runs.call_arguments import facts_in
-from .stored_runs.turn_changes import HOW_OFTEN, MENDED, PAIRED, Difference, differences
+from ..errors import UsageError
+from ..results.rehearsal_report import RehearsalChange, RehearsalReport
+from ..results.rehearsals import RehearsalCase, RehearsalSide
+from ..runtime.state.trial import chance
+from .call_arguments import facts_in
+from .turn_changes import HOW_OFTEN, MENDED, PAIRED, Difference, differences
 
 KINDS = ("blocked", "actions", "approvals", "refusals", "failures", "unrecorded", "wording", "answers")
 GROWTHS = {"cost": "usd_micro", "tokens": "tokens"}

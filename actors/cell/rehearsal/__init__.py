@@ -1,0 +1,5 @@
+"""The cell of a rehearsal. `aip/rehearsals/__init__.py` maps the other parts."""
+
+from .confinement import Confinement, Rehearser
+
+__all__ = ["Confinement", "Rehearser"]  # Stored runs name `aip.actors.cell.rehearsal:Rehearser`.
