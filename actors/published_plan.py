@@ -36,6 +36,7 @@ from typing import Any, ClassVar
 import msgspec
 from pydantic import BaseModel, ConfigDict
 
+from aip import stores
 from aip.agent import Agent, Context
 from aip.errors import (
     AIPError,
@@ -87,7 +88,7 @@ class PublishedPlanConfig(BaseModel):
 
 def templates(home: Home) -> Home:
     """Where the specifications of published plans are."""
-    return Home(home.state / "published")
+    return Home(stores.PUBLISHED.at(home))
 
 
 class PublishedPlan(Agent):

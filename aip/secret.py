@@ -21,6 +21,7 @@ import stat
 from collections.abc import Callable
 from pathlib import Path
 
+from . import stores
 from .at_rest import check_successor, held, opened, sealed, sealing_of
 from .at_rest.sealing import OVERHEAD_BYTES
 from .errors import Denied, NotFound, UsageError
@@ -91,7 +92,7 @@ def in_env_files(name: str, home: Home | None = None) -> dict[str, str]:
 
 def file_of(name: str, home: Home | None = None) -> Path:
     """Raises `UsageError` if this disk takes the name for that of another secret."""
-    path = (home or Home.find()).root / "secrets" / check_name(name)
+    path = stores.SECRETS.at(home or Home.find()) / check_name(name)
     if other := other_spelling(path):
         raise UsageError(
             f"this disk cannot tell the secret {name} from the existing {other}",
@@ -182,7 +183,7 @@ def check_value(name: str, value: str) -> None:
 
 def names(home: Home | None = None) -> list[str]:
     """The names of the secrets in files. A keyring cannot list its secrets."""
-    folder = (home or Home.find()).root / "secrets"
+    folder = stores.SECRETS.at(home or Home.find())
     if not folder.is_dir():
         return []
     return sorted(entry.name for entry in folder.iterdir() if NAME.match(entry.name) and entry.is_file())

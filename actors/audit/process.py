@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from aip import stores
 from aip.errors import Corrupt
 from aip.governance.audit import Batch, archive, settings
 from aip.governance.audit.compressed import compress, is_compressed
@@ -69,7 +70,7 @@ class AuditLog(Process):
 
     async def opened(self) -> None:
         home = self.site.home
-        self._signer = signer_of(home.root / "keys" / "audit.key", "aip/audit", os.urandom)
+        self._signer = signer_of(stores.KEYS.at(home) / "audit.key", "aip/audit", os.urandom)
         self._writer = await asyncio.to_thread(LogWriter, home.audit, self._signer)
         self._reserve = Reserve(home)
         self._vault = Vault(PersonKeyFolder(home), os.urandom)

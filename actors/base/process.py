@@ -28,6 +28,7 @@ import msgspec
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from aip import stores
 from aip.errors import AIPError, NotFound, PlatformUnavailable, Refused
 from aip.governance.audit import Batch
 from aip.governance.audit.feed import AuditFeed
@@ -139,7 +140,7 @@ class Process:
             write_client_key(sockets, self._link_key)
             self.clock = clock_of(self.site)
             self.label_sync = LabelSync(
-                SessionLabels(self.site.home.state / "sessions"), self.site.node, self._ask_labels, sockets
+                SessionLabels(stores.LABELS.at(self.site.home)), self.site.node, self._ask_labels, sockets
             )
             self.peers = self.peers_as(lambda: PeerIdentity(self.name, self.generation))
             self.fence = Fence(self.site.fence, self.name)

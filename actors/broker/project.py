@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from operator import attrgetter
 from pathlib import Path
 
+from aip import stores
 from aip.errors import (
     AIPError,
     NotFound,
@@ -91,7 +92,7 @@ class ProjectMessages:
             has_ended=lambda run: has_ended(broker.site.home, run),
         )
         self.turns = LiveTurns(self.messages.chats, self.delivery)
-        self.files = PeopleFiles(broker.site.home.artifacts / "people" / path.name)
+        self.files = PeopleFiles(stores.ATTACHMENTS.at(broker.site.home) / path.name)
         self.messages.chats.on_remove = self.files.release
 
     def _look_at(self, queue: str) -> None:

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from aip import stores
 from aip.at_rest import write_file
 from aip.compute.bundle import make_readable
 from aip.consensus.client import GroupClient
@@ -36,7 +37,6 @@ from aip.system.private_file import append_private, sync_folder, write_private
 MAJORITY_WITHIN_S = 60.0
 SAY_EVERY_S = 2.0
 NAMED_MAX = 20
-TO_BRING = "to-bring.txt"
 SET_ASIDE = "set-aside"
 AUDIT_KEY = "keys/audit.key"
 NEVER_COMPLETE = "the replicas never had a complete copy of a data directory"
@@ -72,7 +72,7 @@ async def restore_home(
     await _write_files(home, files, group, index, say)
     for bundle in home.code.glob("*/"):
         make_readable(bundle)
-    with closing(SessionLabels(home.state / "sessions")) as labels:
+    with closing(SessionLabels(stores.LABELS.at(home))) as labels:
         labels.recount()
     await get_key()
     missing = _missing_keys(home, table)
@@ -83,9 +83,9 @@ async def restore_home(
     write_group(home, record)
     say(f"restored {len(files)} files")
     if missing:
-        write_private(home.root / TO_BRING, "".join(f"{path}\n" for path in missing), replace=True)
+        write_private(stores.TO_BRING.at(home), "".join(f"{path}\n" for path in missing), replace=True)
         say(f"keys and secrets are not replicated; bring these from your backup: {_named(missing)}")
-        say(f"the list is in {home.root / TO_BRING}; until then the platform signs with new keys")
+        say(f"the list is in {stores.TO_BRING.at(home)}; until then the platform signs with new keys")
 
 
 async def _read(group: GroupClient, claim: Claim | None = None) -> tuple[int, FileTable]:

@@ -43,6 +43,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import msgspec
 
+from aip import stores
 from aip.errors import AIPError, ApprovalNeeded, PlatformUnavailable, UsageError
 from aip.governance.policy import approval, rollout
 from aip.governance.policy.decision import Decision, PolicyError
@@ -162,7 +163,7 @@ class LocalPolicy:
         self._note = note
         self._isolation = isolation
         self._serving = PolicyWithOwnCalls()
-        self.labels = SeenLabels(SessionLabels(home.state / "sessions"), clock)
+        self.labels = SeenLabels(SessionLabels(stores.LABELS.at(home)), clock)
         self._stamp: tuple[int, int] | None = None
         self.credentials = credentials_of(home, epoch)  # `epoch`: the newest kill order's.
         # By credential, project, and whether the person speaks.
@@ -173,7 +174,7 @@ class LocalPolicy:
         self._approvals = approvals
         self.clock = clock
         self._rates = RateMeter()
-        self._descent = SpawnCounts(home.state / "kill" / "lineage")
+        self._descent = SpawnCounts(stores.KILL.at(home) / "lineage")
         # Rulings that allowed an effect without open obligations, by its facts.
         self._ruled: dict[tuple[Any, ...], Ruling] = {}
         self._elsewhere: Elsewhere | None = None

@@ -14,6 +14,7 @@ import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from aip import stores
 from aip.errors import PlatformUnavailable
 from aip.settings import DEFAULT_LIMITS, Home, Limits
 
@@ -49,7 +50,7 @@ class NodePaths:
     @property
     def fence(self) -> Path:
         """Outside of `platform`, since kill orders stay in force across restarts (semantics K4)."""
-        return self.home.state / "kill"
+        return stores.KILL.at(self.home)
 
     def on(self, ray_node: str) -> NodePaths:
         """The paths for a process on this Ray node."""

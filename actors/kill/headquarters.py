@@ -10,7 +10,7 @@ from typing import Any
 import h11
 import msgspec
 
-from aip import secret
+from aip import secret, stores
 from aip.errors import AIPError, Undelivered
 from aip.governance.effects.destination import Url, resolve
 from aip.governance.effects.http import WebClient, WebConfig
@@ -47,7 +47,7 @@ _answer = msgspec.json.Decoder(_Answer)
 
 class Headquarters:
     def __init__(self, home: Home, fence: Fence, note: Callable[[str, str, Mapping[str, Any]], None]) -> None:
-        self._folder = home.state / "kill"
+        self._folder = stores.KILL.at(home)
         self._fence = fence
         self._note = note
         self._settings = LiveSettings(home, NAME, SiteSettings(), note)

@@ -26,7 +26,7 @@ from typing import Literal
 
 import msgspec
 
-from aip import secret
+from aip import secret, stores
 from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.governance.audit.feed import RECORD_TIMEOUT_S
 from aip.governance.effects.proxy import NAME as PROXY
@@ -117,7 +117,7 @@ class KillSwitch(Process):
     watches_node_agent = True  # Also while the orchestrator is frozen with it.
 
     async def opened(self) -> None:
-        storage = DiskStorage(self.site.home.state / self.name, holder=f"{self.name}#{self.generation}")
+        storage = DiskStorage(stores.KILL.at(self.site.home), holder=f"{self.name}#{self.generation}")
         self._progress = Progress()
         self._journal = StateJournal(storage, self._progress, start_task=self.task)
         self._unwritten: list[tuple[int, bytes]] = []

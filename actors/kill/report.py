@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from aip import stores
 from aip.at_rest import read_file
 from aip.errors import AIPError, Corrupt, NotFound
 from aip.governance.audit.entry_fields import effects_in_doubt
@@ -40,7 +41,7 @@ from ..records.run_spec import plan_name, read_spec
 def standing(home: Home) -> KillStatus:
     """The data of `aip kill status`."""
     fence = operations.fence_of(home)
-    orders, nodes = fence.orders(), NodeReports(home.state / "kill").nodes()
+    orders, nodes = fence.orders(), NodeReports(stores.KILL.at(home)).nodes()
     return {
         "epoch": orders.epoch,
         "revision": fence.revision(),
@@ -68,7 +69,7 @@ def behind(home: Home, target: str, ended: Collection[str], issued_at: float = m
     """The report on a new order, without `ended` processes. An unreadable file is only named: the order is in force anyway."""
     # An emergency stop does not read years of log: running effects began in the last segments.
     segments = unarchived_segments(log_path(home.audit))
-    nodes = NodeReports(home.state / "kill").nodes()
+    nodes = NodeReports(stores.KILL.at(home)).nodes()
     unreachable = [name for name in _unreachable(home, nodes) if name not in ended]
     found: Reach = {"unreachable": unreachable, "in_doubt": [], "near": None}
     try:
@@ -141,13 +142,13 @@ def most_similar(target: str, known: Iterable[str]) -> list[str]:
 
 def _names(home: Home, at: float) -> Iterator[Collection[str] | None]:
     """All names that an order can have, in groups; None if there are too many runs to read."""
-    for known in deployed_types(home.state / "registry").values():
+    for known in deployed_types(stores.REGISTRY.at(home)).values():
         yield {
             *names_of(known.name),
             f"pool:{known.pool}",
             *(one for name in known.manifest["capabilities"] for one in capability_targets(known.name, name)),
         }
-    yield [f"node:{node.name}" for node in NodeReports(home.state / "kill").nodes()]
+    yield [f"node:{node.name}" for node in NodeReports(stores.KILL.at(home)).nodes()]
     yield [f"tenant:{project.name}" for project in ProjectStore(home).page().all()]
     runs = _recent_runs(home, at)
     for folder in runs[:RUNS_MAX]:

@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
+from aip import stores
 from aip.governance.notify.waiting import Waiting
 from aip.projects import DEFAULT
 from aip.runtime.failure_selection import Selection
@@ -71,7 +72,7 @@ class WaitingWork:
                 )
 
     async def _of_messages(self) -> AsyncIterator[Waiting]:
-        if not (self._home.state / "broker").exists():
+        if not stores.MESSAGES.at(self._home).exists():
             return
         while True:
             page = await self._broker.waits(NOBODY, WaitQuery(True, KINDS, after=self._after, limit=PAGE))

@@ -44,6 +44,7 @@ import uuid
 from dataclasses import replace
 from pathlib import Path
 
+from aip import stores
 from aip.errors import AIPError, PlatformUnavailable
 from aip.governance.kill.nodes import NodeReports
 from aip.settings import Home
@@ -212,7 +213,7 @@ def _sign_audit_log(home: Home) -> str:
     from aip.governance.audit.segments import is_log, log_path
     from aip.governance.audit.signed_note import signer_of
 
-    key = home.root / "keys" / "audit.key"
+    key = stores.KEYS.at(home) / "audit.key"
     if not is_log(log_path(home.audit)) or not key.exists():
         return ""
     try:
@@ -231,7 +232,7 @@ def _forget_key(home: Home) -> None:
 
 def _forget_processes(home: Home) -> None:
     """Forget the nodes and processes of an ended platform, which `aip kill` would call unreachable in the next one."""
-    NodeReports(home.state / "kill").clear()
+    NodeReports(stores.KILL.at(home)).clear()
     shutil.rmtree(home.platform / "health", ignore_errors=True)
 
 

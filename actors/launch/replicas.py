@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
+from aip import stores
 from aip.consensus.settings import (
     FOUND,
     RESTORE,
@@ -21,7 +22,7 @@ from aip.consensus.settings import (
     write_group,
 )
 from aip.errors import UsageError
-from aip.settings import GROUP_RECORD, Home
+from aip.settings import Home
 from aip.system import require_linux
 
 from ..ipc.paths import last_node_with, lasting_folders
@@ -65,7 +66,7 @@ def formation_of(home: Home, options: LaunchOptions) -> Formation:
         return Formation(replicas, folder, RESTORE)
     if replicas == 1 or (known is not None and not known.unfinished):
         return Formation(replicas, folder)
-    is_lost = options.restore_if_lost and known is None and not (home.state / "orchestrator").exists()
+    is_lost = options.restore_if_lost and known is None and not stores.ORCHESTRATOR.at(home).exists()
     return Formation(replicas, folder, RESTORE_IF_LOST if is_lost else FOUND)
 
 
@@ -110,7 +111,7 @@ def form(home: Home, platform: PlatformRecord, formation: Formation, on_progress
         arguments = [formation.mode, formation.replicas, formation.folder]
         step.run(home, platform, "aip.actors.launch.formation", arguments, on_progress)
     elif known is not None and formation.replicas == 1:
-        (home.root / GROUP_RECORD).unlink()
+        stores.GROUP.at(home).unlink()
         where = lasting_folders(str(home.root), formation.folder)
         on_progress(f"this data directory has no replicas any more: remove {where}/*/replica-* on every node")
     elif known is not None:

@@ -30,6 +30,7 @@ from typing import Any
 
 import msgspec
 
+from aip import stores
 from aip.at_rest.lines import LineWriter
 from aip.compute.bundle import make_readable
 from aip.errors import AIPError, NotFound, UsageError
@@ -128,7 +129,7 @@ class NodeSyncServer:
 
 
 def lineage_of(home: Home) -> Path:
-    return home.state / "kill" / "lineage"
+    return stores.KILL.at(home) / "lineage"
 
 
 def _files(folder: Path) -> list[Path]:
@@ -197,7 +198,7 @@ class NodeSyncClient:
         self._on_spawns = on_spawns  # Called with spawns of other nodes, which may extend orders.
         self._note = note
         self._policy = ""
-        self._sent = _SentSizes(home.state / "carried")
+        self._sent = _SentSizes(stores.CARRIED.at(home))
         self._fetching: dict[str, asyncio.Future[None]] = {}
         self._lock = asyncio.Lock()
 

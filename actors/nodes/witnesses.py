@@ -19,6 +19,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
+from aip import stores
 from aip.errors import AIPError
 from aip.governance.audit.merkle_tree import Tree, consistency_proof
 from aip.governance.audit.signed_note import COSIGNATURE, Verifier, signer_of
@@ -39,8 +40,8 @@ PAUSE_S = 1.0  # Witnesses cosign the latest checkpoint, not every one.
 
 class NodeWitness:
     def __init__(self, home: Home, name: str) -> None:
-        self._memory = WitnessFolder(home.state / f"witness-{name}")
-        key = home.root / "keys" / f"witness-{name}.key"
+        self._memory = WitnessFolder(stores.WITNESSES.at(home, name))
+        key = stores.KEYS.at(home) / f"witness-{name}.key"
         self._witness = Witness(signer_of(key, "aip/witness", os.urandom, COSIGNATURE), self._memory)
         self._one_at_a_time = asyncio.Lock()
 
@@ -58,7 +59,7 @@ class NodeWitness:
 
 def witnesses_of(home: Home, clock: Callable[[], float]) -> Callable[[], list[str]]:
     """The reachable node agents, always with that of the control node."""
-    reports = NodeReports(home.state / "kill", clock)
+    reports = NodeReports(stores.KILL.at(home), clock)
     return lambda: [
         CONTROL,
         *(node.name for node in reports.nodes() if node.reachable and node.name != CONTROL),

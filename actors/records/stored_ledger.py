@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from aip import stores
 from aip.errors import Corrupt
 from aip.ids import project_account
 from aip.orchestration.platform_ledger import (
@@ -32,11 +33,11 @@ from aip.runtime.journal.state_journal import StateJournal, replay
 from aip.runtime.spending import DAY_S
 from aip.settings import Home
 
-FORMER = ("proxy", "called")
+FORMER = stores.FORMER_PROXY, stores.FORMER_CALLS
 
 
 def ledger_folder(home: Home) -> Path:
-    return home.state / "ledger"
+    return stores.LEDGER.at(home)
 
 
 def stored_ledger(home: Home) -> PlatformLedger:
@@ -58,8 +59,8 @@ def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
             )  # A snapshot stands for a record.
             journal.journal.compact(ledger.snapshot())
         else:  # Not at once: readers may have begun, and replicas need the snapshot first.
-            for name in FORMER:
-                shutil.rmtree(home.state / name, ignore_errors=True)
+            for store in FORMER:
+                shutil.rmtree(store.at(home), ignore_errors=True)
     except BaseException:
         storage.close()
         raise
@@ -78,7 +79,7 @@ def _take_former(home: Home, ledger: PlatformLedger) -> None:
     from aip.runtime.transcripts import step_log
 
     decode, now = msgspec.msgpack.decode, time.time()
-    proxy, called = (open_copy(home.state / name) for name in FORMER)
+    proxy, called = (open_copy(one.at(home)) for one in FORMER)
     changes = decode(found.state) if (found := proxy.newest_snapshot()) else []
     changes += [decode(record.payload) for record in proxy.replay()]
     for change in msgspec.convert(changes, list[Hold | Settle | Forget]):
@@ -91,5 +92,5 @@ def _take_former(home: Home, ledger: PlatformLedger) -> None:
         ledger.change(Hold("", Account("", payer=project_account(project)), {}), day * DAY_S)
         ledger.change(Settle("", {USD: spent}), now)
     with suppress(Corrupt):  # The shard reports that. Budgets do not rest on the report.
-        replay(open_copy(home.state / "steps", step_log.FORM), steps := step_log.StepTable())
+        replay(open_copy(stores.STEPS.at(home), step_log.FORM), steps := step_log.StepTable())
         ledger.spending = steps.spending

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from aip import stores
 from aip.identity import outside_agents
 from aip.identity.outside_agents import FORM, HEARTBEAT_S, OutsideAgent, OutsideAgents
 from aip.ids import ANY, project_of
@@ -23,7 +24,6 @@ from ..records.deployed_types import TypeRecord, current_types
 if TYPE_CHECKING:
     from aip.identity.agent_search import AgentSearch, Entry
 
-FOLDER = "outside"
 SNAPSHOT_RECORDS = 1_000  # Each has a whole card, of 64 KiB at most.
 
 
@@ -41,7 +41,7 @@ class AgentDirectory:
     ) -> None:
         """`types` are those that are deployed, `rated` the records of agents of which runs have said something. `note` makes an
         audit entry."""
-        self._folder = home.state / FOLDER
+        self._folder = stores.OUTSIDE.at(home)
         self._holder = holder
         self._start_task = start_task
         self._types = types

@@ -25,6 +25,7 @@ from typing import Any
 
 import msgspec
 
+from aip import stores
 from aip.errors import NotFound
 from aip.identity.reputation import Beta, Bounds, Evidence, summary
 from aip.ids import ANY, base_type, pool_of, project_of, record_name, type_of
@@ -67,7 +68,7 @@ class Registry(Process):
     async def opened(self) -> None:
         self._leases: dict[str, _Lease] = {}
         holder = f"{self.name}#{self.generation}"
-        storage = DiskStorage(self.site.home.state / self.name, holder)
+        storage = DiskStorage(stores.REGISTRY.at(self.site.home), holder)
         deployed = DeployedTypes()
         self._journal = StateJournal(storage, deployed, form=FORM, start_task=self.task)
         self._types = deployed.by_name

@@ -16,6 +16,7 @@ from zlib import crc32
 
 import msgspec
 
+from aip import stores
 from aip.identity.reputation import FORM, REPORTED, Beta, Bounds, Evidence, Reputations, weakest
 from aip.ids import project_of
 from aip.runtime.journal.disk import DiskStorage
@@ -24,7 +25,6 @@ from aip.settings import Home
 
 from ..clients.registry import CHANGE_EVERY_S
 
-FOLDER = "reputation"
 FADE_EVERY_S = 3_600.0  # Without new evidence only time changes a reputation, and slowly.
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
@@ -44,7 +44,7 @@ class ReputationRecords:
         self._types = types
         self._clock = clock
         self._journal = StateJournal(
-            DiskStorage(home.state / FOLDER, holder), self.known, form=FORM, start_task=start_task
+            DiskStorage(stores.REPUTATION.at(home), holder), self.known, form=FORM, start_task=start_task
         )
         self._bounds = Bounds()
         self._changed: set[str] = set()  # Agents whose reputation the bounds do not have yet.

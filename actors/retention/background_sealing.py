@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from aip import stores
 from aip.at_rest import record_path
 from aip.at_rest.conversion import lying_open, seal_rest
 from aip.runtime.journal.disk import convert_journals, open_journals
 from aip.settings import Home
 from aip.system.private_file import write_private
-
-NOTE = "all-sealed"
 
 
 def seal_earlier_files(home: Home) -> int:
@@ -24,7 +23,7 @@ def seal_earlier_files(home: Home) -> int:
         status = record_path(home).stat()
     except FileNotFoundError:
         return 0
-    note, record = home.state / NOTE, f"{status.st_ino} {status.st_ctime_ns}\n".encode()
+    note, record = stores.ALL_SEALED.at(home), f"{status.st_ino} {status.st_ctime_ns}\n".encode()
     if note.is_file() and note.read_bytes() == record:
         return 0
     count = seal_rest(home) + convert_journals(home)

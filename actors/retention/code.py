@@ -24,6 +24,7 @@ from pathlib import Path
 
 import msgspec
 
+from aip import stores
 from aip.at_rest import held
 from aip.governance.kill.fence import Lineage
 from aip.ids import base_type, is_standing, is_well_known, pool_of, project_of, type_of
@@ -36,7 +37,7 @@ from .catalog import CatalogKeeper, bundles_of, code_of_run, size_of
 from .removal import Root, used_by_messages
 
 GRACE_S = 600.0  # From the packing of a bundle to the run, the schedule or the pool that names it.
-TEMPLATES = ("schedules", "published")  # Folders of `state` with specifications of runs.
+TEMPLATES = stores.SCHEDULES, stores.PUBLISHED  # They have specifications of runs.
 ASIDE = ".gone-"
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -117,7 +118,7 @@ class CodeRemover:
         """The types and bundles of templates and open runs. Raises `Corrupt`: such a run may need any code."""
         home = self._root.home
         found: set[str] = set()
-        for templates in (Home(home.state / name) for name in TEMPLATES):
+        for templates in (Home(one.at(home)) for one in TEMPLATES):
             for template in os.listdir(templates.runs) if templates.runs.is_dir() else ():
                 found.update(code_of_run(templates, template))
         opened = set(self._keeper.catalog.open_runs())
@@ -158,7 +159,7 @@ class CodeRemover:
 
 
 def _lineage(home: Home) -> Path:
-    return home.state / "kill" / "lineage"
+    return stores.KILL.at(home) / "lineage"
 
 
 def _is_older(path: Path, before_s: float) -> bool:

@@ -24,12 +24,12 @@ from typing import Any
 
 import msgspec
 
+from aip import stores
 from aip.errors import UsageError
 from aip.ids import KEY
 from aip.orchestration.artifact import ArtifactStore
 from aip.settings import Home
 from aip.stored_runs import SPEC_FILE, VIEW_FILE, has_begun, stored_run, unknown_run
-from aip.stored_runs.index import INDEX_FILE
 from aip.system.private_file import sync_folder
 
 from ..clients.audit import AuditClient
@@ -68,7 +68,7 @@ class Root:
 
     @property
     def has_broker(self) -> bool:
-        return (self.home.state / BrokerClient.process).exists()
+        return stores.MESSAGES.at(self.home).exists()
 
 
 class InUse(msgspec.Struct, frozen=True):
@@ -250,8 +250,8 @@ class Remover:
         for run in runs:
             _empty(home, run)  # First: the catalog needs room.
             for lineage in (f"run-{run}", f"run-{run}.old"):
-                (home.state / "kill" / "lineage" / lineage).unlink(missing_ok=True)
-        (home.state / INDEX_FILE).unlink(missing_ok=True)  # It has their errors and people.
+                (stores.KILL.at(home) / "lineage" / lineage).unlink(missing_ok=True)
+        stores.RUN_INDEX.at(home).unlink(missing_ok=True)  # It has their errors and people.
         with catalog.changing_folder():
             for run in runs:
                 catalog.release(store.held_by(run) | store.dropped_by(run))

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import closing, suppress
 from typing import Any
 
+from aip import stores
 from aip.errors import AIPError
 from aip.governance.session_labels import SessionLabels
 from aip.ids import RUN
@@ -98,7 +99,7 @@ class Sweeper:
             run = session.partition("/")[0]
             return bool(RUN.match(run)) and not (home.runs / run).exists()
 
-        with closing(SessionLabels(home.state / "sessions")) as labels:
+        with closing(SessionLabels(stores.LABELS.at(home))) as labels:
             if is_asked or labels.has_doubled():
                 labels.forget(is_over)
 

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
+from aip import stores
 from aip.errors import AIPError, PlatformUnavailable
 from aip.runtime.journal.disk_space import Reserve
 from aip.runtime.ports import CellLost, NotSent
@@ -191,6 +192,6 @@ class Retention:
 
 def give_defaults_if_new(home: Home, declarations: Declarations) -> None:
     """A home is new if no orchestrator has run in it, or in the one that it was restored from, and it has no runs or messages."""
-    has_messages = (home.state / BrokerClient.process).exists()
+    has_messages = stores.MESSAGES.at(home).exists()
     if not (declarations.term or has_messages or (home.runs.is_dir() and os.listdir(home.runs))):
         write_defaults(home)

@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import ray
 
+from aip import stores
 from aip.errors import AIPError
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.site import headquarters_status
@@ -142,7 +143,7 @@ class Orchestrator(Process):
     async def opened(self) -> None:
         home, note = self.site.home, self.feed.note
         self._declarations = declarations = Declarations()
-        storage = DiskStorage(home.state / self.name, holder=f"{self.name} pid {os.getpid()}")
+        storage = DiskStorage(stores.ORCHESTRATOR.at(home), holder=f"{self.name} pid {os.getpid()}")
         self._journal = StateJournal(storage, declarations, form=FORM, start_task=self.task)
         self._pools: dict[str, Pool] = {}
         pool_supervisors: dict[str, Branch] = {}
@@ -169,7 +170,7 @@ class Orchestrator(Process):
         self.feed.set_producer(f"{self.name}#{self.generation}")
         self._write(Kind.TERM, self.generation.to_bytes(8, "big"))
         if not declarations.knows_plain_results:
-            old = plain_pools(home, declarations.pools.values(), home.state / ShardClient.process)
+            old = plain_pools(home, declarations.pools.values(), stores.CHECKPOINTS.at(home))
             self._write(Kind.PLAIN_RESULTS, _encode(old))
         await self._journal.synced()  # Not a majority: this process starts the members.
         self.started_at = time.time()

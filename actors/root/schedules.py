@@ -27,6 +27,7 @@ from typing import Any
 
 import msgspec
 
+from aip import stores
 from aip.at_rest import read_file
 from aip.errors import AIPError, Corrupt, NotFound, UsageError, UserError
 from aip.orchestration import schedules as core
@@ -67,7 +68,7 @@ class Schedules:
     ) -> None:
         """`write` journals a record and applies it to `entries`; `durable` returns when all records survive a power cut."""
         self._home = home
-        self._templates = Home(home.state / "schedules")
+        self._templates = Home(stores.SCHEDULES.at(home))
         self._entries = entries
         self._write = write
         self._durable = durable

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from aip import stores
 from aip.errors import AIPError
 from aip.settings import Home
 
@@ -27,7 +28,7 @@ class CleanUpFailed(AIPError):
 
 async def has_open_messages(peers: Peers, home: Home, spec: RunSpec) -> bool:
     """Whether the service has to wait for clean-ups. A broker that does not answer may have some."""
-    if not (home.state / "broker" / (spec.project or "default")).is_dir():
+    if not (stores.MESSAGES.at(home) / (spec.project or "default")).is_dir():
         return False
     try:
         async with asyncio.timeout(ASK_S):

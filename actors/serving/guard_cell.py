@@ -32,6 +32,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from aip import stores
 from aip.agent import Agent, Context
 from aip.errors import AIPError, ApprovalNeeded, PlatformUnavailable, Refused
 from aip.governance.audit import Batch
@@ -230,7 +231,7 @@ class GuardCell:
                 await call.ended.wait()
 
     async def _open_cell(self, limits: Limits) -> None:
-        fence = Fence(self._home.state / "kill", self.name)
+        fence = Fence(stores.KILL.at(self._home), self.name)
         self._kill_check = KillCheck.at(fence, (f"node:{CONTROL}",))
         # This cell reaches its own agents only. As their servers have processes of their own, they are pinned like such agents.
         pool = self._kinds[0]

@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from aip import stores
 from aip.errors import NotFound
 from aip.governance.kill import Fence
 from aip.governance.kill.check import refusal
@@ -52,7 +53,6 @@ from ..ipc.platform_keys import agents_seed
 from ..keys.issuing import is_spread, issuing_key
 from ..records.deployed_types import TypeRecord, deployed_types
 from ..records.name_resolution import resolve, unknown
-from ..registry.reputation_records import FOLDER as REPUTATIONS
 
 LIST_S = 3_600.0  # A verifier may believe an old list so long at most.
 VERSION_S = 300.0  # A status list that nodes sign is valid for this much less, at most.
@@ -94,8 +94,8 @@ class Issuer:
         self._url = url
         self._clock = clock
         self._rng = rng or random.SystemRandom()
-        self._folder = home.state / "credentials"
-        self._fence = Fence(home.state / "kill")
+        self._folder = stores.CREDENTIALS.at(home)
+        self._fence = Fence(stores.KILL.at(home))
         self._whole_key: SigningKey | None = None
         self._revoked: tuple[object, frozenset[int]] = (None, frozenset())
 
@@ -144,7 +144,7 @@ class Issuer:
 
     def _agent(self, address: str) -> tuple[str, TypeRecord]:
         """The whole address of an agent, and its deployed type."""
-        types = deployed_types(self._home.state / "registry")
+        types = deployed_types(stores.REGISTRY.at(self._home))
         full = resolve(check_address(address), [{"type": name} for name in types])
         kind = full.partition("/")[0]
         if kind not in types:
@@ -203,7 +203,7 @@ class Issuer:
     def _reputation(self, address: str, now: float) -> Json:
         """An agent's reputation with somebody who has no runs here. Raises `NotFound`."""
         records = Reputations()
-        replay(open_copy(self._home.state / REPUTATIONS, REPUTATION_FORM), records)
+        replay(open_copy(stores.REPUTATION.at(self._home), REPUTATION_FORM), records)
         marks = records.marks(record_name(address), now)
         if not marks:
             raise NotFound(

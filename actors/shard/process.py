@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from aip import stores
 from aip.errors import AIPError, to_record
 from aip.ids import is_guarded, project_of
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
@@ -56,7 +57,7 @@ class CheckpointShard(Process):
     role = "checkpoint"
 
     async def opened(self) -> None:
-        folder = self.site.home.state / self.name
+        folder = stores.CHECKPOINTS.at(self.site.home)
         storage_holder = f"{self.name}#{self.generation}"
         storage = DiskStorage(folder, holder=storage_holder)
         state = ShardState()
@@ -329,7 +330,7 @@ class CheckpointShard(Process):
         return membership
 
     async def _open_messages(self) -> set[str]:
-        if not (self.site.home.state / BrokerClient.process).exists():
+        if not stores.MESSAGES.at(self.site.home).exists():
             return set()
         return await BrokerClient(self.peers).as_started().open_messages()
 

@@ -23,6 +23,7 @@ from typing import Any
 
 import msgspec
 
+from aip import stores
 from aip.errors import AIPError, Corrupt, NotFound, to_record
 from aip.orchestration.run_lifecycle import ENDED
 from aip.runtime.batcher import MESSAGE_BYTES_MAX
@@ -96,7 +97,7 @@ class StepStore:
         self.files = TranscriptFiles(home.state)
         self.table = StepTable()
         self._home = home
-        self._folder = home.state / "steps"
+        self._folder = stores.STEPS.at(home)
         self._holder = holder
         self._clock = clock
         self._check = check

@@ -30,12 +30,13 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
+from .. import stores
 from ..errors import Corrupt, Denied, Unavailable
 from ..settings import Home
 from ..system.private_file import write_private
 from .sealing import Cipher, HomeKeyNeeded, Seal, is_sealed
 
-RECORD = "keys/at_rest.json"
+RECORD = f"{stores.KEYS.path}/at_rest.json"
 NODES = "the key of the nodes"  # The name for `key: nodes`, which no secret can have.
 KEYS_MAX = 4  # Keys that a process remembers: a home has one.
 

@@ -31,7 +31,7 @@ from ..system.private_file import (
 )
 from . import NODES, Sealing, another_key, held, place_of, record_path, seal_of, seal_under, sealing_of
 from .lines import bound_to, has_sealed, line_opener, sealed_lines
-from .places import REST, SECRETS, STAMP_KEY, Patterns
+from .places import REST, SEALED, SECRETS, STAMP_KEY, Patterns
 from .sealing import OVERHEAD_BYTES, Seal, is_sealed
 from .settings import key_name
 
@@ -96,7 +96,7 @@ def open_files(home: Home, open_journals: Callable[[Home], int]) -> int:
         return 0
     seal = seal_of(home, sealing)
     _write_record(home, replace(sealing, seals_new=False))
-    count = _convert(home, SECRETS | REST, seal, to_sealed=False) + open_journals(home)
+    count = _convert(home, SEALED, seal, to_sealed=False) + open_journals(home)
     record_path(home).unlink()
     sync_folder(record_path(home).parent)
     return count
@@ -105,7 +105,7 @@ def open_files(home: Home, open_journals: Callable[[Home], int]) -> int:
 def lying_open(home: Home) -> list[str]:
     """Files that are not sealed although the home is, such as a secret that was copied there by hand."""
     found = []
-    for folder, names in _folders(home, SECRETS | REST):
+    for folder, names in _folders(home, SEALED):
         for path in _files(folder, names):
             with path.open("rb") as file:
                 if not _is_converted(path, file.read(1), to_sealed=True):

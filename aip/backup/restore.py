@@ -22,10 +22,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO
 
-from aip.actors.consensus.restore import AUDIT_KEY, TO_BRING, audit_signer
+from aip.actors.consensus.restore import AUDIT_KEY, audit_signer
 from aip.actors.records.platform import RESTORING, locked
 from aip.actors.records.running import find
 
+from .. import stores
 from ..at_rest.sealing import HomeKeyNeeded
 from ..compute.bundle import make_readable
 from ..consensus.settings import folder_of
@@ -211,21 +212,21 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
     with suppress(AIPError):  # The start reports invalid settings.
         if folder := folder_of(home) or folder_of(staged):
             warnings.append(f"if the original still runs, change `consensus.folder`: its nodes use {folder}")
-    if (staged.state / "sessions").is_dir():
-        with closing(SessionLabels(staged.state / "sessions")) as labels:
+    if stores.LABELS.at(staged).is_dir():
+        with closing(SessionLabels(stores.LABELS.at(staged))) as labels:
             labels.recount()
     if (home.root / AUDIT_KEY).exists():
         (staged.root / AUDIT_KEY).parent.mkdir(mode=0o700, exist_ok=True)
         write_private(staged.root / AUDIT_KEY, (home.root / AUDIT_KEY).read_bytes(), replace=True)
     missing = tuple(path for path in report.keys_left_out if not os.path.lexists(home.root / path))
     if missing:
-        write_private(staged.root / TO_BRING, b"".join(os.fsencode(path) + b"\n" for path in missing))
+        write_private(stores.TO_BRING.at(staged), b"".join(os.fsencode(path) + b"\n" for path in missing))
         warnings.append(
-            f"bring the keys and secrets that {home.root / TO_BRING} lists before the first start"
+            f"bring the keys and secrets that {stores.TO_BRING.at(home)} lists before the first start"
         )
     taken_at_s = found.contents.taken_at_s
     times = {"taken_at_s": taken_at_s, "restored_at_s": max(taken_at_s, time.time())}
-    if (staged.state / "orchestrator").is_dir():  # Else it has no work.
+    if stores.ORCHESTRATOR.at(staged).is_dir():  # Else it has no work.
         write_private(record_path(staged), json.dumps(times).encode(), replace=True)
     problems = audit_problems(staged)
     if not problems and is_log(log_path(staged.audit)):

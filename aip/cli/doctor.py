@@ -57,6 +57,8 @@ from aip.settings import Home
 from aip.settings.file import SettingsInvalid, check, section
 from aip.system import SHARED_MEMORY, all_processes, is_linux, open_files_max, process_errors
 
+from .. import stores
+
 PYTHONS = ((3, 11), (3, 13))  # First and last, as in pyproject.toml.
 RAY_VERSION = "2.61"  # Pinned: ray_head.py knows this Ray's session folder and start hook.
 RAY_IMPORT_WARN_S = 1.2  # Every actor imports Ray once, which takes about 0.4 s on a machine of 2020.
@@ -535,8 +537,8 @@ def gather(home: Home) -> Facts:
         at_rest_problem=at_rest_problem,
         now_s=time.time(),
         installed_at_s=Path(launcher.__file__).stat().st_mtime,
-        headquarters=headquarters_status(home.state / "kill", time.time()),
-        clocks_off=NodeReports(home.state / "kill").clocks_off(),
+        headquarters=headquarters_status(stores.KILL.at(home), time.time()),
+        clocks_off=NodeReports(stores.KILL.at(home)).clocks_off(),
         home_file_system=file_system_of(home.root),
         parts=growth.measure(home, time.time()),
         is_linux=is_linux(),

@@ -40,6 +40,7 @@ from aip.actors.ipc.request import TIMEOUT_S
 from aip.actors.records.platform import PlatformRecord, check_client_version
 from aip.actors.records.running import find, sockets_of
 
+from .. import stores
 from ..errors import AIPError, PlatformUnavailable
 from ..ids import is_channel
 from ..runtime.failure_selection import Selection
@@ -496,7 +497,7 @@ class Platform(PlatformAPI):
         return approvals.all_pages(read, limit)
 
     def _waits(self, reader: Reader, query: WaitQuery) -> WaitPage:
-        if not (self.home.state / "broker").exists():
+        if not stores.MESSAGES.at(self.home).exists():
             return {"rows": [], "total": 0, "next": ""}
         return self.get(self.broker.waits(reader, query))
 
@@ -637,7 +638,7 @@ class Platform(PlatformAPI):
         return self._failures(Selection(cause, agent, since_s, until_s))
 
     def _failures(self, chosen: Selection, project: str | None = None) -> list[FailureRow]:
-        if not (self.home.state / "broker").exists():
+        if not stores.MESSAGES.at(self.home).exists():
             return []
         return self.get(self.broker.failures(chosen, project))
 
@@ -663,7 +664,7 @@ class Platform(PlatformAPI):
         self, by: str = "", role: str = "", project: str | None = None
     ) -> list[WaitingMessage]:
         """The approvals and questions for which messages and calls wait, the oldest first. `mine`: this person is asked."""
-        if not (self.home.state / "broker").exists():
+        if not stores.MESSAGES.at(self.home).exists():
             return []
         return self.get(self.broker.waiting(by or whoami(), role, project))
 

@@ -26,6 +26,7 @@ from aip.actors.launch.detached import start_detached
 from aip.actors.records.deployed_types import TypeRecord, current_types, deployed_types
 from aip.actors.records.platform import PlatformRecord, check_client_version
 
+from .. import stores
 from ..compute.inspection import find_entries
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..ids import base_type, check_address
@@ -142,7 +143,7 @@ class LocalAgents:
         return current_types(types, names=self._names)
 
     def _stored(self) -> list[TypeRecord]:
-        return list(deployed_types(self._home.state / "registry").values())
+        return list(deployed_types(stores.REGISTRY.at(self._home)).values())
 
     # The platform ---------------------------------------------------------------------------------------------------
 

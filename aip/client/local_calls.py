@@ -15,6 +15,7 @@ from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import sockets_of
 
+from .. import stores
 from ..errors import AIPError
 from ..governance.kill import Fence
 from ..ids import is_channel, project_of
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 async def join_cell(home: Home, record: PlatformRecord, prefix: str = "client") -> ClientCell:
     """A new cell for this process, which has joined the platform."""
     name = f"{prefix}-{os.getpid()}-{random.getrandbits(24):06x}"
-    fence = Fence(home.state / "kill")
+    fence = Fence(stores.KILL.at(home))
     cell = ClientCell(sockets_of(record), name, fence, record.in_force, credentials_of(home))
     await cell.join()
     return cell

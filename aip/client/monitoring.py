@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from .. import stores
 from ..errors import NotFound, PlatformUnavailable
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ class Monitor:
         status = self._get(self._orchestrator.status())
         return {
             **status,
-            "nodes": node_states(NodeReports(home.state / "kill").nodes(), status["nodes"]),
+            "nodes": node_states(NodeReports(stores.KILL.at(home)).nodes(), status["nodes"]),
             "address": record.address,
             "is_guest": record.is_guest,
             "dashboard_url": record.dashboard_url,

@@ -1,9 +1,12 @@
-"""The files of a home that are replicated, by their paths within it. A new top-level folder is not, until it is listed here."""
+"""How the files of a home are replicated, by their paths within it and the declarations of `aip/stores`."""
 
 from __future__ import annotations
 
 import re
 from enum import Enum
+
+from ..stores.lookup import copy_of
+from ..stores.store import Copy
 
 
 class Treatment(Enum):
@@ -14,33 +17,19 @@ class Treatment(Enum):
     LOG = "log"  # Is appended to, and its writer calls `flush` where something rests on it.
 
 
-# The first match holds. Paths of folders end with a slash.
-_RULES = (
-    (r".*/__pycache__/.*", Treatment.LOCAL),
-    (r"code/[0-9a-f]{64}/.*", Treatment.WHOLE),  # Users name these files.
-    (r"(.*/)?\.[^/]*\.part|.*/(lock|[^/]*\.(lock|tmp|damaged))|(code|policy|releases)/\..*", Treatment.LOCAL),
-    (r"artifacts/(people/[^/]+/[^/]+/)?temp/.*|audit/audit\.index.*|platform/[^/]+/.*", Treatment.LOCAL),
-    (r"(state|keys)/witness-.*", Treatment.LOCAL),  # A witness belongs to its node.
-    (r"state/sessions/labels(\.index.*)?", Treatment.LOCAL),
-    (r"state/(consensus\.json|kill/(fence|nodes/.*|[^/]*\.commits))", Treatment.LOCAL),
-    (r"keys/(at_rest|issuer|home|recovery)\.json|operators/[^/]*\.pub|[^/]*\.yaml", Treatment.WHOLE),
-    (r"(keys|secrets|operators)/.*|platform/|(platform|policy|releases)/.*\.(key|pem)", Treatment.PRIVATE),
-    (r"(state|runs|memory)/.*/segment-\d+\.log|runs/[^/]+/log\.jsonl", Treatment.LOG),
-    (r"audit/audit\.(jsonl|tree/.+|messages/.+)", Treatment.LOG),
-    (r"state/transcripts/due/.*\.index", Treatment.GROWS),
-    (
-        r"state/(.*\.jsonl|runs\.index|kill/lineage/.+)|artifacts/(people/[^/]+/[^/]+/)?refs/.+",
-        Treatment.GROWS,
-    ),
-    (r"(state|runs|memory|artifacts|code|policy|audit|releases)/.*", Treatment.WHOLE),
-)
-_COMPILED = [(re.compile(pattern, re.DOTALL), treatment) for pattern, treatment in _RULES]
+_TREATMENTS: dict[Copy | None, Treatment] = {
+    Copy.WHOLE: Treatment.WHOLE,
+    Copy.GROWS: Treatment.GROWS,
+    Copy.LOG: Treatment.LOG,
+    Copy.KEY: Treatment.PRIVATE,
+}
 # Folders of which a home may have any number, and most of which never change again.
 _RESTING = re.compile(r"(runs/[^/]+|code/[^/]+|memory/[^/]+/[^/]+)/")
 
 
 def treatment_of(path: str) -> Treatment:
-    return next((treatment for pattern, treatment in _COMPILED if pattern.fullmatch(path)), Treatment.LOCAL)
+    """Paths of folders end with a slash."""
+    return _TREATMENTS.get(copy_of(path), Treatment.LOCAL)
 
 
 def resting_folder(path: str) -> str:

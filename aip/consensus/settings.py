@@ -8,8 +8,9 @@ from typing import Annotated
 import msgspec
 from pydantic import AfterValidator, Field
 
+from .. import stores
 from ..errors import Corrupt
-from ..settings import GROUP_RECORD, Home
+from ..settings import Home
 from ..settings.file import Section, section
 from ..system.private_file import write_private
 from .file_table import Claim
@@ -64,7 +65,7 @@ class GroupRecord(msgspec.Struct, frozen=True):
 
 
 def group_of(home: Home) -> GroupRecord | None:
-    path = home.root / GROUP_RECORD
+    path = stores.GROUP.at(home)
     try:
         return msgspec.json.decode(path.read_bytes(), type=GroupRecord)
     except FileNotFoundError:
@@ -80,7 +81,7 @@ def folder_of(home: Home) -> str:
 
 def write_group(home: Home, record: GroupRecord) -> None:
     home.state.mkdir(mode=0o700, exist_ok=True)
-    write_private(home.root / GROUP_RECORD, msgspec.json.encode(record), replace=True)
+    write_private(stores.GROUP.at(home), msgspec.json.encode(record), replace=True)
 
 
 class HomeTokens:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from .. import stores
 from ..at_rest import held, read_file, remove_file, write_file
 from ..errors import Corrupt, Denied, NotFound, Unavailable, UsageError
 from ..ids import PROJECT
@@ -30,8 +31,8 @@ class CouncilStore:
     """A `tenant` finds only councils of which it is a member. The home's own project, "", finds all."""
 
     def __init__(self, home: Home) -> None:
-        self._folder = home.state / "councils"
-        self._keys = home.root / "keys" / "councils"
+        self._folder = stores.COUNCILS.at(home)
+        self._keys = stores.KEYS.at(home) / "councils"
 
     def names(self) -> list[str]:
         return sorted(path.parent.name for path in self._folder.glob(f"*/{FILE_NAME}"))

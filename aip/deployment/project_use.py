@@ -11,6 +11,7 @@ from aip.actors.records.run_spec import folder
 from aip.actors.records.stored_ledger import stored_ledger
 from aip.actors.root.project_quotas import runs_of, tally_of
 
+from .. import stores
 from ..ids import project_account
 from ..memory.store import folders, size_of
 from ..messaging.messages import folder as messages
@@ -54,7 +55,7 @@ class StoredBytes:
     def _of_memories(self, tenant: str) -> int:
         until_s, size_bytes = self._remembered.get(tenant, (0.0, 0))
         if (now := self._clock()) >= until_s:
-            people = self._home.artifacts / "people" / messages(self._home, tenant).name
+            people = stores.ATTACHMENTS.at(self._home) / messages(self._home, tenant).name
             memories = [*folders(self._home, tenant), *people.glob("*/objects/*")]
             size_bytes = sum(map(size_of, memories))
             self._remembered[tenant] = now + len(memories) // MEMORIES_PER_S, size_bytes

@@ -27,6 +27,7 @@ from pathlib import Path
 
 import msgspec
 
+from .. import stores
 from ..errors import NotFound, Refused, UsageError
 from ..formats.amounts import dollars
 from ..runtime.journal.records import FIRST, Record
@@ -181,7 +182,7 @@ _snapshot = msgspec.msgpack.Decoder(_Snapshot)
 
 
 def folder(home: Home) -> Path:
-    return home.state / "bank"
+    return stores.BANK.at(home)
 
 
 def account_of(project: str) -> str:

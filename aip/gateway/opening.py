@@ -14,8 +14,9 @@ import msgspec
 
 from aip.actors.serving import deployment as serving
 
+from .. import stores
 from ..errors import Corrupt, UsageError
-from ..settings import GATEWAY_RECORD, Home
+from ..settings import Home
 from ..system.private_file import sync_folder, write_private
 from .listen import Endpoint
 from .settings import APP, load
@@ -66,7 +67,7 @@ def recorded(home: Home) -> Opening | None:
 
 
 def _path(home: Home) -> Path:
-    return home.root / GATEWAY_RECORD
+    return stores.GATEWAY.at(home)
 
 
 def _deploy(home: Home, opening: Opening) -> None:

@@ -38,6 +38,7 @@ from aip.actors.records.run_spec import RunSpec, ownership
 from aip.actors.records.running import sockets_of
 from aip.actors.serving.issuer import Issuer
 
+from .. import stores
 from ..client import Platform, approvals, connect
 from ..client.chat_client import ChatClient
 from ..client.conversations import erase_conversations
@@ -122,7 +123,7 @@ class Service:
         self.platform.is_bound = True
         name = f"client-gateway-{os.getpid()}-{random.getrandbits(24):06x}"
         record = self.platform.record
-        fence, credentials = Fence(self.home.state / "kill"), credentials_of(self.home)
+        fence, credentials = Fence(stores.KILL.at(self.home)), credentials_of(self.home)
         self.sockets = sockets_of(record)
         self.cell = ClientCell(self.sockets, name, fence, record.in_force, credentials)
         self._bank = BankClient(self.cell.peers, timeout_s=ASK_TIMEOUT_S)

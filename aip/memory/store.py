@@ -26,6 +26,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Protocol
 
+from .. import stores
 from ..errors import UsageError
 from ..ids import project_of
 from ..runtime.journal.disk import DiskStorage, JournalHeld
@@ -75,7 +76,7 @@ def folder_of(home: Home, address: str) -> Path:
 
 def memories(home: Home, project: str) -> Path:
     """The folder with the memories of a project."""
-    return home.root / "memory" / (project or "default")
+    return stores.MEMORY.at(home) / (project or "default")
 
 
 def folders(home: Home, project: str) -> list[Path]:

@@ -30,6 +30,7 @@ from typing import Any
 
 import msgspec
 
+from .. import stores
 from ..errors import (
     AIPError,
     ApprovalDenied,
@@ -146,7 +147,7 @@ def series(messages: Iterable[Message]) -> Iterator[list[Message]]:
 
 def folder(home: Home, tenant: str) -> Path:
     """The journal of a project's messages."""
-    return home.state / "broker" / (tenant or "default")
+    return stores.MESSAGES.at(home) / (tenant or "default")
 
 
 class Messages:

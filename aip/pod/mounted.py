@@ -9,20 +9,19 @@ from __future__ import annotations
 import hashlib
 import tempfile
 from collections.abc import Callable
-from pathlib import Path
+from pathlib import Path, PurePath
 
 import msgspec
 
+from .. import stores
 from ..errors import AIPError
 from ..gateway import settings as gateway_settings
 from ..projects import ProjectStore
-from ..projects.project_store import FILE_NAME as PROJECTS
 from ..projects.project_store import Record
 from ..settings import Home
 from ..settings.file import check
 from ..system.private_file import write_private
 
-COPIED = "mounted.json"  # In `state`: by file, the SHA-256 of the content that was copied last.
 SETTINGS: dict[str, Callable[[Home], object]] = {"aip.yaml": check, "gateway.yaml": gateway_settings.load}
 
 
@@ -35,9 +34,9 @@ class MountedFiles:
 
     def copy(self, record: Record | None = None) -> None:
         """Copy the files that have changed. Projects and access keys need `record`, for their audit entries."""
-        path = self._home.state / COPIED
+        path = stores.MOUNTED.at(self._home)
         copied = msgspec.json.decode(path.read_bytes(), type=dict[str, str]) if path.exists() else {}
-        for name in (*SETTINGS, PROJECTS):
+        for name in (*SETTINGS, PurePath(stores.PROJECTS.path).name):
             try:
                 data = (self._folder / name).read_bytes()
             except FileNotFoundError:
@@ -53,7 +52,9 @@ class MountedFiles:
         with tempfile.TemporaryDirectory() as folder:
             draft = Home(Path(folder))
             draft.state.mkdir()
-            ((draft.state if name == PROJECTS else draft.root) / name).write_bytes(data)
+            ((draft.state if name == PurePath(stores.PROJECTS.path).name else draft.root) / name).write_bytes(
+                data
+            )
             try:
                 wanted = ProjectStore(draft).page()
                 if name in SETTINGS:

@@ -26,10 +26,11 @@ from aip.actors.launch import launcher
 from aip.actors.launch.drain import DRAIN_S
 from aip.actors.records.platform import version_difference, versions_here
 
+from .. import stores
 from ..cluster.node import PORT as RAY_PORT
 from ..consensus.settings import group_of
 from ..errors import AIPError, UsageError
-from ..settings import GROUP_RECORD, Home
+from ..settings import Home
 from ..system import raise_open_files
 from . import node
 from .api import Api
@@ -73,7 +74,7 @@ def run(pod: Pod) -> None:
     """Return after SIGTERM. Raises `UsageError` where this is no pod, or the home is another platform's."""
     api = Api.of_pod()
     pod.home.make()
-    if (pod.home.state / "orchestrator").exists() and not pod.home.is_replicated:
+    if stores.ORCHESTRATOR.at(pod.home).exists() and not pod.home.is_replicated:
         raise UsageError(
             f"{pod.home.root} has the state of a platform without replicas",
             hint="pods begin with empty volumes, or with those that they have left",
@@ -317,4 +318,4 @@ def forget_superseded(home: Home) -> None:
     if home.is_replicated:
         set_aside(home)
         shutil.rmtree(home.root / SET_ASIDE, ignore_errors=True)
-        (home.root / GROUP_RECORD).unlink()
+        stores.GROUP.at(home).unlink()

@@ -26,6 +26,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from .. import stores
 from ..errors import UsageError
 from ..principals import ISSUER_CHARS_MAX, RESERVED, folded, is_address, is_same, issuer_of, person_of_issuer
 from ..settings import Home
@@ -33,7 +34,6 @@ from .earlier_names import UNDECIDED, Evidence, Trusted, holders, holders_of_oth
 from .project_store import Page
 from .shared_file import SharedFile
 
-FILE_NAME = "names.json"
 HASH_CHARS = 8
 SHOWN_MAX = 20
 ADDRESSES_MAX = 50_000  # Each is about 100 bytes of a file that is read and written whole.
@@ -216,4 +216,4 @@ _decode = msgspec.json.Decoder(Names).decode
 
 
 def names_file(home: Home) -> SharedFile[Names]:
-    return SharedFile(home.state / FILE_NAME, _decode, Names)
+    return SharedFile(stores.NAMES.at(home), _decode, Names)

@@ -26,12 +26,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from .. import stores
 from ..errors import NotFound, UsageError
 from ..settings import Home
 from .project import ANYONE, DEFAULT, MEMBERS_MAX, OFFERS_MAX, USES_MAX, AccessKey, Offer, Project, check_name
 from .shared_file import SharedFile
 
-FILE_NAME = "projects.json"
 PROJECTS_MAX = 1_000
 KEYS_MAX = 10_000  # Each is about 300 bytes of a file that is read whole.
 Record = Callable[["Sequence[ProjectChange]"], None]  # Returns when the entries are on the disk.
@@ -110,7 +110,7 @@ _decode_page = msgspec.json.Decoder(Page).decode
 
 class ProjectStore:
     def __init__(self, home: Home) -> None:
-        self._file = SharedFile(home.state / FILE_NAME, _decode_page, Page)
+        self._file = SharedFile(stores.PROJECTS.at(home), _decode_page, Page)
 
     def page(self) -> Page:
         """The current content, read-only."""

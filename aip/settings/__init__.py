@@ -6,9 +6,11 @@ import os
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from .. import stores
+
 VERSION = "0.1.0"
-GROUP_RECORD = "state/consensus.json"  # A home with replicas has this file.
-GATEWAY_RECORD = "state/gateway.json"  # A home whose gateway returns with the platform has this file.
+GROUP_RECORD = stores.GROUP.path  # A home with replicas has this file.
+GATEWAY_RECORD = stores.GATEWAY.path  # A home whose gateway returns with the platform has this file.
 SHARED_KEYS = {"issuing": "keys/issuer.json", "home": "keys/home.json"}  # Records of keys that nodes hold.
 RECOVERY_RECORD = "keys/recovery.json"
 
@@ -98,20 +100,20 @@ class Home:
     @property
     def platform(self) -> Path:
         """Files of the running platform: token, address, sockets, fence page, health pages, logs."""
-        return self.root / "platform"
+        return stores.PLATFORM.at(self)
 
     @property
     def runs(self) -> Path:
-        return self.root / "runs"
+        return stores.RUNS.at(self)
 
     @property
     def artifacts(self) -> Path:
-        return self.root / "artifacts"
+        return stores.ARTIFACTS.at(self)
 
     @property
     def code(self) -> Path:
         """Bundles of user code by digest."""
-        return self.root / "code"
+        return stores.CODE.at(self)
 
     @property
     def state(self) -> Path:
@@ -119,14 +121,14 @@ class Home:
         return self.root / "state"
 
     def data(self, project: str, name: str) -> Path:
-        """Create and return the folder of the agents with `data: NAME`. AIP neither reads nor copies it."""
-        folder = self.root / "data" / (project or "default") / name
+        """Create and return the folder of the agents with `data: NAME`."""
+        folder = stores.DATA.at(self, project, name)
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         return folder
 
     @property
     def audit(self) -> Path:
-        return self.root / "audit"
+        return stores.AUDIT.at(self)
 
     @property
     def is_replicated(self) -> bool:

@@ -12,6 +12,7 @@ from typing import Generic, TypeVar
 
 from pydantic import ValidationError
 
+from .. import stores
 from . import Home
 from .file import FILE, Section, SettingsInvalid, section
 
@@ -39,7 +40,7 @@ class CurrentSettings(Generic[M]):
 
 
 def kept_at(home: Home, name: str) -> Path:
-    return home.state / "settings" / f"{name}.json"
+    return stores.IN_FORCE.at(home) / f"{name}.json"
 
 
 def last_good(home: Home, name: str, model: type[M]) -> M | None:

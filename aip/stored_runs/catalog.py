@@ -22,9 +22,10 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from .. import stores
 from ..settings import Home
 
-FILE = "cache/runs.sqlite"
+FILE = f"{stores.CACHE.path}/runs.sqlite"
 FORMAT = 2
 BUSY_S = 5.0
 LOG_BYTES_MAX = 4 * 2**20  # Of SQLite's write-ahead log after a checkpoint.

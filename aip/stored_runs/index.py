@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from .. import stores
 from ..at_rest import read_file, write_file
 from ..errors import AIPError, Corrupt
 from ..settings import Home
@@ -24,7 +25,6 @@ from . import SPEC_FILE, VIEW_FILE, ShortView, decode_short, stored_run
 if TYPE_CHECKING:
     from ..results.runs import RunRow, RunView
 
-INDEX_FILE = "runs.index"
 FORMAT = 1  # Changes with the keys of a row.
 RECENT_MAX = 20_000  # Rows of pages and of open runs that stay in memory, with about a kilobyte each.
 # New entries until the file is written again: reading so many views takes some milliseconds.
@@ -75,7 +75,7 @@ class RunIndex:
     def __init__(self, home: Home, *, keeps: bool = False) -> None:
         """`keeps`: whether it writes its file."""
         self._home = home
-        self._path = home.state / INDEX_FILE
+        self._path = stores.RUN_INDEX.at(home)
         self._keeps = keeps
         self._entries: dict[str, _Entry] | None = None
         self._recent: dict[str, _Entry] = {}  # Of `rows_of`.

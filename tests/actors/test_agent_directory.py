@@ -14,7 +14,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from processes_kit import POOL, processes
 
 from aip.actors.records.deployed_types import TypeRecord
-from aip.actors.registry import agent_directory
 from aip.actors.registry.agent_directory import AgentDirectory
 from aip.actors.runs.evidence import outside_marks
 from aip.identity.card import Card
@@ -45,7 +44,7 @@ async def test_an_agent_is_announced_found_and_withdrawn_over_http(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with processes(tmp_path, 1, monkeypatch) as made, made.gateway(monkeypatch) as http:
-        assert not (tmp_path / "state" / agent_directory.FOLDER).exists(), "nobody has paid for it yet"
+        assert not (tmp_path / "state" / "outside").exists(), "nobody has paid for it yet"
         own = (await http.get("/v1/registry", params={"words": "numbers"})).json()
         assert [(one["agent"], one["is_outside"]) for one in own] == [("waiter/any", False)]
         answer = await http.post("/v1/registry", content=card())

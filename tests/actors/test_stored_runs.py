@@ -11,7 +11,7 @@ import pytest
 from aip.errors import NotFound
 from aip.settings import Home
 from aip.stored_runs import VIEW_FILE, has_begun, last_logs, last_view, stored_run
-from aip.stored_runs.index import FORMAT, INDEX_FILE, RunFilter, RunIndex
+from aip.stored_runs.index import FORMAT, RunFilter, RunIndex
 
 VIEW = {
     "run": "r-2",
@@ -113,7 +113,7 @@ def test_a_view_is_read_once_and_again_when_it_was_replaced(
     replaced = {**VIEW, "state": "failed"}
     (home.runs / "r-2" / VIEW_FILE).write_text(json.dumps(replaced))
     assert index.rows()[2]["state"] == "failed"
-    (home.state / INDEX_FILE).write_bytes(b"\x92\x07\x80" if FORMAT != 7 else b"damaged")
+    (home.state / "runs.index").write_bytes(b"\x92\x07\x80" if FORMAT != 7 else b"damaged")
     assert RunIndex(home).rows()[2]["state"] == "failed"
 
 

@@ -252,7 +252,7 @@ async def test_beyond_the_limit_addresses_are_in_lower_case_and_stay_so(
     with names_file(home).changed() as recorded:
         recorded.forget("user:ADA@example.org")
     assert await gateway.of(CUSTOMERS, "Eve@example.org") == "user:eve@example.org user"
-    assert "example.org" not in (home.state / names.FILE_NAME).read_text()
+    assert "example.org" not in (home.state / "names.json").read_text()
 
 
 async def test_only_an_application_names_users_and_they_are_its_own(home: Home) -> None:

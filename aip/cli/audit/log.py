@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
+from ... import stores
 from ...errors import Corrupt, NotFound, UsageError
 from ...ids import LAST
 from ..framework.arguments import TIME, find_run
@@ -226,7 +227,7 @@ def offline_log(session: Session) -> OfflineLog:
     from ...governance.audit.log_writer import OfflineLog
     from ...governance.audit.signed_note import signer_of
 
-    signer = signer_of(session.home.root / "keys" / "audit.key", "aip/audit", os.urandom)
+    signer = signer_of(stores.KEYS.at(session.home) / "audit.key", "aip/audit", os.urandom)
     return OfflineLog(session.home.audit, signer, vault_of(session))
 
 

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import click
 
+from ... import stores
 from ...errors import AIPError, PlatformUnavailable
-from ...settings import GATEWAY_RECORD, Home
+from ...settings import Home
 from . import text
 
 if TYPE_CHECKING:
@@ -168,7 +169,7 @@ class Session:
 
     def reopen_gateway(self) -> None:
         """Open the gateway that an earlier platform of this home had. A failure is only reported: the platform runs."""
-        if not (self.home.root / GATEWAY_RECORD).exists():
+        if not stores.GATEWAY.at(self.home).exists():
             return
         from ...gateway.opening import reopen_gateway
 

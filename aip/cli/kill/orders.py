@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from ... import stores
 from ...errors import UsageError
 from ...ids import GUARDED, LAST
 from ..framework import text
@@ -202,7 +203,7 @@ def drill(session: Session, live: bool, rounds: int, workers: int, rate: float) 
 
     if live:
         report = drills.run(
-            session.home.state / "kill",
+            stores.KILL.at(session.home),
             lambda: operations.raise_order(session.home, DRILL, "drill", person(), session.clock()),
             lambda: operations.end_drill(session.home, person(), session.clock()),
             rounds=rounds,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ... import stores
 from ...errors import AIPError, NotFound, PlanInvalid, UsageError
 from ...settings import DEFAULT_LIMITS
 from ..framework import text
@@ -112,7 +113,7 @@ def model_warnings(session: Session, plan: Plan, *, runs_here: bool = True) -> l
 
 def rules_in_force(session: Session) -> RuleBook | None:
     """Those of this machine's policy; None where it is not known."""
-    if session.is_remote or not (session.home.root / "policy").exists():
+    if session.is_remote or not stores.POLICY.at(session.home).exists():
         return None
     from ...governance.policy.rollout import active_bundle
     from ...governance.policy.rules import RuleBook

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ... import stores
 from ...errors import AIPError, Corrupt, NotFound, Unavailable, UsageError
 from ..framework import text
 from ..framework.command import Command
@@ -105,7 +106,7 @@ def warn_of_typos(session: Session, bundle: Bundle) -> list[str]:
         with suppress(
             AIPError, OSError
         ):  # A policy must load while the registry's journal is locked or damaged.
-            types = deployed_types(session.home.state / "registry")
+            types = deployed_types(stores.REGISTRY.at(session.home))
     agents = {
         KnownAgent((plain_type(name),), tuple(one.manifest["capabilities"])) for name, one in types.items()
     }

@@ -30,6 +30,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from ... import stores
 from ...errors import AIPError, Denied, Unavailable, UsageError
 from ...settings import DEFAULT_LIMITS, Home
 
@@ -133,7 +134,7 @@ def url_of(source: str) -> str:
 
 def root_file(home: Home) -> Path:
     """The root that a platform begins with. Where it lies, `aip upgrade` takes signed releases only."""
-    return home.root / "releases" / "root.json"
+    return stores.RELEASES.at(home) / "root.json"
 
 
 def require_tuf() -> None:

@@ -36,6 +36,7 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from ... import stores
 from ...at_rest import held, opened, sealed
 from ...at_rest.sealing import HomeKeyNeeded
 from ...errors import Corrupt, InvalidPayload
@@ -164,7 +165,7 @@ class PersonKeyFolder:
 
     def __init__(self, home: Home) -> None:
         self._home = home
-        self._folder = home.root / "keys" / "persons"
+        self._folder = stores.PERSON_KEYS.at(home)
         self._ids: dict[str, bytes] = {}
         self._listed_ns = -1  # The time of the folder's last change when its keys were read.
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import secrets
 
+from ... import stores
 from ...errors import NotFound, UsageError
 from ...ids import RUN, run_named
 from ...settings import Home
@@ -21,7 +22,7 @@ from .reset import LIFE_DEFAULT_S, Reset, ResetRefused, SignedReset, lift_order,
 
 def fence_of(home: Home) -> Fence:
     home.make()
-    return Fence(home.state / "kill")
+    return Fence(stores.KILL.at(home))
 
 
 def meant(home: Home, target: str) -> str:
@@ -69,7 +70,7 @@ def unsettled(home: Home) -> list[str]:
 
     If the result is empty, every effect was committed before. A named process may commit one more effect.
     """
-    return wait_for_commits(home.state / "kill")
+    return wait_for_commits(stores.KILL.at(home))
 
 
 def reset_of(
@@ -103,7 +104,7 @@ def submit(home: Home, signed: SignedReset, by: str, now: float) -> KillOrder:
 
 def needed_by(home: Home, reset: Reset) -> int | None:
     """The number of signatures that a reset needs. None for a reset of another platform, which operators may sign here too."""
-    identity = home.state / "kill" / "identity"
+    identity = stores.KILL.at(home) / "identity"
     if not identity.exists() or identity.read_text() != reset.fence:
         return None
     return _needed(home)

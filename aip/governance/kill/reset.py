@@ -30,6 +30,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
+from ... import stores
 from ...crypto.key_pair import PRIVATE_HEAD
 from ...errors import Corrupt, Denied, InvalidPayload, NotFound, UsageError
 from ...formats.canonical_json import canonical, from_base64
@@ -207,7 +208,7 @@ def _signers(signed: SignedReset, operators: Mapping[str, bytes]) -> tuple[str, 
 
 
 def operators_folder(home: Home) -> Path:
-    return home.root / "operators"
+    return stores.OPERATORS.at(home)
 
 
 def check_operator(name: str) -> str:

@@ -15,12 +15,12 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from ... import stores
 from ...settings import Home
 from ...settings.file import Section, section
 
 NAME = "kill"
 SIGNERS_ON_LAPTOP, SIGNERS_ON_CLUSTER = 1, 2
-CLUSTER_MARK = "cluster"
 Raised = Literal["throttle", "pause", "quarantine", "drain", "terminate"]  # Only a person may raise more.
 
 Level = Annotated[Raised, Field(description="The level of the kill order that it issues.")]
@@ -109,11 +109,11 @@ def mark_as_cluster(home: Home) -> None:
     """Mark this home as a cluster's for good."""
     home.make()
     home.state.mkdir(exist_ok=True)
-    (home.state / CLUSTER_MARK).touch(mode=0o600)
+    stores.CLUSTER.at(home).touch(mode=0o600)
 
 
 def is_cluster(home: Home) -> bool:
-    return (home.state / CLUSTER_MARK).exists()
+    return stores.CLUSTER.at(home).exists()
 
 
 def signers_needed(home: Home, settings: KillSettings | None = None) -> int:

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ... import stores
 from ...crypto.key_pair import name_of
 from ...errors import Corrupt, NotFound, UsageError
 from ...settings import Home
@@ -108,7 +109,7 @@ class Versions(msgspec.Struct, frozen=True):
 
 
 def folder(home: Home) -> Path:
-    return home.root / "policy"
+    return stores.POLICY.at(home)
 
 
 def shipped() -> Path:

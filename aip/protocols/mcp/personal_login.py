@@ -34,6 +34,7 @@ from mcp.client.auth import OAuthFlowError, PKCEParameters
 from mcp.client.auth.utils import union_scopes, validate_authorization_response_iss
 from pydantic import BaseModel
 
+from ... import stores
 from ...agent import Context
 from ...at_rest import held
 from ...at_rest.sealing import Cipher, HomeKeyNeeded, Seal
@@ -203,7 +204,7 @@ async def erase_logins(home: Home, person: str) -> list[tuple[str, bool]]:
 
 
 def _folder(home: Home, person: str) -> Path:
-    return home.state / "logins" / _hash(person)
+    return stores.LOGINS.at(home) / _hash(person)
 
 
 def _key_name(person: str) -> str:

@@ -6,6 +6,7 @@ import json
 from datetime import UTC, datetime
 from pathlib import Path
 
+from ... import stores
 from ...settings import Home
 
 WARNING = "Restored from a backup of"
@@ -13,7 +14,7 @@ WARNING = "Restored from a backup of"
 
 def record_path(home: Home) -> Path:
     """The file with `taken_at_s` of the backup that was restored last, and `restored_at_s`."""
-    return home.state / "restored.json"
+    return stores.RESTORED.at(home)
 
 
 def warned(home: Home, accepted_at_s: float | None, question: str) -> str:

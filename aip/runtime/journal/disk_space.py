@@ -24,6 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+from ... import stores
 from ...errors import AIPError
 from ...settings import Home
 from ...system import NO_ROOM, allocate
@@ -31,7 +32,6 @@ from .log import DiskFull
 
 T = TypeVar("T")
 
-FOLDER = "reserve"
 RESERVE_BYTES = 8 * 2**20
 SHARE_MAX = 16  # A small disk gives a sixteenth.
 PIECES = 32
@@ -71,7 +71,7 @@ class Reserve:
 
     def __init__(self, home: Home) -> None:
         self._root = home.root
-        self._folder = home.root / FOLDER
+        self._folder = stores.RESERVE.at(home)
         self._is_whole = False
         self._is_full = False
 

@@ -15,10 +15,11 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
-from pathlib import Path
+from pathlib import Path, PurePath
 
 import msgspec
 
+from ... import stores
 from ...at_rest import cipher_at, held, read_file, remove_file
 from ...errors import Corrupt, FromLater, UsageError
 from ...system.private_file import append_private, make_folder, sync_folder
@@ -40,7 +41,7 @@ class TranscriptFiles:
     """Its methods block. One process writes; any may read."""
 
     def __init__(self, state: Path) -> None:
-        self.folder = state / "transcripts"
+        self.folder = state / PurePath(stores.TRANSCRIPTS.path).name
         self.index = TranscriptIndex(self.folder / "due")
         self._runs = self.folder / "runs"
         self._filed_us = 0

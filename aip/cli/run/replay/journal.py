@@ -16,9 +16,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from aip.actors.clients.shard import ShardClient
 from aip.actors.records.run_spec import RunSpec, folder, read_spec
 
+from .... import stores
 from ....at_rest import read_file
 from ....errors import AIPError, NotFound
 from ....orchestration import run_events as ev
@@ -77,7 +77,7 @@ class StoredRun:
 def recorded_effects(home: Home) -> CheckpointTable:
     """The state of the checkpoint shard, from its journal."""
     state = ShardState()
-    state_journal.replay(open_copy(home.state / ShardClient.process, FORM), state)
+    state_journal.replay(open_copy(stores.CHECKPOINTS.at(home), FORM), state)
     return state.table
 
 
