@@ -26,13 +26,12 @@ from .at_rest import check_successor, held, opened, sealed, sealing_of
 from .at_rest.sealing import OVERHEAD_BYTES
 from .errors import Denied, NotFound, UsageError
 from .settings import Home
-from .system import other_spelling
+from .system import KEYRING_SERVICE, from_keyring, other_spelling
 from .system.private_file import write_private
 
 PREFIX = "secret:"
 # Where a cell on another node asks for secrets by name, because the home is on the control node. Raises `NotFound`.
 elsewhere: Callable[[str], str] | None = None
-SERVICE = "aip"
 SECRET_BYTES_MAX = 64 * 2**10  # Enough for a key, a token, or a certificate with its chain.
 # The name of an environment variable, and so also of a file.
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}\Z")
@@ -126,17 +125,6 @@ def _from_file(path: Path, home: Home | None) -> str:
     return text.removesuffix("\n")
 
 
-def from_keyring(name: str) -> str:
-    """The value in the system's keyring, or ""."""
-    import keyring
-    import keyring.errors
-
-    try:
-        return keyring.get_password(SERVICE, name) or ""
-    except keyring.errors.KeyringError:
-        return ""  # No keyring, or a locked one: the caller's error names all places.
-
-
 def keep_in_file(name: str, value: str, home: Home | None = None) -> Path:
     """Write the file, whole or not at all."""
     path = file_of(name, home)
@@ -165,7 +153,7 @@ def keep_in_keyring(name: str, value: str, home: Home | None = None) -> None:
     check_successor(home or Home.find(), name, value)
     failed = False
     try:
-        keyring.set_password(SERVICE, name, value)
+        keyring.set_password(KEYRING_SERVICE, name, value)
     except keyring.errors.KeyringError:
         failed = True
     if failed:
@@ -202,7 +190,7 @@ def forget(name: str, home: Home | None = None) -> list[str]:
             path.unlink()
         found.append(str(path))
     try:
-        keyring.delete_password(SERVICE, name)
+        keyring.delete_password(KEYRING_SERVICE, name)
         found.append("keyring")
     except keyring.errors.KeyringError:
         pass  # The keyring does not have it, or there is none.

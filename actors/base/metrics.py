@@ -17,15 +17,16 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from http.client import HTTPConnection, HTTPException
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import msgspec
 import ray
 from ray.util.metrics import Gauge
 
 from aip.errors import AIPError
+from aip.governance.audit.feed import AuditFeed
 from aip.orchestration.breaker import Breakers, BreakerState
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.ports import CellLost, NotSent
@@ -43,10 +44,9 @@ from aip.telemetry.metrics import (
 )
 
 from ..clients.node import NodeClient, NodeTotals
+from ..ipc.paths import NodePaths
+from ..ipc.peers import Peers
 from ..ipc.request import handles
-
-if TYPE_CHECKING:
-    from .process import Process
 
 TELL_EVERY_S = 1.0
 TELL_TIMEOUT_S = 1.0  # A frozen node agent delays neither the process nor its end.
@@ -55,10 +55,24 @@ SCRAPE_EVERY_S = 300.0  # A scrape takes Ray's agent a tenth of a second or more
 SCRAPE_TIMEOUT_S = 30.0
 
 
+class Measured(Protocol):
+    """A process, as its reporter sees it."""
+
+    name: str
+    site: NodePaths
+    feed: AuditFeed
+    peers: Peers
+
+    @property
+    def role(self) -> str: ...
+
+    def measures(self) -> Iterable[Measure]: ...
+
+
 class MetricsReporter:
     """Reports the metrics of one process."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: Measured) -> None:
         self._process = process
         self._tally = ProcessMetrics()
         self._telling = asyncio.Lock()

@@ -15,9 +15,9 @@ from aip.errors import AIPError, Denied, UsageError, from_record
 from aip.ids import type_of
 from aip.messaging import views
 from aip.messaging.chat_log import Turn
-from aip.messaging.failures import FRESH, is_chosen
+from aip.messaging.failures import is_chosen
 from aip.messaging.retries import WOKEN_MAX
-from aip.messaging.states import ENDED, Message, Progress, State
+from aip.messaging.states import ENDED, FRESH, Message, Progress, State
 from aip.results.messages import FailureRow, MessageView, Retried
 from aip.runtime.failure_selection import Selection
 from aip.runtime.waits import DIVERGED

@@ -17,14 +17,15 @@ A plan's own `untrusted` is enforced here, like a capability's own approval: it 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from aip.errors import AIPError, Denied
+from aip.errors import AIPError, ApprovalNeeded, Denied
 from aip.governance.policy import approval
 from aip.governance.policy.decision import Decision, Reason, is_fault
 from aip.governance.policy.enforcement import denied
+from aip.governance.policy.input import Input
 from aip.governance.policy.rules import WRITE_RULE, Concern, RuleBook, config_of
 from aip.ids import base_type, plain_type
 from aip.principals import folded, issuer_of, kind_of, spelled_in
@@ -34,11 +35,11 @@ from aip.runtime.envelope import OWN, Envelope, Kind
 from aip.runtime.guard.approval import Asked, claimed, digest_of, given
 from aip.runtime.guard.checks import Callee
 from aip.runtime.guard.correction import STAYS_OPEN
+from aip.runtime.guard.credential import Credentials
 from aip.runtime.guard.sessions import UNTRUSTED, plan_setting
 from aip.runtime.terms import Approval
 
-if TYPE_CHECKING:
-    from .local_policy import LocalPolicy
+from .seen_labels import SeenLabels
 
 CACHED_MAX = 4_096  # At some 1 KB each.
 MODEL = "model-agent"
@@ -59,10 +60,34 @@ class Findings(NamedTuple):
 NO_FINDINGS = Findings()
 
 
+class PolicyInForce(Protocol):
+    """The part of a `LocalPolicy` that rules ask."""
+
+    labels: SeenLabels
+    credentials: Credentials
+
+    @property
+    def clock(self) -> Callable[[], float]: ...
+
+    def members(self) -> Mapping[str, Sequence[str]]: ...
+
+    def facts(self, envelope: Envelope, now: float, is_counted: bool = ...) -> tuple[Any, ...]: ...
+
+    def input(self, envelope: Envelope, facts: tuple[Any, ...]) -> Input: ...
+
+    def decide(self, input: Input, id: str) -> Decision: ...
+
+    def oblige(self, envelope: Envelope, decision: Decision) -> bool: ...
+
+    def unapproved_message(
+        self, duty: Mapping[str, Any], envelope: Envelope, excluded: str = ...
+    ) -> ApprovalNeeded: ...
+
+
 class CallRules:
     """The `Judge` of a process's guard."""
 
-    def __init__(self, policy: LocalPolicy, known: Callable[[str], AgentFacts]) -> None:
+    def __init__(self, policy: PolicyInForce, known: Callable[[str], AgentFacts]) -> None:
         self._policy = policy
         self._known = known
         self._agents: dict[tuple[str, AgentFacts], tuple[tuple[str, ...], bool]] = {}

@@ -38,6 +38,8 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
 
+ISSUER_FILE = "issuer.pem"
+RECOVERED_FILE = "issuer.key"
 KEY_FILE = "effects.key"
 IDENTITY_FILE = "identity.pem"
 
@@ -148,3 +150,8 @@ def prover_of(home: Home, peer: PeerIdentity) -> PeerProver:
     """The proof of one of the platform's own processes."""
     key = peer_key(link_key(home), peer)
     return PeerProver(lambda: peer, lambda _: key)
+
+
+def whole_issuer_files(home: Home) -> list[Path]:
+    """The files that have a whole issuing key. The first one counts."""
+    return [path for name in (RECOVERED_FILE, ISSUER_FILE) if (path := home.platform / name).exists()]

@@ -20,8 +20,7 @@ from aip.system.private_file import sync_folder, write_private
 from aip.threshold.records import KeyRecord, Recovery, name_of, read_json
 
 from ..clients.keys import KeyRow
-from ..ipc.platform_keys import IDENTITY_FILE, KEY_FILE
-from .issuing import whole_issuer_files
+from ..ipc.platform_keys import IDENTITY_FILE, KEY_FILE, whole_issuer_files
 
 ISSUING, HOME = SHARED_KEYS
 USES = {

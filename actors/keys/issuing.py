@@ -10,13 +10,10 @@ from aip.errors import Corrupt
 from aip.governance.effects.request_auth import KEY_BYTES
 from aip.settings import SHARED_KEYS, Home
 
-from ..ipc.platform_keys import key_pair_in, read_private
+from ..ipc.platform_keys import ISSUER_FILE, RECOVERED_FILE, key_pair_in, read_private, whole_issuer_files
 
 if TYPE_CHECKING:
     from aip.identity.proof import SigningKey
-
-ISSUER_FILE = "issuer.pem"
-RECOVERED_FILE = "issuer.key"
 
 
 def issuing_key(home: Home) -> SigningKey:
@@ -33,11 +30,6 @@ def issuing_key(home: Home) -> SigningKey:
 def is_spread(home: Home) -> bool:
     """Whether nodes hold the issuing key."""
     return (home.root / SHARED_KEYS["issuing"]).exists()
-
-
-def whole_issuer_files(home: Home) -> list[Path]:
-    """The files that have a whole issuing key. The first one counts."""
-    return [path for name in (RECOVERED_FILE, ISSUER_FILE) if (path := home.platform / name).exists()]
 
 
 def whole_issuing_key(path: Path) -> SigningKey:

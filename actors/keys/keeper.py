@@ -43,12 +43,13 @@ from ..base.process import Process
 from ..clients.keys import HolderClient, KeeperClient, KeyRow
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.paths import CONTROL
+from ..ipc.platform_keys import whole_issuer_files
 from ..ipc.request import handlers_of, handles
 from . import files
 from .client import SpreadKey, secret_of
 from .files import ISSUING
 from .holders import STEP_WITHIN_S, too_few_nodes
-from .issuing import issuing_key, whole_issuer_files, whole_issuing_key
+from .issuing import issuing_key, whole_issuing_key
 
 LOOK_EVERY_S, LOOK_AGAIN_S = 3.0, 0.2  # The second while node agents start.
 AGENTS_WITHIN_S = 30.0  # For node agents to start.

@@ -20,9 +20,9 @@ from aip.threshold.records import Recovery
 from aip.threshold.recovery import BadShare, PersonShare
 from aip.threshold.requests import UNSEALING
 
+from ..ipc.platform_keys import RECOVERED_FILE
 from . import files
 from .files import HOME, ISSUING, RecoveryRecord
-from .issuing import RECOVERED_FILE
 
 SHARE_BYTES_MAX = 2**20  # A share may be in a long mail.
 

@@ -34,6 +34,7 @@ from aip.governance.effects.proxy import Proxy, ProxySettings
 from aip.governance.kill import PLATFORM, settings, triggers
 from aip.governance.kill import lease as leases
 from aip.governance.kill.nodes import NodeReports
+from aip.governance.kill.renewal import LeaseIssuer
 from aip.governance.kill.settings import KillSettings
 from aip.governance.notify import settings as notify_settings
 from aip.governance.notify.events import encode, event_of
@@ -136,7 +137,7 @@ class KillSwitch(Process):
         self._has_quorum = True
         self._open_circuits: set[str] = set()
         self._orders_changed = asyncio.Condition()
-        self._lease_issuer, self._lease_lock = leases.LeaseIssuer(self.fence), asyncio.Lock()
+        self._lease_issuer, self._lease_lock = LeaseIssuer(self.fence), asyncio.Lock()
         self._nodes = NodeReports(self.site.fence)
 
     def begin(self) -> None:

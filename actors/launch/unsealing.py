@@ -20,8 +20,7 @@ from aip.errors import PlatformUnavailable
 from aip.settings import SHARED_KEYS
 from aip.threshold.coordinator import Coordinator, TooFewHolders
 from aip.threshold.dealing import Fault
-from aip.threshold.groups import group_named
-from aip.threshold.records import HOLDERS_MIN, Committee, KeyRecord, encode, name_of
+from aip.threshold.records import HOLDERS_MIN, Committee, KeyRecord, encode, group_named, name_of
 from aip.threshold.requests import Request
 
 from ..consensus.folders import pinned_to

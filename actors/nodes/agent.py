@@ -45,9 +45,10 @@ from psutil import pid_exists
 from aip.compute.attestation.evidence import Evidence, ask_kernel
 from aip.errors import AIPError, Denied
 from aip.governance.kill import PLATFORM, Treatment, lease
-from aip.governance.kill.lease import WAIT_S, Grant, LeaseHolder, NodeReport, Renewal, boot_ns
+from aip.governance.kill.lease import WAIT_S, Grant, NodeReport, Renewal, boot_ns
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.orders import names_of
+from aip.governance.kill.renewal import LeaseHolder
 from aip.governance.session_labels import Fact
 from aip.ids import pool_of, type_of
 from aip.runtime.delivery import platform_time

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
@@ -42,17 +42,26 @@ from ..records.stored_ledger import ledger_folder, open_ledger
 from ..runs.budget import PARTS_KEPT_MAX, RunLedger
 from ..runs.hold_queue import HoldQueue
 
-if TYPE_CHECKING:
-    from .project_quotas import ProjectQuotas
-
 SWEEP_EVERY_S = 60.0  # By then a living process is known to a restarted orchestrator.
 HELD_S_MAX = DAY_S  # Longer than any call: the settlement was lost.
+
+
+class Quotas(Protocol):
+    """The part of `ProjectQuotas` that limits a project's money."""
+
+    async def usage(self, tenant: str) -> object: ...
+
+    def money(self, tenant: str, now: float) -> tuple[int, int]: ...
+
+    def left_for_calls(self, tenant: str, now: float) -> int: ...
+
+    def has_ended(self, run: str) -> bool: ...
 
 
 class LedgerKeeper:
     """`is_there` tells whether a cell or client is running. The journal is opened by its first use."""
 
-    def __init__(self, home: Home, term: int, quotas: ProjectQuotas, is_there: Callable[[str], bool]) -> None:
+    def __init__(self, home: Home, term: int, quotas: Quotas, is_there: Callable[[str], bool]) -> None:
         self._home, self._term, self._quotas, self._is_there = home, term, quotas, is_there
         self.clock: Callable[[], float] = time.time
         self.queue = HoldQueue(self)

@@ -22,12 +22,11 @@ from ..runtime.terms import Function
 from ..runtime.transcripts.transcript import REHEARSAL
 from ..runtime.turns.ungoverned import UNSERVED
 from .model_choice import gives_way, plan_model_for
-from .recorded_call import AGAIN, TYPED
+from .recorded_call import AGAIN, OF_AN_AGENT, TYPED
 from .shared_values import closure_of
 from .turn_limits import NotRun, TurnLimits, governed_turn
 from .ungoverned import ungoverned
 
-OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to another agent anyway.
 BLOCKS = "it is called synchronously on the event loop"
 # The tool, id and arguments of a call that has passed the guard before its middleware (`langgraph_tool_wrappers.py`).
 _PASSED: ContextVar[tuple[str, str | None, Any]] = ContextVar("aip_passed_call")

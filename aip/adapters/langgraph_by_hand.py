@@ -18,7 +18,7 @@ from .reach import REACHED_MAX, Reach, reach_of
 from .ungoverned import ungoverned
 
 if TYPE_CHECKING:
-    from .langgraph_hooks import GraphRun
+    from .langgraph_run import GraphRun
 
 EDGE = "branch:to:"  # Begins the channel that starts a node.
 _OF_MIDDLEWARE = re.compile(r".+\.(before|after)_(model|agent)")

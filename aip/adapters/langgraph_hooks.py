@@ -24,7 +24,6 @@ import itertools
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
 
@@ -34,42 +33,13 @@ from ..runtime.durable.recorder import StepsDiverged
 from . import langgraph_by_hand as by_hand
 from .context_changes import is_authors
 from .langgraph_rewind import FRESH, rewound
+from .langgraph_run import GRAPH, GraphRun, graph_run
 from .recorded_call import SEND
 from .shared_values import closure_of
-from .turn_limits import Run, TurnLimits, governed_turn, timeless_digest
+from .turn_limits import TurnLimits, governed_turn, timeless_digest
 from .turn_loop import CutOff
 
-GRAPH = "__aip_graph"  # In `configurable`. LangGraph copies no key with two underscores into checkpoints.
 _INTERRUPT_ID = re.compile(r"[0-9a-f]{32}")
-
-
-@dataclass(slots=True)
-class GraphRun:
-    """One run of a graph. `key` follows from its input, and `place` from the order in which the turn has started it."""
-
-    run: Run
-    key: str
-    place: str
-    is_recorded: bool
-    nodes: Any
-    channels: Any
-    modes: Any
-    is_checked: bool  # Its input has been compared with that on record.
-    bubbling: set[str] = field(default_factory=set)  # The ids of interrupts that have left their nodes.
-    given: dict[str, tuple[Any, ...]] = field(
-        default_factory=dict
-    )  # The latest input and settings of each node.
-
-    @property
-    def tools(self) -> dict[str, Any]:
-        """The tools of its `ToolNode`s by name, which pass the guard when they run."""
-        bound = (getattr(one.bound, "runnable", one.bound) for one in self.nodes.values())
-        return {name: tool for one in bound for name, tool in getattr(one, "tools_by_name", {}).items()}
-
-
-def graph_run(config: Any) -> GraphRun | None:
-    found: GraphRun | None = (config or {}).get("configurable", {}).get(GRAPH)
-    return found if found is not None and found.run.turn is governed_turn() else None
 
 
 def install_loops(module: ModuleType) -> None:

@@ -30,9 +30,9 @@ from ..model_input.model_tools import Tool
 from .chat_completions import arguments_of
 from .errors import Interrupted
 from .hosted_search import CALL, annotations_of, search_call_of
-from .langchain_hooks import OF_AN_AGENT
 from .langgraph_by_hand import bare_tools
-from .langgraph_hooks import graph_run
+from .langgraph_run import graph_run
+from .recorded_call import OF_AN_AGENT
 from .turn_limits import current_turn_limits
 
 # In a message's `additional_kwargs`, which a checkpoint keeps: the fields that the endpoint wants back with the next question.

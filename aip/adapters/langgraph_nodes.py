@@ -30,7 +30,7 @@ from .langgraph_interrupts import is_answered_here
 from .recorded_call import AGAIN, TYPED
 
 if TYPE_CHECKING:
-    from .langgraph_hooks import GraphRun
+    from .langgraph_run import GraphRun
 
 
 class Execution:

@@ -9,21 +9,15 @@ The agent and those that it hands over to ask the plan's model, through the SDK'
 off: by default it sends prompts and answers to OpenAI, past every guard.
 
 In a chat the conversation is the session, and the agent that was handed to last answers the next turn.
-
-Trap: the SDK's import name is `agents`. A module `agents.py` beside a plan shadows it, which `sdk` reports.
 """
 
 from __future__ import annotations
 
 import asyncio
 import copy
-import functools
-import importlib
-import importlib.metadata
 import inspect
 import types
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 from ..agent import Approval, Context
@@ -36,13 +30,11 @@ from .errors import (
     Table,
     cannot_wait,
     expected,
-    missing,
     not_a_function,
 )
 from .openai_agents_hooks import FIRST
+from .openai_agents_sdk import sdk as sdk
 from .turn_limits import APPROVAL, TurnLimits
-
-DISTRIBUTION = "openai-agents"
 
 
 class OpenAIAgentsAgent(AdaptedAgent):
@@ -177,23 +169,6 @@ def agent_of(
         own_model=own_model,
         approval=approval,
     )
-
-
-@functools.cache
-def sdk() -> Any:
-    """The SDK's module. Raises `Unavailable` where it is not installed, `UsageError` where another module shadows it."""
-    try:
-        home = importlib.metadata.distribution(DISTRIBUTION).locate_file("agents")
-    except importlib.metadata.PackageNotFoundError as error:
-        raise missing(DISTRIBUTION) from error
-    module = importlib.import_module("agents")
-    found = Path(module.__file__ or "").resolve()
-    if Path(str(home)).resolve() not in found.parents:
-        raise UsageError(
-            f"{found} is called `agents`, like the OpenAI Agents SDK, and is found before it",
-            hint="give your module another name, such as my_agents.py",
-        )
-    return module
 
 
 def _output(result: Any) -> Any:

@@ -33,6 +33,7 @@ from .context_changes import is_recordable
 from .errors import aip_error_in, not_a_function
 from .hosted_search import CALL, search_call_of, search_options
 from .model_choice import gives_way, plan_model_for
+from .openai_agents_sdk import sdk
 from .own_client import own_answer, own_stream
 from .recorded_call import AGAIN, TYPED
 from .shared_values import closure_of
@@ -88,7 +89,7 @@ def install(agents: ModuleType) -> None:
 @contextmanager
 def _begun(turn: TurnLimits, agent: Any, options: dict[str, Any]) -> Iterator[Run]:
     context = options.get("context")
-    run = turn.run(context.context if isinstance(context, _sdk().RunContextWrapper) else context)
+    run = turn.run(context.context if isinstance(context, sdk().RunContextWrapper) else context)
     callbacks.record_hooks(options.get("hooks"))
     if options.get("session") is not None and turn.is_recorded:
         options["session"] = callbacks.recorded_session(turn, options["session"])
@@ -142,12 +143,6 @@ def _run_streamed(original: Any) -> Any:
     return run_streamed
 
 
-def _sdk() -> Any:
-    from .openai_agents import sdk
-
-    return sdk()
-
-
 # Models -----------------------------------------------------------------------------------------------------------------
 
 
@@ -170,7 +165,7 @@ def _named(here: _AgentsRun, agent: Any) -> tuple[str, str]:
 
 
 async def _choose_model(here: _AgentsRun, agent: Any, tools: list[Any]) -> str:
-    turn, agents = here.run.turn, _sdk()
+    turn, agents = here.run.turn, sdk()
     name, url = _named(here, agent)
     others = [one for one in tools if not isinstance(one, agents.FunctionTool | agents.WebSearchTool)]
     if here.run.is_first and turn.model:
@@ -225,7 +220,7 @@ def _settings(original: Any) -> Any:
             run_config.model = _plan_model_class().__new__(_plan_model_class())
         settings = original(agent, run_config)
         if not here.run.turn.has_tools and (settings.tool_choice or (agent.tools and not is_plans)):
-            return settings.resolve(_sdk().ModelSettings(tool_choice="none"))
+            return settings.resolve(sdk().ModelSettings(tool_choice="none"))
         return settings
 
     return get_model_settings
@@ -233,7 +228,7 @@ def _settings(original: Any) -> Any:
 
 @functools.cache
 def _plan_model_class() -> Any:
-    agents = _sdk()
+    agents = sdk()
 
     class PlanModel(agents.OpenAIChatCompletionsModel):  # type: ignore[misc,name-defined]
         """`instead` gives the model that takes a request which this one has failed, or raises."""
@@ -291,7 +286,7 @@ class _Answering(RunModel):
     def _kept(self, arguments: Mapping[str, Any], part: dict[str, Any]) -> dict[str, Any]:
         self.searches.clear()
         if "sources" in part and arguments.get("web_search", {}).get("sources"):
-            self.searches.append(_sdk().items.ResponseFunctionWebSearch.model_validate(search_call_of(part)))
+            self.searches.append(sdk().items.ResponseFunctionWebSearch.model_validate(search_call_of(part)))
         return part
 
 
@@ -308,7 +303,7 @@ _PARAMETERS = (
 
 def _searching(given: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
     """The arguments of a request, with the hosted search as chat completions have it."""
-    options, kind = {**dict(zip(_PARAMETERS, given, strict=False)), **options}, _sdk().WebSearchTool
+    options, kind = {**dict(zip(_PARAMETERS, given, strict=False)), **options}, sdk().WebSearchTool
     if isinstance(items := options["input"], list):  # The SDK cannot write an earlier search as a message.
         options["input"] = [one for one in items if not (isinstance(one, dict) and one.get("type") == CALL)]
     search = next((one for one in options["tools"] if isinstance(one, kind)), None)
@@ -365,7 +360,7 @@ def _all_tools(original: Any) -> Any:
         if id(agent) not in here.models:
             here.models[id(agent)] = await _choose_model(here, agent, tools)
         waits = turn.is_adapted or (turn.is_recorded and bool(here.models[id(agent)]))
-        is_plain = _sdk().FunctionTool
+        is_plain = sdk().FunctionTool
         tools = [
             _guarded_tool(one, here.run, waits)
             if isinstance(one, is_plain) and not hasattr(one, GUARDED)
@@ -466,7 +461,7 @@ def _offered(turn: TurnLimits, name: str) -> Any:
         return await turn.call_tool(name, given)
 
     # Not strict: strict mode would make every optional parameter of the capability required.
-    made = _sdk().FunctionTool(
+    made = sdk().FunctionTool(
         name=tool.name,
         description=tool.doc,
         params_json_schema=dict(tool.schema),
@@ -523,7 +518,7 @@ async def _handed_over(turn: TurnLimits, handoff: Any, call: Any, context: Any) 
 
 def _not_handed_over(options: dict[str, Any], text: str) -> Any:
     """The step in which the same agent reads the refusal, and goes on."""
-    agents, steps = _sdk(), importlib.import_module("agents.run_internal.run_steps")
+    agents, steps = sdk(), importlib.import_module("agents.run_internal.run_steps")
     told = [
         agents.ToolCallOutputItem(
             output=text,

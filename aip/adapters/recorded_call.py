@@ -35,6 +35,7 @@ _RECORDABLE = "let it give data: JSON-like values, dataclasses or pydantic model
 
 _RUNNING: ContextVar[RecordedCall | None] = ContextVar("aip_recorded_call", default=None)
 SEND: ContextVar[Callable[[list[Any]], None]] = ContextVar("aip_graph_send")  # Of the graph's task at work.
+OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to another agent anyway.
 
 
 def running_call(changes: ContextChanges) -> RecordedCall | None:

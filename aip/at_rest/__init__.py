@@ -33,6 +33,7 @@ from pathlib import Path
 from .. import stores
 from ..errors import Corrupt, Denied, Unavailable
 from ..settings import Home
+from ..system import from_keyring
 from ..system.private_file import write_private
 from .sealing import Cipher, HomeKeyNeeded, Seal, is_sealed
 
@@ -247,8 +248,6 @@ def _derived(owner_key: str) -> Seal:
 
 @lru_cache(KEYS_MAX)  # A keyring takes milliseconds, and may be locked later. Errors are not cached.
 def _in_keyring(name: str) -> str:
-    from ..secret import from_keyring  # Imported late: that module reads its files through this one.
-
     if value := from_keyring(name):
         return value
     raise HomeKeyNeeded(

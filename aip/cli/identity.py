@@ -255,7 +255,8 @@ def _trusted(session: Session, named: tuple[str, ...]) -> Issuers:
 
 def _own_issuer(session: Session) -> Any:
     """This home as an issuer; None if it never issued anything. Nothing is made by asking."""
-    from aip.actors.keys.issuing import is_spread, whole_issuer_files
+    from aip.actors.ipc.platform_keys import whole_issuer_files
+    from aip.actors.keys.issuing import is_spread
 
     return _issuer(session) if whole_issuer_files(session.home) or is_spread(session.home) else None
 

@@ -5,72 +5,25 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..errors import NotFound
-from ..ids import LAST
 from .framework import text
 from .framework.arguments import RunAddress, RunAddressType
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
-from .framework.session import Format, Json, Session, current_session
+from .framework.session import Format, Json, Session
+from .framework.transcripts import find_transcript, transcript_rows, transcripts_of
 from .run.replay.turn import replay_turn
 from .transcript_test import save_test
 
 if TYPE_CHECKING:
-    from ..client.interface import TranscriptSource
+    pass
 
 INDENT = "     "
 PROMPT_CHARS_MIN = 20
 SHOWN_CHARS_MAX = 2_000  # Of one text, without `--whole`.
-
-
-@contextmanager
-def transcripts_of(session: Session) -> Iterator[TranscriptSource]:
-    """The transcripts of this machine, from their files, or those behind a gateway."""
-    _, place = session.place
-    if place is None:
-        from ..stored_runs.transcripts import transcript_reader
-
-        yield transcript_reader(session.home, now=session.clock())
-        return
-    from ..client import RemotePlatform
-
-    with RemotePlatform(place) as platform:
-        yield platform
-
-
-def find_transcript(source: TranscriptSource, typed: str) -> str:
-    """The id that was typed, or that of the latest transcript for `last`."""
-    if typed != LAST:
-        return typed
-    for row in _rows(source, 50):
-        if row["readable"]:
-            return str(row["id"])
-    raise NotFound("there are no transcripts yet", hint="durable work has them, such as `ask` of an LLMAgent")
-
-
-def views_of_run(source: TranscriptSource, run: str) -> Iterator[Json]:
-    """All transcripts of a run that may be read."""
-    for row in _rows(source, sys.maxsize, run=run):
-        if row["readable"]:
-            with suppress(NotFound):  # It has expired, or ended with `transcripts: off`, since it was listed.
-                yield source.transcript(row["id"])
-
-
-def _rows(source: TranscriptSource, most: int, **filters: str) -> Iterator[Json]:
-    from ..stored_runs.transcript_reader import LISTED_MAX
-
-    before: str | None = ""
-    while before is not None and most > 0:
-        page = source.transcripts(limit=min(most, LISTED_MAX), before=before, **filters)
-        for id in page["damaged"]:
-            current_session().say(f"{id} is damaged, and is not listed")
-        yield from page["transcripts"]
-        before, most = page["next"], most - len(page["transcripts"])
 
 
 @click.group(
@@ -155,7 +108,7 @@ def list_transcripts(session: Session, address: RunAddress | None, limit: int, *
         with session.runs() as known:
             run, task = address.find(known), address.task or ""
     with transcripts_of(session) as source:
-        rows = _rows(source, limit, run=run, task=task, **filters)
+        rows = transcript_rows(source, limit, run=run, task=task, **filters)
         first = list(rows) if session.format is Format.TABLE else []  # Other formats may stream.
         nothing = "no transcript matches" if any(filters.values()) else "no transcripts"
         show_rows(session, first or rows, _columns(session, first) if first else (), nothing=nothing)

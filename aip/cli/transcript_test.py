@@ -15,6 +15,7 @@ from ..ids import is_guarded
 from .framework.command import Command
 from .framework.output import show_value
 from .framework.session import Json, Session
+from .framework.transcripts import find_transcript, transcripts_of
 
 ENTRY = re.compile(r"([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*):([A-Za-z_]\w*)\Z", re.ASCII)
 NAME = re.compile(r"[a-z0-9_]{1,64}\Z")
@@ -64,8 +65,6 @@ def save_test(session: Session, id: str, name: str, entry: str, into: Path) -> N
 
     The JSON file has all that was said, unencrypted: read it before you commit it.
     """
-    from .transcript import find_transcript, transcripts_of
-
     with transcripts_of(session) as source:
         saved = source.transcript(find_transcript(source, id), whole=True)
     if is_guarded(saved["address"]):

@@ -533,7 +533,7 @@ class Platform(PlatformAPI):
         self, plan_path: Path | str, inputs: Json, schedule: Schedule, *, by: str = ""
     ) -> ScheduleView:
         """Check a plan and ship its code now; the schedule submits it. Raises `PlanInvalid`, `UsageError`."""
-        from ..deployment.schedule import prepare_schedule
+        from ..deployment.build import prepare_schedule
 
         density = self.record.in_force.density
         spec, declared = prepare_schedule(
@@ -774,7 +774,7 @@ class Platform(PlatformAPI):
         had a state in the new version), `at_work` (agents that move after their turn; `drain` waits for them).
         """
         from ..deployment import upgrade
-        from ..deployment.releases import code_of
+        from ..deployment.releases.source import code_of
         from ..projects import DEFAULT
 
         before, project = state == "before", "" if project == DEFAULT else project

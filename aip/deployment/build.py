@@ -31,7 +31,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -53,6 +53,9 @@ from ..settings import DEFAULT_LIMITS, Home
 from ..system.private_file import write_private
 from ..system.sized_cache import SizedCache
 from .demand import demand_of
+
+if TYPE_CHECKING:
+    from ..orchestration.schedules import Schedule
 
 NESTED_MAX = 8  # Levels of plans that run plans. Each level is a process that waits.
 # Two processes and 22 MiB each: about 1 GiB a cell, while 500 plain agents take 100 MB.
@@ -220,8 +223,6 @@ def prepare(
     templates: list[tuple[bytes, RunSpec | None]] = []
     same = {"submitter": submitter, "bundled": lambda: (bundle.digest, bundle.root), **owner._asdict()}
     for declared, values in () if is_confined else plan.schedules:
-        from .schedule import prepare_schedule
-
         name = f"{project}.{plan.name}.{declared.name}".lstrip(".")
         named = msgspec.structs.replace(declared, name=name, created_at=now, project=project)
         template, named = prepare_schedule(home, folder / declared.plan, values, named, by, **same)
@@ -253,6 +254,24 @@ class Owner(NamedTuple):
     rule: Rule
     density: int  # Agents of one process, if the plan does not set it.
     trusted: Inspect | None = None
+
+
+def prepare_schedule(
+    home: Home,
+    plan_path: Path,
+    inputs: Mapping[str, Any],
+    schedule: Schedule,
+    by: str,
+    density: int,
+    **more: Any,
+) -> tuple[RunSpec, Schedule]:
+    """The template of a schedule's runs, and the schedule that names it. `more` is passed to `prepare`."""
+    from .schedule import check_schedule
+
+    source, folder = read_plan(plan_path), plan_path.resolve().parent
+    given, named = check_schedule(plan_path, source, inputs, schedule, by)
+    spec = prepare(home, source, str(plan_path), folder, given, by=by, density=density, **more)
+    return spec, msgspec.structs.replace(named, template=spec.run)
 
 
 def _spec(

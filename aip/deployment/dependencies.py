@@ -12,8 +12,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from ..errors import PlanInvalid
-from ..orchestration.plan import Plan
-from .build import is_contained, is_own
+from ..ids import OWN_CODE
+from ..orchestration.plan import Isolation, Plan
 
 PLATFORM = "agent-infrastructure-platform"  # Never passed to pip: on an index, this name is not ours.
 INSTALLERS = frozenset({"pip", "uv", "conda", "py_executable", "image_uri"})
@@ -21,8 +21,8 @@ INSTALLERS = frozenset({"pip", "uv", "conda", "py_executable", "image_uri"})
 
 def with_dependencies(plan: Plan, folder: Path) -> Plan:
     """The plan, in which unsandboxed agents without packages of their own get those of the folder."""
-    own = [one for one in plan.agents.values() if not (is_contained(one) or is_own(one.use))]
-    own = [one for one in own if INSTALLERS.isdisjoint(one.runtime_env)]
+    own = [one for one in plan.agents.values() if one.isolation is not Isolation.CONTAINER]
+    own = [one for one in own if not one.use.startswith(OWN_CODE) and INSTALLERS.isdisjoint(one.runtime_env)]
     if not own or not (packages := to_install(folder / "pyproject.toml")):
         return plan
     changed = {one.name: replace(one, runtime_env={**one.runtime_env, "pip": packages}) for one in own}

@@ -1,4 +1,4 @@
-"""The template of a schedule's runs: a plan that is checked and packed when the schedule is made."""
+"""Checks the schedules and triggers of a plan when they are made (`build.prepare_schedule`)."""
 
 from __future__ import annotations
 
@@ -15,21 +15,19 @@ from ..errors import AIPError, UsageError
 from ..orchestration.parse import parse
 from ..orchestration.plan import Plan
 from ..orchestration.schedules import SCHEDULED_AT, Schedule, checked, stamp
-from ..settings import DEFAULT_LIMITS, Home
-from .build import prepare, read_plan
+from ..settings import DEFAULT_LIMITS
 
 Inputs = Mapping[str, Any]
 
 
-def prepare_schedule(
-    home: Home, plan_path: Path, inputs: Inputs, schedule: Schedule, by: str, density: int, **more: Any
-) -> tuple[RunSpec, Schedule]:
-    """The template of a schedule's runs, and the schedule that names it.
+def check_schedule(
+    plan_path: Path, source: bytes, inputs: Inputs, schedule: Schedule, by: str
+) -> tuple[Inputs, Schedule]:
+    """The inputs of the template of a schedule's runs, and the schedule with its names. Raises `UsageError`.
 
     The schedule fills the input `scheduled_at` of each run; here it gets a time of the right form, so that all inputs can be
-    checked. `more` is passed to `prepare`.
+    checked.
     """
-    source = read_plan(plan_path)
     plan = parse(source, str(plan_path), DEFAULT_LIMITS)
     if plan.serves:
         raise UsageError(
@@ -45,9 +43,7 @@ def prepare_schedule(
         given[SCHEDULED_AT] = stamp(int(schedule.created_at), schedule.timezone)
     named = msgspec.structs.replace(schedule, name=schedule.name or plan.name.lower(), plan=plan.name, by=by)
     checked(named)
-    folder = plan_path.resolve().parent
-    spec = prepare(home, source, str(plan_path), folder, given, by=by, density=density, **more)
-    return spec, msgspec.structs.replace(named, template=spec.run)
+    return given, named
 
 
 def of_triggers(plan: Plan, spec: RunSpec, project: str, by: str, now: float) -> Iterator[Schedule]:

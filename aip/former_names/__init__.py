@@ -159,6 +159,8 @@ SPLIT = {
     "aip.actors.registry": {"aip.actors.registry.process": "Registry"},
     "aip.actors.runs.budget": {"aip.actors.clients.ledger": "LedgerClient"},
     "aip.actors.runs.run": {"aip.actors.runs.host": "RunProcess"},
+    "aip.adapters.openai_agents": {"aip.adapters.openai_agents_sdk": "DISTRIBUTION"},
+    "aip.cli.transcript": {"aip.cli.framework.transcripts": "views_of_run"},
     "aip.client.local": {"aip.client.local_runs": "StoredRuns"},
     "aip.cli.run.replay": {"aip.cli.run.replay.command": "replay"},
     "aip.client": {
@@ -170,6 +172,9 @@ SPLIT = {
     "aip.compute.sandbox": {
         "aip.compute.sandbox": "Mean=HostFeature Means=HostFeatures MeansMissing=HostFeatureMissing"
     },
+    "aip.deployment.releases": {"aip.deployment.releases.source": "code_of"},
+    "aip.deployment.schedule": {"aip.deployment.build": "prepare_schedule"},
+    "aip.gateway.chat": {"aip.gateway.chat_load": "ChatLoad RETRY_AFTER_S"},
     "aip.gateway.service": {
         "aip.gateway.service": "House=Service",
         "aip.errors": "AIPError PlatformUnavailable",
@@ -186,6 +191,9 @@ SPLIT = {
     "aip.governance.kill": {
         "aip.governance.kill.orders": "Conduct=LevelRules Fate=Treatment LADDER=LEVEL_RULES"
     },
+    "aip.governance.kill.lease": {"aip.governance.kill.renewal": "LeaseHolder LeaseIssuer"},
+    "aip.messaging.failures": {"aip.messaging.states": "AGAIN FRESH"},
+    "aip.models.structured_output": {"aip.models.chat": "response_format"},
     "aip.orchestration.planner": {
         "aip.orchestration.planner.capabilities": "Capability Offer=Capability Offers=Capabilities "
         "offers_of=capabilities_of offers_of_registry=capabilities_of_registry",
@@ -221,10 +229,12 @@ SPLIT = {
         "aip.runtime.agent_error": "agent_error",
         "aip.runtime.turns.actions": "OWN_CALL_S_MAX PART PARTS_MAX SENT URI_CHARS_MAX",
     },
+    "aip.secret": {"aip.system": "SERVICE=KEYRING_SERVICE"},
     "aip.testing": {
         "aip.governance.effects.connector": "EffectFailed",
         "aip.testing": "gateway=effect_gateway",
     },
+    "aip.threshold.groups": {"aip.threshold.records": "group_named"},
 }
 # Members and keywords that were renamed, by today's module: `Class.FORMER=TODAY`, and `function:FORMER=TODAY`.
 RENAMED = {

@@ -6,62 +6,24 @@ buffers nothing and delays no turn.
 
 from __future__ import annotations
 
-import asyncio
-from collections import Counter
-from collections.abc import AsyncGenerator, Iterator, Mapping
-from contextlib import aclosing, contextmanager, suppress
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Unpack
 
 from aip.actors.records.deployed_types import TypeRecord
 
 from ..client.chat import LISTED, TURNS, Maps
 from ..client.chat_client import ChatClient, How, chat_agents
-from ..errors import BulkheadFull, NotFound
+from ..errors import NotFound
 from ..file import File
 from ..messaging.chats import is_for_chat, parameters
 from ..projects import Role
 from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from .auth import Caller
 from .end_users import is_offered, shown
-from .settings import Limits
 
 if TYPE_CHECKING:
     from .service import Service
-
-RETRY_AFTER_S = 1.0
-
-
-class ChatLoad:
-    """The open streams of all callers, and their turns to delete."""
-
-    def __init__(self) -> None:
-        self._streams: Counter[tuple[str, str]] = Counter()  # By project and person.
-        self._count = 0
-        self.deleting = asyncio.Lock()  # Each deletion rewrites journals that all people share.
-
-    @contextmanager
-    def counted(self, caller: Caller, limits: Limits) -> Iterator[None]:
-        """Count a stream while it lasts. Raises `BulkheadFull`."""
-        whose = caller.project.name, caller.person
-        for count, most, what in (
-            (self._streams[whose], limits.chat_streams_per_person, "you have"),
-            (self._count, limits.chat_streams, "the gateway has"),
-        ):
-            if count >= most:
-                raise BulkheadFull(
-                    f"{what} {most} open streams of conversations, the limit",
-                    hint="the turn goes on: ask for its events again later",
-                    retry_after_s=RETRY_AFTER_S,
-                )
-        self._streams[whose] += 1
-        self._count += 1
-        try:
-            yield
-        finally:
-            self._count -= 1
-            self._streams[whose] -= 1
-            if not self._streams[whose]:
-                del self._streams[whose]
 
 
 class CallersChat:

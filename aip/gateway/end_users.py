@@ -12,15 +12,12 @@ The role `approver` is confined in the same way, to `ALLOWED_TO_APPROVERS`.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from starlette.routing import compile_path
 
 from ..ids import base_type, plain_type
-from ..projects import Role
-
-if TYPE_CHECKING:
-    from .auth import Caller
+from ..projects import Project, Role
 
 Shown = TypeVar("Shown", bound=Mapping[str, Any])
 
@@ -69,6 +66,16 @@ _PATTERNS = {
 }
 
 
+class Member(Protocol):
+    """A caller with a role in a project."""
+
+    @property
+    def project(self) -> Project: ...
+
+    @property
+    def role(self) -> Role: ...
+
+
 def is_allowed(method: str, path: str, role: Role = Role.USER) -> bool:
     """Whether a role reaches a route at all. The routes check the other roles themselves."""
     if role not in _PATTERNS:
@@ -76,7 +83,7 @@ def is_allowed(method: str, path: str, role: Role = Role.USER) -> bool:
     return any(method == known and pattern.fullmatch(path.rstrip("/")) for known, pattern in _PATTERNS[role])
 
 
-def shown(caller: Caller, value: Shown) -> Shown:
+def shown(caller: Member, value: Shown) -> Shown:
     """A conversation, a turn or an event as the caller may see it.
 
     An end user gets the code of a turn's error. Its text and details have the operator's code, addresses and budgets.
@@ -104,7 +111,7 @@ def shown(caller: Caller, value: Shown) -> Shown:
     )
 
 
-def is_offered(caller: Caller, agent: str) -> bool:
+def is_offered(caller: Member, agent: str) -> bool:
     """Whether the caller may chat with an agent of their project, given by its type or its address."""
     names = base_type(agent), plain_type(agent)
     return caller.role is not Role.USER or any(caller.project.allows(f"chat:{name}") for name in names)

@@ -71,7 +71,7 @@ from ..stored_runs.index import RunFilter
 from ..stored_runs.listing import run_list
 from . import privacy
 from .auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
-from .chat import ChatLoad
+from .chat_load import ChatLoad
 from .credentials import CredentialExchange, give_once
 from .replicas import Replicas
 from .settings import GatewaySettings

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 FAILED_KEPT_S = 30 * 86_400.0  # Of a dead letter: as long as a transcript, and longer than a holiday.
 STALLED_AFTER_S = 600.0  # A shorter outage needs nobody.
-AGAIN, FRESH = "again", "fresh"  # The key of a retry is the id of its message, a slash, and one of these.
 
 
 class Group(NamedTuple):

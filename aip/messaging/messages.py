@@ -56,11 +56,13 @@ from .addresses import unversioned
 from .chat_log import Chat, Decision, Turn, call_of
 from .chats import CHAT, Chats, Stored
 from .event_ids import EventIds
-from .failures import AGAIN, FAILED_KEPT_S, FRESH, Groups, group_of, needs_person
+from .failures import FAILED_KEPT_S, Groups, group_of, needs_person
 from .retries import FAILURES_MAX as FAILURES_MAX
 from .retries import Stalls, cause_of, counted, keeps_place, retry_after
 from .states import (
+    AGAIN,
     ENDED,
+    FRESH,
     NEXT,
     UNANSWERED,
     WAITING,

@@ -41,11 +41,11 @@ from ..runtime.guard.question import questions_in
 from ..runtime.new_message import Timer
 from .addresses import unversioned
 from .event_ids import is_trigger
-from .failures import AGAIN, FRESH
 
 Line = tuple[str, str]  # Sender and recipient, without their versions; only the recipient for a queue.
 DECIDED_CHARS_MAX = ARGUMENTS_CHARS_MAX + 2**13  # Of the latest decisions that a message keeps.
 _QUEUE = f"{QUEUE}/"
+AGAIN, FRESH = "again", "fresh"  # The key of a retry is the id of its message, a slash, and one of these.
 
 
 class State(StrEnum):

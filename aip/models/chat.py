@@ -49,7 +49,6 @@ from .errors import (
     endpoint_error,
     error_in,
 )
-from .structured_output import response_format
 
 if TYPE_CHECKING:
     from .config import ModelConfig
@@ -767,3 +766,26 @@ def _label(part: Any) -> tuple[str, ...] | None:
     if not isinstance(part, Mapping) or "type" not in part or "data" in part:
         return None
     return tuple(repr(part.get(name)) for name in ("type", "index", "id"))
+
+
+def response_format(schema: Mapping[str, Any]) -> dict[str, Any]:
+    """The field of a request for structured output, for endpoints that know it."""
+    return {
+        "type": "json_schema",
+        "json_schema": {"name": "answer", "schema": schema, "strict": _is_strict(schema)},
+    }
+
+
+def _is_strict(schema: Any) -> bool:
+    """Whether OpenAI's strict mode takes the schema: every object closed, every property required."""
+    if isinstance(schema, list):
+        return all(map(_is_strict, schema))
+    if not isinstance(schema, Mapping):
+        return True
+    properties = schema.get("properties")
+    if schema.get("type") == "object" or properties is not None:
+        if not isinstance(properties, Mapping) or schema.get("additionalProperties") is not False:
+            return False
+        if set(schema.get("required", ())) != set(properties):
+            return False
+    return all(map(_is_strict, schema.values()))

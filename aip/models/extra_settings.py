@@ -10,12 +10,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from .. import secret
-
-if TYPE_CHECKING:
-    from .config import ModelConfig
+from .prices import Prices
 
 THINKING_TOKENS_MIN = 1_024  # Anthropic's smallest budget.
 HEADERS_MAX = 32
@@ -72,7 +70,22 @@ SECRET_VALUE = re.compile(r"(bearer|basic) |sk-", re.IGNORECASE)
 TIER_HEADER = re.compile(r"service-tier|shared-request-type")  # Bedrock, Vertex.
 
 
-def problems(config: ModelConfig) -> Iterator[tuple[str, str]]:
+class Settings(Protocol):
+    """The fields of a `ModelConfig` that are checked here."""
+
+    api_key: str
+    prices: Prices | None
+    max_output_tokens: int
+    reasoning: str | int | None
+    seed: int | None
+    headers: dict[str, str]
+    extra_body: dict[str, Any]
+
+    @property
+    def api(self) -> str: ...
+
+
+def problems(config: Settings) -> Iterator[tuple[str, str]]:
     """Each wrong setting's name, and its fault with the remedy. No value is quoted: it may be a secret."""
     if fault := _reasoning_fault(config):
         yield "reasoning", fault
@@ -82,7 +95,7 @@ def problems(config: ModelConfig) -> Iterator[tuple[str, str]]:
     yield from (("extra_body", fault) for fault in _body_faults(config))
 
 
-def _reasoning_fault(config: ModelConfig) -> str:
+def _reasoning_fault(config: Settings) -> str:
     given = config.reasoning
     if given is None or (isinstance(given, str) and re.fullmatch(r"[a-z][a-z_-]{0,31}", given)):
         return ""
@@ -101,7 +114,7 @@ def reference_in(header: str) -> str | None:
     return last if secret.is_reference(last) and " " not in word else None
 
 
-def _header_faults(config: ModelConfig) -> Iterator[str]:
+def _header_faults(config: Settings) -> Iterator[str]:
     if len(config.headers) > HEADERS_MAX:
         yield f"too many: {len(config.headers)}, limit {HEADERS_MAX}"
     if len({name.lower() for name in config.headers}) < len(config.headers):
@@ -124,7 +137,7 @@ def _header_faults(config: ModelConfig) -> Iterator[str]:
             yield f"{given} holds a secret: write secret:NAME or Bearer secret:NAME, and keep it with `aip secret set NAME`"
 
 
-def _body_faults(config: ModelConfig) -> Iterator[str]:
+def _body_faults(config: Settings) -> Iterator[str]:
     try:
         size = len(json.dumps(config.extra_body, allow_nan=False))
     except (TypeError, ValueError, RecursionError):
@@ -178,7 +191,7 @@ def _why_unbounded(path: str, name: str, value: Any) -> str:
     return next((why for why, names in UNBOUNDED.items() if name in names.split()), "")
 
 
-def _cache_fault(config: ModelConfig) -> str:
+def _cache_fault(config: Settings) -> str:
     mark = config.extra_body.get("cache_control")
     if mark in (None, {"type": "ephemeral"}, {"type": "ephemeral", "ttl": "5m"}):
         return ""

@@ -33,6 +33,7 @@ from .chat import (
     checked_answer,
     decoded,
     present,
+    response_format,
     stated_cost,
     text_of,
     typed_parts,
@@ -40,7 +41,6 @@ from .chat import (
 from .citations import citations_in, pages_in
 from .errors import CutOff, ModelFailed, Unreachable, endpoint_error, error_in, status_of
 from .history import Message, content_of, function_of, laid_out, parameters_of, unsendable
-from .structured_output import response_format
 
 if TYPE_CHECKING:
     from .config import ModelConfig

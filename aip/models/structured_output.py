@@ -10,15 +10,13 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from ..errors import InvalidPayload
 from ..formats.json_schema import SchemaUnusable, UntrustedSchema
-
-if TYPE_CHECKING:
-    from .chat import Request
+from .chat import Request
 
 PROBLEM_CHARS_MAX = 300
 PROBLEMS_MAX = 10
@@ -75,29 +73,6 @@ def _compiled(schema: Mapping[str, Any]) -> UntrustedSchema:
         return UntrustedSchema(dict(schema), patterns=True)
     except SchemaUnusable as why:
         raise InvalidPayload(f"schema: {why}", hint="refer to $defs inside it only") from None
-
-
-def response_format(schema: Mapping[str, Any]) -> dict[str, Any]:
-    """The field of a request, for endpoints that know it."""
-    return {
-        "type": "json_schema",
-        "json_schema": {"name": "answer", "schema": schema, "strict": _is_strict(schema)},
-    }
-
-
-def _is_strict(schema: Any) -> bool:
-    """Whether OpenAI's strict mode takes the schema: every object closed, every property required."""
-    if isinstance(schema, list):
-        return all(map(_is_strict, schema))
-    if not isinstance(schema, Mapping):
-        return True
-    properties = schema.get("properties")
-    if schema.get("type") == "object" or properties is not None:
-        if not isinstance(properties, Mapping) or schema.get("additionalProperties") is not False:
-            return False
-        if set(schema.get("required", ())) != set(properties):
-            return False
-    return all(map(_is_strict, schema.values()))
 
 
 def spelled_out(request: Request) -> Request:

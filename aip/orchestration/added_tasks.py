@@ -15,18 +15,23 @@ the withdrawn task stays in the order as skipped, under a name that frees its ow
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ..errors import UsageError
 from .parse.plan_file import added_entries, parse_added
-from .plan import TaskSpec
+from .plan import Plan, TaskSpec
 from .run_tasks import TaskRun, downstream
 
-if TYPE_CHECKING:
-    from .run_state import Run
+
+class GrowingRun(Protocol):
+    """The part of a run's state that added tasks are checked against."""
+
+    plan: Plan
+    tasks: dict[str, TaskRun]
+    added_count: int
 
 
-def not_yet_added(run: Run, adder: TaskRun, source: bytes) -> bytes | None:
+def not_yet_added(run: GrowingRun, adder: TaskRun, source: bytes) -> bytes | None:
     """The new part of what `adder` adds; None if it has added all of it before. Raises `PlanInvalid`, `UsageError`."""
     mine = {one.name: one for one in adder.added}
     new = {}
@@ -54,7 +59,7 @@ def not_yet_added(run: Run, adder: TaskRun, source: bytes) -> bytes | None:
     return wanted
 
 
-def added_specs(run: Run, adder: TaskRun, source: bytes) -> dict[str, TaskSpec]:
+def added_specs(run: GrowingRun, adder: TaskRun, source: bytes) -> dict[str, TaskSpec]:
     """The tasks that `adder` adds. Raises `PlanInvalid`, `UsageError`."""
     known = {**run.plan.tasks, **{one.name: one.spec for one in adder.added}}
     found = parse_added(source, run.plan, {**known, adder.name: adder.spec}, adder.name)

@@ -40,6 +40,7 @@ MACOS_OPEN_MAX = 10_240  # A limit of open files that macOS accepts, also where 
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE of fallocate(2).
 _NO_FULL_SYNC = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})  # Answers of a file system without it.
+KEYRING_SERVICE = "aip"
 
 
 def is_linux() -> bool:
@@ -341,3 +342,14 @@ def tcp_listeners(port: int) -> Iterator[tuple[str, int | None]]:
     for status, address, pid in found:
         if status == psutil.CONN_LISTEN and address and address.port == port:
             yield address.ip, pid
+
+
+def from_keyring(name: str) -> str:
+    """The value in the system's keyring, or ""."""
+    import keyring
+    import keyring.errors
+
+    try:
+        return keyring.get_password(KEYRING_SERVICE, name) or ""
+    except keyring.errors.KeyringError:
+        return ""  # No keyring, or a locked one: the caller's error names all places.

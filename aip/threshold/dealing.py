@@ -34,7 +34,7 @@ from dataclasses import dataclass
 import msgspec
 
 from ..crypto import sealed_box
-from .groups import Entropy, Group, group_named
+from .groups import Entropy, Group
 from .records import (
     HOLDERS_MIN,
     Committee,
@@ -46,6 +46,7 @@ from .records import (
     decoded,
     digest_of,
     encode,
+    group_named,
     name_of,
 )
 from .sharing import is_share, lagrange, polynomial, public_share, share_at, weighted_sum

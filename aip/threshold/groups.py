@@ -88,11 +88,3 @@ class Ed25519:
 
 
 ED25519 = Ed25519()
-
-
-def group_named(name: GroupName) -> Group:
-    if name == "ed25519":
-        return ED25519
-    from .bls import G1  # py-ecc takes most of a second to import.
-
-    return G1

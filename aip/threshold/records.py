@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ..errors import Corrupt, Refused
 from .frost import verifies
-from .groups import GroupName
+from .groups import ED25519, Group, GroupName
 
 HOLDERS_MIN = 4  # With fewer, none may fail.
 HOLDERS_MAX = 16  # Each holder checks a number of points that grows with the square of this.
@@ -171,3 +171,11 @@ class KeyRecord(msgspec.Struct, frozen=True):
         context = digest_of(self.key)
         authors = tuple(one.author for one in self.confirmations if one.holds("sum", context))
         return authors == self.committee.holders
+
+
+def group_named(name: GroupName) -> Group:
+    if name == "ed25519":
+        return ED25519
+    from .bls import G1  # py-ecc takes most of a second to import.
+
+    return G1

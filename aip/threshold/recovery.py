@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 
 from ..crypto import sealed_box
 from ..errors import Corrupt, UsageError, UserError
-from .groups import ED25519, Entropy, group_named
-from .records import HOLDERS_MAX, KeyRecord, Recovery, digest_of, name_of
+from .groups import ED25519, Entropy
+from .records import HOLDERS_MAX, KeyRecord, Recovery, digest_of, group_named, name_of
 from .sharing import is_share, polynomial, secret_of, share_at
 
 FORMAT = 1

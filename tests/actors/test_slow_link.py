@@ -13,7 +13,8 @@ import pytest
 from aip.actors.nodes import agent
 from aip.actors.nodes.agent import LeaseRenewer
 from aip.governance.kill import Fence
-from aip.governance.kill.lease import Grant, LeaseHolder, LeaseIssuer, LeaseWord, NodeReport, Renewal
+from aip.governance.kill.lease import Grant, LeaseWord, NodeReport, Renewal
+from aip.governance.kill.renewal import LeaseHolder, LeaseIssuer
 from aip.simulation.clock import VirtualLoop
 
 ROUND_TRIP_S = 0.7

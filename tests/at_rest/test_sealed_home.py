@@ -59,6 +59,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
     """An open home with two secrets and a person's key."""
     monkeypatch.setenv("HOME_KEY", KEY)
     monkeypatch.setattr(secret, "from_keyring", lambda _: "")
+    monkeypatch.setattr(at_rest, "from_keyring", lambda _: "")
     at_rest._in_keyring.cache_clear()
     home = Home(tmp_path / "home")
     secret.keep_in_file("A", VALUE, home)
@@ -185,7 +186,7 @@ def test_without_its_key_a_home_says_so_and_loses_nothing(
 
 def test_the_key_may_be_in_the_keyring(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("HOME_KEY")
-    monkeypatch.setattr(secret, "from_keyring", {"HOME_KEY": KEY}.get)
+    monkeypatch.setattr(at_rest, "from_keyring", {"HOME_KEY": KEY}.get)
     wish(home)
     assert seal_home(home) == 3
     check_all(home)

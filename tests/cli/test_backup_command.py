@@ -219,7 +219,7 @@ def test_an_encrypted_home_stays_encrypted_and_needs_no_key(
     with monkeypatch.context() as patch:
         patch.setenv("BACKUP_TEST_KEY", "k" * 40)
         typed(old, "keys", "seal")
-    monkeypatch.setattr("aip.secret.from_keyring", lambda name: None)
+    monkeypatch.setattr("aip.at_rest.from_keyring", lambda name: None)
     assert "BACKUP_TEST_KEY" in typed(old, "backup", file)["warnings"][0]
     assert secret not in gzip.decompress(file.read_bytes())
     assert "no entry about this restore" in typed(new, "restore", file)["warnings"][-1]

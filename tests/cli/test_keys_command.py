@@ -17,7 +17,7 @@ Type = Callable[..., Result]
 
 @pytest.fixture(autouse=True)
 def no_keyring(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(secret, "from_keyring", lambda _: "")
+    monkeypatch.setattr("aip.at_rest.from_keyring", lambda _: "")
     at_rest._in_keyring.cache_clear()
 
 

@@ -16,18 +16,9 @@ from hypothesis import strategies as st
 from kill_kit import envelope, order
 
 from aip.errors import Killed
-from aip.governance.kill import Fence, KillCheck, KillOrder, Level, lease
-from aip.governance.kill.lease import (
-    LIFE_S,
-    WORD,
-    FenceChanged,
-    Grant,
-    LeaseHolder,
-    LeaseIssuer,
-    LeaseLapsed,
-    LeaseWord,
-    Renewal,
-)
+from aip.governance.kill import Fence, KillCheck, KillOrder, Level
+from aip.governance.kill.lease import LIFE_S, WORD, FenceChanged, Grant, LeaseLapsed, LeaseWord, Renewal
+from aip.governance.kill.renewal import LeaseHolder, LeaseIssuer
 
 NANO = 1_000_000_000
 ASK_EVERY_S = 0.4
@@ -286,7 +277,7 @@ def test_a_node_that_follows_lowers_nothing_by_itself(two: Orderly) -> None:
 
 
 def test_a_node_takes_no_term_until_it_has_every_order(two: Orderly, monkeypatch) -> None:
-    monkeypatch.setattr(lease, "ORDERS_MAX", 2)
+    monkeypatch.setattr("aip.governance.kill.renewal.ORDERS_MAX", 2)
     for number in range(5):
         two.switch.write(order(f"greeter/{number}"))
     assert [two.renew() for _ in range(3)] == [False, False, True]

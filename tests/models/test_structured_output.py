@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from aip.errors import InvalidPayload
 from aip.models import structured_output
+from aip.models.chat import response_format
 from aip.models.exchange import PAUSE_S_MAX, pause_s
 from aip.runtime.backoff import ASKED_JITTER, retry_after_s
 
@@ -59,7 +60,7 @@ def test_a_schema_elsewhere_is_not_fetched() -> None:
     ],
 )
 def test_the_strict_mode_of_openai_is_asked_for_where_it_takes_the_schema(schema: Any, strict: bool) -> None:
-    assert structured_output.response_format(schema)["json_schema"]["strict"] is strict
+    assert response_format(schema)["json_schema"]["strict"] is strict
 
 
 @settings(deadline=None, max_examples=60)

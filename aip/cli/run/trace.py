@@ -83,7 +83,7 @@ def read_trace(session: Session, run_id: str, view: Json, events: Iterator[Json]
 
 def _spans(session: Session, found: Trace, content: bool) -> Iterator[Span]:
     from ...telemetry.step_spans import spans_with_steps
-    from ..transcript import transcripts_of, views_of_run
+    from ..framework.transcripts import transcripts_of, views_of_run
 
     with transcripts_of(session) as source:
         yield from spans_with_steps(found, views_of_run(source, found.run), content=content)

@@ -23,15 +23,12 @@ Source: https://theupdateframework.github.io/specification/latest/. `repository.
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from ... import stores
-from ...errors import AIPError, Denied, Unavailable, UsageError
+from ...errors import AIPError, Unavailable, UsageError
 from ...settings import DEFAULT_LIMITS, Home
 
 CODE = "code.zip"
@@ -90,27 +87,6 @@ class ReleaseUnreachable(ReleaseRefused):
     code = "release.unreachable"
     retryable = True
     default_hint = "try again later; the agents keep their code"
-
-
-@contextmanager
-def code_of(home: Home, source: Path | str) -> Iterator[Path]:
-    """The folder with the code of an upgrade: `source` itself, or a copy of the signed release at a URL.
-
-    Raises `ReleaseRefused`, and `Denied` for a folder if this platform takes signed releases only.
-    """
-    if "://" in str(source):
-        require_tuf()
-        from .client import release
-
-        with release(home, str(source)) as folder:
-            yield folder
-    elif os.path.lexists(root_file(home)):
-        raise Denied(
-            "this platform takes signed releases only",
-            hint=f"aip upgrade --from URL; to take any code again, remove {root_file(home)}",
-        )
-    else:
-        yield Path(source)
 
 
 def url_of(source: str) -> str:

@@ -31,16 +31,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, MutableSequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from ...errors import Refused, UsageError
 from ...system import BOOT_CLOCK
 from .orders import KillOrder
-
-if TYPE_CHECKING:
-    from .fence import Fence
 
 LIFE_S = 2.0  # The longest time until an order holds on a disconnected node.
 MARGIN_S = 0.1  # Part of it: for clocks that drift apart by up to 5 %, and from the last check to the commit.
@@ -49,7 +45,7 @@ ASK_TIMEOUT_S = 0.9  # Of one renewal. Two of them fit into a term.
 ORDERS_MAX = 1_000  # Of one answer. A node that lacks more gets no term until it has them all.
 WORD = 511  # Its place in the fence page.
 ALONE_WORD = 510  # That of the time when the effects of a site end (`site.py`).
-_NANO = 1_000_000_000
+NANO = 1_000_000_000
 _NEEDED = 1  # A time long past.
 
 
@@ -124,7 +120,7 @@ class LeaseWord:
 
     def lapsed(self) -> bool:
         until_ns = self._words[WORD]
-        return until_ns != 0 and not 0 < until_ns - self._now_ns() <= LIFE_S * _NANO
+        return until_ns != 0 and not 0 < until_ns - self._now_ns() <= LIFE_S * NANO
 
     @property
     def alone_until(self) -> int:
@@ -147,71 +143,3 @@ class LeaseWord:
         """Extend the term. It never gets shorter, since answers may arrive in any order."""
         if self.lapsed() or until_ns > self._words[WORD]:
             self._words[WORD] = until_ns
-
-
-class LeaseIssuer:
-    """Answers renewals, for the kill switch's fence."""
-
-    def __init__(self, fence: Fence) -> None:
-        self._fence = fence
-        self._revision = -1
-        self._history: list[KillOrder] = []
-
-    def answer(self, renewal: Renewal) -> Grant:
-        identity = self._fence.identity()
-        if renewal.fence == identity:
-            raise UsageError(
-                f"{renewal.node} has the fence folder of the kill switch's own node",
-                hint="give each node an AIP_HOME on a disk of its own: shared memory does not reach through a network",
-            )
-        if renewal.raised:
-            self._fence.adopt(renewal.fence, renewal.raised)
-        revision = self._fence.revision()  # Read first: orders written meanwhile then cause another read.
-        if revision != self._revision:
-            self._history = list(self._fence.history())
-            self._revision = revision
-        history = self._history
-        orders = tuple(history[renewal.after : renewal.after + ORDERS_MAX])
-        whole = renewal.after + len(orders) == len(history)
-        return Grant(identity, len(history), orders, LIFE_S if whole else 0.0)
-
-    @property
-    def epoch(self) -> int:
-        """The last epoch that was answered."""
-        return len(self._history)
-
-
-class LeaseHolder:
-    """Renews the lease of a node."""
-
-    def __init__(self, node: str, fence: Fence, word: LeaseWord) -> None:
-        self._node = node
-        self._fence = fence
-        self._word = word
-        self._revision = -1
-        self._after = 0
-        self._unreported: tuple[KillOrder, ...] = ()
-        self.way_s = 0.0  # The time of the last renewal without its wait at the switch.
-        word.require()
-
-    def renewal(self) -> Renewal:
-        fence, revision = self._fence, self._fence.revision()
-        if revision != self._revision:
-            self._after, self._unreported = fence.merged(), tuple(fence.unreported()[:ORDERS_MAX])
-            self._revision = revision
-        wait_s = max(0.0, WAIT_S - self.way_s)
-        return Renewal(self._node, fence.identity(), self._after, self._unreported, wait_s)
-
-    def accept(self, grant: Grant, renewal: Renewal, asked_ns: int) -> bool:
-        """Store the orders and the term of an answer. Returns whether it had a term. Raises `FenceChanged`."""
-        self._fence.follow(grant.fence)
-        self._word.alone_until = grant.alone_until
-        if grant.epoch < renewal.after:
-            raise FenceChanged(
-                f"the kill switch knows {grant.epoch} orders; it has told this node {renewal.after} before"
-            )
-        merged = self._fence.merge(grant.orders) if grant.orders else renewal.after
-        if merged < grant.epoch or not grant.life_s:
-            return False
-        self._word.extend(asked_ns + int((grant.life_s - MARGIN_S) * _NANO))
-        return True

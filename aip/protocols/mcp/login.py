@@ -54,7 +54,7 @@ from ...errors import AgentFailed, AIPError, Corrupt, UsageError
 from ...secret import PREFIX, file_of, in_file, keep_in_file
 from ...settings import VERSION, Home
 from ...system.private_file import try_lock
-from .transport import bound_response
+from .bounded import bound_response
 from .untrusted import ERROR_CHARS_MAX, Redaction, clean
 
 CLIENT_NAME = "AIP"

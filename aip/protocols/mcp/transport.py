@@ -31,7 +31,7 @@ import os
 import re
 import shutil
 from collections import deque
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from types import TracebackType
@@ -43,6 +43,7 @@ import mcp_types as types
 from mcp.client.streamable_http import MCP_SESSION_ID, streamable_http_client
 from mcp.shared.message import SessionMessage
 
+from .bounded import bound_response
 from .child import POLL_S, end_child, start_child
 from .lines import EDGE_BYTES, MESSAGE_BYTES_MAX, answered_id, find_messages
 from .untrusted import Listings, ToolServerUnusable, clean
@@ -443,31 +444,3 @@ class HttpWriter(_Stream):
 
     async def aclose(self) -> None:
         await self._inner.aclose()
-
-
-class _Bounded(httpx2.AsyncByteStream):
-    def __init__(self, inner: httpx2.AsyncByteStream) -> None:
-        self._inner = inner
-
-    async def __aiter__(self) -> AsyncIterator[bytes]:
-        size = 0
-        async for chunk in self._inner:
-            size += len(chunk)
-            if size > MESSAGE_BYTES_MAX:
-                raise httpx2.StreamError(f"the answer has more than {MESSAGE_BYTES_MAX} bytes")
-            yield chunk
-
-    async def aclose(self) -> None:
-        await self._inner.aclose()
-
-
-async def bound_response(response: httpx2.Response) -> None:
-    """Called before a body is read. A stream of events may go on for as long as it likes; anything else is bounded."""
-    if response.headers.get("content-encoding", "identity") != "identity":
-        await response.aclose()
-        raise httpx2.DecodingError(
-            "the answer is compressed, which was not asked for", request=response.request
-        )
-    events = response.headers.get("content-type", "").lower().startswith("text/event-stream")
-    if not events and isinstance(response.stream, httpx2.AsyncByteStream):
-        response.stream = _Bounded(response.stream)

@@ -38,7 +38,7 @@ def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool
     The code has no network, starts no program and changes no other file; a tool that tries gets its recorded result.
     The exit code is 1 if the agent departs from the record.
     """
-    from ...transcript import find_transcript, transcripts_of
+    from ...framework.transcripts import find_transcript, transcripts_of
     from .attempt import agent_of_transcript, confined, importable, replay_transcript
     from .debugger import Debugger
     from .journal import StoredRun

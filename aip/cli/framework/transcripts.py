@@ -1,0 +1,60 @@
+"""Finds the transcripts that a command names."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+from ...errors import NotFound
+from ...ids import LAST
+from .session import Json, Session, current_session
+
+if TYPE_CHECKING:
+    from ...client.interface import TranscriptSource
+
+
+@contextmanager
+def transcripts_of(session: Session) -> Iterator[TranscriptSource]:
+    """The transcripts of this machine, from their files, or those behind a gateway."""
+    _, place = session.place
+    if place is None:
+        from ...stored_runs.transcripts import transcript_reader
+
+        yield transcript_reader(session.home, now=session.clock())
+        return
+    from ...client import RemotePlatform
+
+    with RemotePlatform(place) as platform:
+        yield platform
+
+
+def find_transcript(source: TranscriptSource, typed: str) -> str:
+    """The id that was typed, or that of the latest transcript for `last`."""
+    if typed != LAST:
+        return typed
+    for row in transcript_rows(source, 50):
+        if row["readable"]:
+            return str(row["id"])
+    raise NotFound("there are no transcripts yet", hint="durable work has them, such as `ask` of an LLMAgent")
+
+
+def views_of_run(source: TranscriptSource, run: str) -> Iterator[Json]:
+    """All transcripts of a run that may be read."""
+    for row in transcript_rows(source, sys.maxsize, run=run):
+        if row["readable"]:
+            with suppress(NotFound):  # It has expired, or ended with `transcripts: off`, since it was listed.
+                yield source.transcript(row["id"])
+
+
+def transcript_rows(source: TranscriptSource, most: int, **filters: str) -> Iterator[Json]:
+    from ...stored_runs.transcript_reader import LISTED_MAX
+
+    before: str | None = ""
+    while before is not None and most > 0:
+        page = source.transcripts(limit=min(most, LISTED_MAX), before=before, **filters)
+        for id in page["damaged"]:
+            current_session().say(f"{id} is damaged, and is not listed")
+        yield from page["transcripts"]
+        before, most = page["next"], most - len(page["transcripts"])

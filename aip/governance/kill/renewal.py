@@ -1,0 +1,76 @@
+"""The two sides of a lease's renewal (`lease.py`): the kill switch and a node, each with its fence. Pure."""
+
+from __future__ import annotations
+
+from ...errors import UsageError
+from .fence import Fence
+from .lease import LIFE_S, MARGIN_S, NANO, ORDERS_MAX, WAIT_S, FenceChanged, Grant, LeaseWord, Renewal
+from .orders import KillOrder
+
+
+class LeaseIssuer:
+    """Answers renewals, for the kill switch's fence."""
+
+    def __init__(self, fence: Fence) -> None:
+        self._fence = fence
+        self._revision = -1
+        self._history: list[KillOrder] = []
+
+    def answer(self, renewal: Renewal) -> Grant:
+        identity = self._fence.identity()
+        if renewal.fence == identity:
+            raise UsageError(
+                f"{renewal.node} has the fence folder of the kill switch's own node",
+                hint="give each node an AIP_HOME on a disk of its own: shared memory does not reach through a network",
+            )
+        if renewal.raised:
+            self._fence.adopt(renewal.fence, renewal.raised)
+        revision = self._fence.revision()  # Read first: orders written meanwhile then cause another read.
+        if revision != self._revision:
+            self._history = list(self._fence.history())
+            self._revision = revision
+        history = self._history
+        orders = tuple(history[renewal.after : renewal.after + ORDERS_MAX])
+        whole = renewal.after + len(orders) == len(history)
+        return Grant(identity, len(history), orders, LIFE_S if whole else 0.0)
+
+    @property
+    def epoch(self) -> int:
+        """The last epoch that was answered."""
+        return len(self._history)
+
+
+class LeaseHolder:
+    """Renews the lease of a node."""
+
+    def __init__(self, node: str, fence: Fence, word: LeaseWord) -> None:
+        self._node = node
+        self._fence = fence
+        self._word = word
+        self._revision = -1
+        self._after = 0
+        self._unreported: tuple[KillOrder, ...] = ()
+        self.way_s = 0.0  # The time of the last renewal without its wait at the switch.
+        word.require()
+
+    def renewal(self) -> Renewal:
+        fence, revision = self._fence, self._fence.revision()
+        if revision != self._revision:
+            self._after, self._unreported = fence.merged(), tuple(fence.unreported()[:ORDERS_MAX])
+            self._revision = revision
+        wait_s = max(0.0, WAIT_S - self.way_s)
+        return Renewal(self._node, fence.identity(), self._after, self._unreported, wait_s)
+
+    def accept(self, grant: Grant, renewal: Renewal, asked_ns: int) -> bool:
+        """Store the orders and the term of an answer. Returns whether it had a term. Raises `FenceChanged`."""
+        self._fence.follow(grant.fence)
+        self._word.alone_until = grant.alone_until
+        if grant.epoch < renewal.after:
+            raise FenceChanged(
+                f"the kill switch knows {grant.epoch} orders; it has told this node {renewal.after} before"
+            )
+        merged = self._fence.merge(grant.orders) if grant.orders else renewal.after
+        if merged < grant.epoch or not grant.life_s:
+            return False
+        self._word.extend(asked_ns + int((grant.life_s - MARGIN_S) * NANO))
+        return True
