@@ -19,6 +19,7 @@ import commands_main
 from aip.cli.framework.exit_code import of_error
 from aip.errors import AIPError
 from aip.settings.file import sample
+from aip.stores.table import table
 from aip.telemetry.metrics import METRICS
 
 ROOT = Path(__file__).parents[1]
@@ -177,6 +178,24 @@ def errors_page() -> str:
     return "\n".join(lines)
 
 
+STORES_HEAD = """\
+# Stores
+
+These are all files of the data directory (`AIP_HOME`). A part of a path in capitals stands for any name.
+
+- *format* is the version that this AIP writes. It reads all earlier ones, and
+  [refuses a later one](../operate/upgrades.md#going-back).
+- *encrypted* holds with [encryption at rest](../operate/security.md#encryption-at-rest). Where it is *in part*, the content
+  is encrypted, and indexes, references and public records are not. Kill orders stay readable beside their journal.
+- *copies* are [backups](../operate/backup.md) and [replicas](../advanced/replicas.md).
+- *`aip erase`* is empty for a store that has nothing of people. The [command](../operate/retention.md#erase-a-person) lists
+  what it leaves.
+- *expires* names a key of [`retention`](../operate/retention.md), or the rule of the store itself.
+- *quota* says whether it counts for a project's stored bytes.
+
+"""
+
+
 def metrics_page() -> str:
     return METRICS_HEAD + "".join(
         f"| `{one.name}` | {one.kind} | {one.label and f'`{one.label}`'} | {one.help} |\n"
@@ -200,6 +219,7 @@ PAGES: dict[str, Callable[[], str]] = {
     "errors.md": errors_page,
     "metrics.md": metrics_page,
     "settings.md": settings_page,
+    "stores.md": lambda: STORES_HEAD + table(),
 }
 
 

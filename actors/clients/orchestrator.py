@@ -56,6 +56,7 @@ class SweepReport(msgspec.Struct):
     run_ids: list[str] = []
     kept: dict[str, str] = {}  # Runs that are due and still needed, with the reason.
     problems: dict[str, str] = {}  # By kind of data: the error that has stopped its removal.
+    files: Amount = msgspec.field(default_factory=Amount)  # Of the stores that expire by age.
 
 
 class OrchestratorClient(Client):

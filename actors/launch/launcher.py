@@ -83,10 +83,14 @@ def silent(_: str) -> None:
 
 
 def start(home: Home, options: LaunchOptions | None = None, on_progress: Progress = silent) -> PlatformRecord:
-    """The running platform of this home, started if necessary. Raises `PlatformUnavailable`."""
-    from . import keys, replicas  # Imported late: every command imports this module.
+    """The running platform of this home, started if necessary. Raises `PlatformUnavailable` and `FromLater`."""
+    # Imported late: every command imports this module.
+    from aip.runtime.journal.later_versions import refuse_later_home
+
+    from . import keys, replicas
 
     options = options or LaunchOptions()
+    refuse_later_home(home)
     with locked(home):
         running = find(home)
         if running is not None:
@@ -118,6 +122,8 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
         try:
             running = starting if options.address else _bring_up(home, starting, options, on_progress)
             replicas.form(home, running, formation, on_progress)
+            if formation.mode:
+                refuse_later_home(home)
             keys.after_ray(home, running, on_progress)
             if formation.mode:  # A restore brings aip.yaml.
                 keys.seal(home)

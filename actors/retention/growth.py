@@ -1,7 +1,7 @@
 """Estimates what a home holds, how fast it grows, and when its disk will be full. It reads files only, and of many a sample.
 
-The rate of runs, artifacts, code and the audit log is that of the files of the last week. States and memories are rewritten, so
-theirs is their average over the home's life. A part with a retention time stops growing when it holds that many days.
+The rate of a store is that of its files of the last week. Journals and agents' own files are rewritten, so theirs is their
+average over the home's life. A store with a retention time stops growing when it holds that many days.
 """
 
 from __future__ import annotations
@@ -11,20 +11,21 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from aip import stores
 from aip.errors import AIPError
 from aip.settings import Home
 from aip.settings.retention import RetentionSettings, load
+from aip.stores.store import Copy, Encryption, Store
 
 DAY_S = 86_400.0
 RECENT_DAYS = 7.0
 SAMPLE_MAX = 2_000  # Entries of one part that are looked at, about.
 BLOCK_BYTES = 512  # Of `st_blocks`, stat(2).
-REWRITTEN = ("state", "memory")
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    name: str  # Its folder in the home.
+    name: str  # Of its store.
     size_bytes: int
     bytes_a_day: int
     kept_days: float | None = None
@@ -41,27 +42,38 @@ def measure(home: Home, now_s: float) -> tuple[Part, ...]:
     wanted = RetentionSettings()
     with suppress(AIPError):  # An invalid file removes nothing.
         wanted = load(home)
-    kept = {
-        "runs": wanted.runs_days,
-        "artifacts": wanted.runs_days,
-        "code": wanted.code_days and wanted.runs_days,
-    }
-    found = {name: list(_files(str(home.root / name), SAMPLE_MAX)) for name in (*kept, "audit", *REWRITTEN)}
+    folders = {store: str(store.at(home)) for store in stores.ALL if _can_grow(store)}
+    apart = frozenset(folders.values())  # One may lie within another.
+    found = {store: list(_files(folder, apart, SAMPLE_MAX)) for store, folder in folders.items()}
     oldest_s = min((at_s for files in found.values() for at_s, _ in files), default=now_s)
     age_days = max(1.0, (now_s - oldest_s) / DAY_S)
     parts = []
-    for name, files in found.items():
-        days = age_days if name in REWRITTEN else min(age_days, RECENT_DAYS)
+    for store, files in found.items():
+        days = age_days if _is_rewritten(store) else min(age_days, RECENT_DAYS)
         recent_bytes = sum(size for at_s, size in files if at_s >= now_s - days * DAY_S - 1)
         if size_bytes := round(sum(size for _, size in files)):
-            parts.append(Part(name, size_bytes, round(recent_bytes / days), kept.get(name)))
+            parts.append(Part(store.name, size_bytes, round(recent_bytes / days), wanted.days_of(store)))
     return tuple(sorted(parts, key=lambda part: -part.bytes_a_day))
 
 
-def _files(folder: str, most: int, weight: float = 1.0) -> Iterator[tuple[float, float]]:
+def _can_grow(store: Store) -> bool:
+    """Whether it has a folder of its own, other than the reserve of a fixed size."""
+    return store.relative() not in ("", "state", stores.RESERVE.path)
+
+
+def _is_rewritten(store: Store) -> bool:
+    first = store.files[0]
+    return first.copy is Copy.IN_PLACE or (
+        first.encryption is Encryption.JOURNAL and not store.retention.settings
+    )
+
+
+def _files(
+    folder: str, apart: frozenset[str], most: int, weight: float = 1.0
+) -> Iterator[tuple[float, float]]:
     """The time of the last change and the bytes on disk of files and folders. Each of a sample counts for those left out."""
     try:
-        names = sorted(os.listdir(folder))
+        names = sorted(name for name in os.listdir(folder) if f"{folder}/{name}" not in apart)
     except OSError:
         return
     step = -(-len(names) // max(most, 50)) or 1
@@ -72,7 +84,7 @@ def _files(folder: str, most: int, weight: float = 1.0) -> Iterator[tuple[float,
             found = os.lstat(path)
             yield found.st_mtime, found.st_blocks * BLOCK_BYTES * share
             if os.path.isdir(path) and not os.path.islink(path):
-                yield from _files(path, most // len(sample), share)
+                yield from _files(path, apart, most // len(sample), share)
 
 
 def days_until_full(parts: Sequence[Part], free_bytes: int, days_max: int = 3_660) -> int | None:

@@ -7,12 +7,14 @@ from contextlib import closing, suppress
 from typing import Any
 
 from aip import stores
+from aip.at_rest import remove_file
 from aip.errors import AIPError
 from aip.governance.session_labels import SessionLabels
 from aip.ids import RUN
 from aip.orchestration.artifact import ArtifactStore, Collected
 from aip.settings.retention import RetentionSettings, load
 from aip.stored_runs.catalog import Ended
+from aip.stores.removal import older_files
 
 from ..clients.orchestrator import Amount, OrchestratorClient, SweepReport
 from .artifacts import sweep_artifacts
@@ -65,6 +67,7 @@ class Sweeper:
             "conversations": (wanted.conversations_days, lambda before_s: self._chats(report, before_s, by)),
             "code": (wanted.code_days, lambda before_s: self._bundles(report, before_s, by, going)),
             "artifacts": (0.0, lambda _: self._artifacts(report, by, going)),
+            "files": (0.0, lambda _: self._files(report, wanted, now, by)),
             "audit": (wanted.audit_days, lambda _: self._audit(report, wanted.audit_days or 0.0, by)),
         }
         for kind, (days, step) in steps.items():
@@ -102,6 +105,16 @@ class Sweeper:
         with closing(SessionLabels(stores.LABELS.at(home))) as labels:
             if is_asked or labels.has_doubled():
                 labels.forget(is_over)
+
+    async def _files(self, report: SweepReport, wanted: RetentionSettings, now: float, by: str) -> None:
+        for store in stores.ALL:
+            if store.retention.by_age and (days := wanted.days_of(store)) is not None:
+                due = await asyncio.to_thread(dict, older_files(self._root.home, store, now - days * DAY_S))
+                report.files.count += len(due)
+                report.files.size_bytes += sum(due.values())
+                if due and not report.dry_run:
+                    self._root.note("files.expired", store.name, {"files": len(due), "by": by})
+                    await asyncio.to_thread(list, map(remove_file, due))
 
     async def _chats(self, report: SweepReport, before_s: float, by: str) -> None:
         if not report.dry_run:

@@ -108,7 +108,7 @@ class Retention:
 
     async def _sweep(self) -> None:
         problems = (await self._sweeper.sweep()).problems
-        for kind in ("runs", "conversations", "code", "artifacts", "audit"):
+        for kind in ("runs", "conversations", "code", "artifacts", "files", "audit"):
             self._report(kind, problems.get(kind, ""))
 
     async def _try(self, kind: str, work: Awaitable[object]) -> None:

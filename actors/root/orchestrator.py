@@ -41,6 +41,7 @@ from aip.governance.policy import rollout
 from aip.results.platform import PlatformStatus, ProcessTree, SlotBid
 from aip.runtime.hosting.drain import Drain, Drained, Role, Step, Work
 from aip.runtime.journal.disk import DiskStorage
+from aip.runtime.journal.later_versions import record_formats
 from aip.runtime.journal.records import Record
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.supervision.runner import Living
@@ -142,6 +143,7 @@ class Orchestrator(Process):
 
     async def opened(self) -> None:
         home, note = self.site.home, self.feed.note
+        record_formats(home)
         self._declarations = declarations = Declarations()
         storage = DiskStorage(stores.ORCHESTRATOR.at(home), holder=f"{self.name} pid {os.getpid()}")
         self._journal = StateJournal(storage, declarations, form=FORM, start_task=self.task)

@@ -58,6 +58,9 @@ from aip.settings.file import SettingsInvalid, check, section
 from aip.system import SHARED_MEMORY, all_processes, is_linux, open_files_max, process_errors
 
 from .. import stores
+from ..errors import Corrupt, FromLater
+from ..runtime.journal.later_versions import refuse_later_home
+from ..stores.table import readable
 
 PYTHONS = ((3, 11), (3, 13))  # First and last, as in pyproject.toml.
 RAY_VERSION = "2.61"  # Pinned: ray_head.py knows this Ray's session folder and start hook.
@@ -74,6 +77,7 @@ SHM_BYTES_MIN = 128 * 2**20  # For the object store, which is on disk otherwise.
 OPEN_FILES_MIN = 4_096  # Each worker needs three in the raylet and two in the control store.
 UNGOVERNED_DAYS = 7  # A weekly job shows, and a cured agent's warning ends.
 UNGOVERNED_SHOWN = 5
+PARTS_SHOWN = 8  # The stores that grow fastest.
 # Kinds of file systems that other machines can write to, as the kernel's table of mounts names them.
 NETWORK_FILE_SYSTEMS = frozenset(
     {
@@ -151,6 +155,10 @@ class Facts:
 
 
 def doctor(home: Home) -> list[Finding]:
+    try:
+        refuse_later_home(home)
+    except (FromLater, Corrupt) as error:  # The other checks would misread its files.
+        return [Finding("home", Status.FAIL, error.message, error.hint)]
     return examine(gather(home))
 
 
@@ -336,7 +344,7 @@ def _growth(facts: Facts) -> Finding:
     sizes = "; ".join(
         f"{part.name} {size(part.size_bytes)}, +{size(part.bytes_a_day)} a day"
         + (f", kept {part.kept_days:g} days" if part.kept_days else "")
-        for part in facts.parts
+        for part in facts.parts[:PARTS_SHOWN]
     )
     days = growth.days_until_full(facts.parts, facts.home_free_bytes)
     full = "not full within ten years"
@@ -379,7 +387,7 @@ def _ungoverned(facts: Facts) -> Finding:
 
 def _at_rest(facts: Facts) -> Finding:
     """Files that a thief of the disk can read."""
-    others = "kill orders, code, policies, projects and the audit log"
+    others = ", ".join(readable())
     if facts.at_rest_problem:
         hint = "provide the key, and run `aip keys seal` while no platform runs: see docs/operate/security.md"
         text = f"{facts.at_rest_problem}; unencrypted on disk are {others}"

@@ -79,6 +79,8 @@ def _lines(report: SweepReport) -> Iterator[str]:
         "artifacts": f"{_amount(report.artifacts, 'artifact')} {removed}",
         "audit": f"{_amount(report.audit, 'segment')} {archived}",
     }
+    if report.files.count or "files" in report.problems:
+        amounts["files"] = f"{_amount(report.files, 'file')} {removed}"
     for kind, amount in amounts.items():
         is_kept = report.retention.get(f"{kind}_days", 0) is None
         problem = report.problems.get(kind)

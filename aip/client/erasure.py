@@ -18,6 +18,7 @@ from aip.actors.base.run_log import erase_lines
 from aip.actors.records.run_spec import ownership
 from aip.actors.retention.artifacts import GRACE_S
 
+from .. import stores
 from ..errors import AIPError
 from ..governance.audit.content import ANYBODY, CONTENT, split
 from ..governance.audit.erasure import Vault
@@ -30,18 +31,23 @@ from ..orchestration.run_lifecycle import ENDED
 from ..principals import is_same
 from ..projects import ProjectStore
 from ..projects.names import names_file
+from ..settings import Home
+from ..stores.removal import remove_person
+from ..stores.table import not_reached
 from .conversations import erase_under, spellings_of
 
 if TYPE_CHECKING:
     from .local import Platform
 
 NOT_REACHED = (
-    "their name and idempotency keys, in the audit log and in records of effects, payments and reputation",
-    "the sums of their budgets, under a hash of the name, until a day after each period",
-    "what shared agents keep in states and results of effects, and effects that are still due",
-    "what other people's runs and conversations, councils and kill orders say of them",
+    *not_reached(),
     "backups, exports, the logs of Ray and of replicas, and copies at vendors and tools",
 )
+
+
+def erase_folders(home: Home, person: str) -> int:
+    """Remove a person's folders in the stores that need no other step."""
+    return sum(remove_person(home, one, person) for one in stores.ALL if one.erasure.step == "folder")
 
 
 class Erasure:
@@ -131,6 +137,9 @@ class Erasure:
                 platform.get(platform.orchestrator.erase_spender(name, None))
             with self._trying("logins"):
                 self._erase_logins(name)
+            with self._trying("their folders"):
+                if count := erase_folders(home, name):
+                    self.erased["folders"] += count
         with self._trying("effects in doubt"):
             for doubt in platform.get(platform.shard.doubts()):
                 if is_same(doubt.person, person):

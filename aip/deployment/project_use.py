@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
@@ -13,14 +16,14 @@ from aip.actors.root.project_quotas import runs_of, tally_of
 
 from .. import stores
 from ..ids import project_account
-from ..memory.store import folders, size_of
-from ..messaging.messages import folder as messages
+from ..memory.store import size_of
 from ..orchestration.artifact import ArtifactStore
 from ..projects import Use
 from ..settings import Home
 from ..stored_runs.catalog import reading
+from ..stores.store import Quota
 
-MEMORIES_PER_S = 200  # Measured at most, on average: a few percent of a core.
+FILES_PER_S = 600  # Measured at most, on average: a few percent of a core.
 
 
 def use_of(home: Home, tenant: str, now: float) -> Use:
@@ -34,17 +37,18 @@ def use_of(home: Home, tenant: str, now: float) -> Use:
 class StoredBytes:
     """The stored bytes of projects, for a process that asks at each request.
 
-    Each memory has a folder, and each conversation may have a memory: the sum of many is used again for a while.
+    Each memory has a folder, and each conversation may have a memory: the size of a store with many is used again for a while.
     """
 
     def __init__(self, home: Home, clock: Callable[[], float] = time.monotonic) -> None:
         self._home = home
         self._clock = clock
-        self._remembered: dict[str, tuple[float, int]] = {}  # By project: until when, and the bytes.
+        self._remembered: dict[Path, tuple[float, int]] = {}  # By folder: until when, and the bytes.
 
     def of(self, tenant: str) -> int:
-        """The size of all files of the project's runs, memories and messages."""
-        return self._of_runs(tenant) + self._of_memories(tenant) + size_of(messages(self._home, tenant))
+        """The size of all files of the project's runs, and of its folders in other stores."""
+        folders = (one.at(self._home, tenant) for one in stores.ALL if one.quota is Quota.FOLDER)
+        return self._of_runs(tenant) + sum(map(self._of_folder, folders))
 
     def _of_runs(self, tenant: str) -> int:
         with reading(self._home, exact=False) as catalog:
@@ -52,18 +56,21 @@ class StoredBytes:
             ended = {} if catalog is None else catalog.totals(tenant)
         return sum(stored_bytes(self._home, run) for run in runs) + sum(size for _, size in ended.values())
 
-    def _of_memories(self, tenant: str) -> int:
-        until_s, size_bytes = self._remembered.get(tenant, (0.0, 0))
+    def _of_folder(self, folder: Path) -> int:
+        until_s, size_bytes = self._remembered.get(folder, (0.0, 0))
         if (now := self._clock()) >= until_s:
-            people = stores.ATTACHMENTS.at(self._home) / messages(self._home, tenant).name
-            memories = [*folders(self._home, tenant), *people.glob("*/objects/*")]
-            size_bytes = sum(map(size_of, memories))
-            self._remembered[tenant] = now + len(memories) // MEMORIES_PER_S, size_bytes
+            size_bytes = count = 0
+            for place, inner, names in os.walk(folder):
+                count += len(inner) + len(names)
+                for name in names:
+                    with suppress(FileNotFoundError):
+                        size_bytes += os.lstat(f"{place}/{name}").st_size
+            self._remembered[folder] = now + count // FILES_PER_S, size_bytes
         return size_bytes
 
 
 def stored_by(home: Home, tenant: str) -> int:
-    """The size of all files of the project's runs, memories and messages."""
+    """The size of all files of the project's runs, and of its folders in other stores."""
     return StoredBytes(home).of(tenant)
 
 

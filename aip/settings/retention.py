@@ -7,6 +7,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from ..stores.store import Store
 from ..system.private_file import write_private
 from . import Home
 from .file import FILE, Section, section
@@ -54,6 +55,11 @@ class RetentionSettings(Section):
             description="Until segments of the audit log move to audit/archive/. None is deleted.",
         ),
     ] = None
+
+    def days_of(self, store: Store) -> float | None:
+        """How long a store keeps its data; None for good, or by rules of its own."""
+        times = [getattr(self, name) for name in store.retention.settings]
+        return max(times) if times and all(times) else None
 
 
 def load(home: Home) -> RetentionSettings:

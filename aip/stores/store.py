@@ -78,6 +78,7 @@ class Store(NamedTuple):
     holds: str
     version: int  # Raise it whenever an earlier AIP would misread what is written.
     files: tuple[Files, ...]  # The first match holds.
+    readable: str  # What stays readable in an encrypted home, for `aip doctor`; empty if only ids, hashes and public keys do.
     erasure: Erasure
     retention: Retention
     quota: Quota

@@ -183,12 +183,13 @@ async def test_the_catalog_answers_as_the_folders_do_also_after_changes_by_hand(
 def test_many_memories_are_not_measured_for_each_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now, sizes = [0.0], [1] * project_use.MEMORIES_PER_S
-    monkeypatch.setattr(project_use, "folders", lambda home, tenant: sizes)
-    monkeypatch.setattr(project_use, "size_of", lambda size: size if isinstance(size, int) else 0)
+    now, memories = [0.0], tmp_path / "memory" / "default"
+    monkeypatch.setattr(project_use, "FILES_PER_S", 10)
+    for number in range(10):
+        (memories / str(number)).mkdir(parents=True)
     stored = StoredBytes(Home(tmp_path), lambda: now[0])
     first = stored.of("")
-    sizes.append(5)
+    (memories / "0" / "segment").write_bytes(bytes(5))
     assert stored.of("") == first
     now[0] = 1.0
     assert stored.of("") == first + 5

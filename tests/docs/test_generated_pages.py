@@ -25,7 +25,9 @@ def pages(monkeypatch: pytest.MonkeyPatch) -> Any:
     return importlib.import_module("reference_pages")
 
 
-@pytest.mark.parametrize("name", ["api.md", "commands.md", "errors.md", "metrics.md", "settings.md"])
+@pytest.mark.parametrize(
+    "name", ["api.md", "commands.md", "errors.md", "metrics.md", "settings.md", "stores.md"]
+)
 def test_a_generated_page_is_current(pages: Any, name: str) -> None:
     assert pages.page(name) == (REFERENCE / name).read_text(encoding="utf-8"), "run scripts/commands"
 

@@ -17,6 +17,7 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
+from aip import stores
 from aip.actors.records import declarations, deployed_types
 from aip.actors.records.declarations import Declarations
 from aip.consensus.member_store import BlobFolder, MemberStore
@@ -50,6 +51,7 @@ from aip.runtime.state.succession import Upgrade
 from aip.runtime.transcripts import step_log
 from aip.simulation.council import signers_of
 from aip.stored_runs import ShortView
+from aip.stores.store import Encryption
 
 HERE = Path(__file__).parent
 FORMS = {
@@ -66,6 +68,22 @@ FORMS = {
     "ledger": platform_ledger.FORM,
     "council": council_log.FORM,
 }
+STORES = {
+    **{one.name: one for one in stores.ALL},
+    "run": stores.RUNS,
+    "root": stores.ORCHESTRATOR,
+    "checkpoint": stores.CHECKPOINTS,
+    "broker": stores.MESSAGES,
+    "outside": stores.OUTSIDE,
+    "council": stores.COUNCILS,
+}
+
+
+def test_each_declared_journal_has_samples() -> None:
+    journals = {one for one in stores.ALL if one.files[0].encryption is Encryption.JOURNAL}
+    without_a_form = {stores.KILL, stores.CREDENTIALS, stores.FORMER_CALLS, stores.FORMER_PROXY}
+    assert journals - {STORES[kind] for kind in FORMS} == without_a_form
+    assert {one.version for one in without_a_form} == {1}
 
 
 def of(kind: str) -> list[Any]:
@@ -75,6 +93,7 @@ def of(kind: str) -> list[Any]:
 @pytest.mark.parametrize("kind", FORMS)
 def test_each_kind_has_a_journal_of_each_version(kind: str) -> None:
     """Whoever changes a form: `python tests/journals/write.py` writes the new one, to be kept."""
+    assert FORMS[kind].version == STORES[kind].version, "raise the version in aip/stores too"
     for version in range(1, FORMS[kind].version + 1):
         assert (HERE / f"{kind}-{version}").is_dir()
 

@@ -205,6 +205,7 @@ class Command(click.Command):
     def invoke(self, ctx: click.Context) -> Any:
         session = ctx.ensure_object(Session)
         context, place = session.place
+        session.takes_any_home = place is not None or ctx.command_path.split()[1:] in (["doctor"], ["down"])
         if place is not None:
             from .platforms import refuse_if_local_only
 

@@ -22,6 +22,7 @@ import click
 from ... import stores
 from ...errors import AIPError, PlatformUnavailable
 from ...settings import Home
+from ...stores.formats import refuse_later
 from . import text
 
 if TYPE_CHECKING:
@@ -65,17 +66,26 @@ class Session:
         client: Client | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        if home is not None:
-            self.home = home
+        self._home = home
+        self.takes_any_home = False  # Also one that a later version has used.
         self.context: str | None = None  # As typed. None: from the environment or the configuration.
         self.format = Format.TABLE
         self.color = True
         self.clock = clock
         self._client = client
 
-    @cached_property
+    @property
     def home(self) -> Home:
-        return Home.find()
+        """Raises `FromLater` at its first use, so that no command touches the home of a later version."""
+        self._home = Home.find(self._home)
+        if not self.takes_any_home:
+            refuse_later(self._home)
+            self.takes_any_home = True
+        return self._home
+
+    @home.setter
+    def home(self, home: Home) -> None:
+        self._home, self.takes_any_home = home, False
 
     # Output ---------------------------------------------------------------------------------------------------------
 

@@ -44,6 +44,7 @@ from ...runtime.guard.question import LOGIN_FIELD
 from ...secret import resolve
 from ...settings import Home
 from ...settings.dev_records import offered
+from ...stores.removal import person_folder
 from ...system.private_file import make_folder, sync_folder, write_private
 from .config import ServerConfig
 from .login import Login, LoginFailed, LoginStorage, consent_page, new_tokens, post_form
@@ -204,7 +205,7 @@ async def erase_logins(home: Home, person: str) -> list[tuple[str, bool]]:
 
 
 def _folder(home: Home, person: str) -> Path:
-    return stores.LOGINS.at(home) / _hash(person)
+    return stores.LOGINS.at(home, person_folder(person))
 
 
 def _key_name(person: str) -> str:

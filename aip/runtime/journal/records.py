@@ -98,6 +98,10 @@ def _version(data: bytes, family: bytes) -> int:
     return version if version <= VERSION_MAX and magic == _magic(family, version) else 0
 
 
+def segment_version(head: bytes) -> int:
+    return _version(head, _SEGMENT_MAGIC)
+
+
 def _from_later(name: str, version: int) -> FromLater:
     return FromLater(f"{name} has version {version} of its format, which this AIP does not know", file=name)
 

@@ -1,0 +1,43 @@
+"""Erasure and retention for stores of plain files, which need no code of their own."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from .lookup import Declared, declared
+from .store import Rooted, Store
+
+
+def person_folder(person: str) -> str:
+    """The name for `{person}` in a store's path."""
+    return hashlib.sha256(person.encode(errors="surrogatepass")).hexdigest()
+
+
+def remove_person(home: Rooted, store: Store, person: str) -> int:
+    """Remove a person's folders in all projects, and return their number."""
+    before, _, _ = store.path.partition("{person}")
+    pattern = Declared(
+        store._replace(path=before + person_folder(person)), store.files[0]._replace(folder="")
+    ).folder
+    folders = list(home.root.glob(pattern))
+    for folder in folders:
+        shutil.rmtree(folder)
+    return len(folders)
+
+
+def older_files(home: Rooted, store: Store, before_s: float) -> Iterator[tuple[Path, int]]:
+    """The files of a store that have not changed since then, with their sizes."""
+    for path in store.at(home).rglob("*"):
+        found = declared(path.relative_to(home.root).as_posix())
+        with suppress(FileNotFoundError):
+            if (
+                found
+                and found.store is store
+                and path.is_file()
+                and (status := path.stat()).st_mtime < before_s
+            ):
+                yield path, status.st_size

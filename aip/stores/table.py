@@ -1,0 +1,62 @@
+"""The declarations in words: the manual's table, and the lists of `aip doctor` and `aip erase`."""
+
+from __future__ import annotations
+
+import re
+
+from . import ALL
+from .store import Copy, Encryption, Quota, Store
+
+_COLUMNS = (
+    "path",
+    "holds",
+    "format",
+    "encrypted",
+    "copies",
+    "`aip erase`",
+    "expires",
+    "quota",
+    "if it is lost",
+)
+
+
+def readable() -> list[str]:
+    """What a thief of the disk can read in spite of `at_rest`."""
+    return [*dict.fromkeys(one.readable for one in ALL if one.readable)]
+
+
+def not_reached() -> list[str]:
+    """What an erasure leaves of any person."""
+    return [*dict.fromkeys(one.erasure.leaves for one in ALL if one.erasure.leaves)]
+
+
+def table() -> str:
+    rows = [_COLUMNS, ("---",) * len(_COLUMNS), *map(_row, ALL)]
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
+
+
+def _row(store: Store) -> tuple[str, ...]:
+    path = re.sub(r"\{(\w+)\}", lambda part: part[1].upper(), store.path)
+    step, leaves = store.erasure
+    erased = ("in part" if leaves else "yes") if step else "no" if leaves else ""
+    return (
+        *(f"`{path}`", store.holds, str(store.version), _encryption(store), _copies(store), erased),
+        *(store.retention.text, "" if store.quota is Quota.NONE else "yes", store.if_lost),
+    )
+
+
+def _encryption(store: Store) -> str:
+    kinds = {one.encryption for one in store.files if one.copy is not Copy.NONE}
+    if kinds == {Encryption.OWN}:
+        return "always"
+    return "no" if kinds <= {Encryption.NONE} else "in part" if Encryption.NONE in kinds else "yes"
+
+
+def _copies(store: Store) -> str:
+    copies = {one.copy for one in store.files} - {Copy.NONE}
+    of_keys = {Copy.KEY, Copy.NODE_KEY, Copy.WITNESS}
+    if not copies or copies == {Copy.IN_PLACE}:
+        return "backup" if copies else "none"
+    if copies <= of_keys:
+        return "backup with keys"
+    return "backup, replicas" + ("; its keys only in a backup" if copies & of_keys else "")
