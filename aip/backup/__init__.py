@@ -2,6 +2,7 @@
 
     contents.py    which files belong in a backup
     snapshot.py    reads them as they were at one instant, while their writers continue
+    own_files.py   does so for the files and databases of agents
     archive.py     the format of the file
     create.py      `aip backup`
     restore.py     `aip restore`

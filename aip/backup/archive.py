@@ -27,7 +27,7 @@ import msgspec
 
 from ..errors import Corrupt, FromLater
 
-FORMAT = 1
+FORMAT = 2  # The first has no files of agents.
 HEAD, HOME, CONTENTS, CHECKSUM = "backup.json", "home/", "contents.json", "sha256"
 COMPRESSION_LEVEL = 1  # The backup shares its processors with a platform.
 CHUNK_BYTES = 2**20

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
 from aip.actors.records.platform import refuse_half_restored
 from aip.consensus.settings import RESTORE
 
+from .. import stores
 from ..at_rest import NODES, sealing_of
 from ..consensus.settings import group_of
 from ..errors import NotFound, Unavailable, UsageError
@@ -19,13 +19,21 @@ from ..settings import VERSION, Home
 from ..system.private_file import private_file
 from .archive import FORMAT, ArchiveWriter, Contents, Head
 from .contents import Kind, is_copied, kind_of
+from .own_files import is_shared_memory
 from .report import Report, audit_problems, disk_errors
 from .snapshot import Snapshot
 
 NAMED_MAX = 10
 
 
-def back_up(home: Home, target: Path | BinaryIO, *, with_keys: bool = True, force: bool = False) -> Report:
+def back_up(
+    home: Home,
+    target: Path | BinaryIO,
+    *,
+    with_keys: bool = True,
+    force: bool = False,
+    with_data: bool = True,
+) -> Report:
     """Write a file, whole and synced or not at all, or a stream. With `force` an existing file is replaced.
 
     Raises `UsageError`, `NotFound`, `DiskFull` and `Unavailable`.
@@ -35,9 +43,9 @@ def back_up(home: Home, target: Path | BinaryIO, *, with_keys: bool = True, forc
         if isinstance(target, Path):
             _check_target(home, target, force=force)
             with private_file(target, replace=force) as file:
-                report = _write(home, file, with_keys=with_keys)
+                report = _write(home, file, with_keys=with_keys, with_data=with_data)
         else:
-            report = _write(home, target, with_keys=with_keys)
+            report = _write(home, target, with_keys=with_keys, with_data=with_data)
             target.flush()
     try:
         return replace(report, audit_problems=audit_problems(home))
@@ -47,7 +55,9 @@ def back_up(home: Home, target: Path | BinaryIO, *, with_keys: bool = True, forc
 
 def _check_home(home: Home) -> None:
     names = os.listdir(home.root) if home.root.is_dir() else []
-    if not any(kind_of(f"{name}/") is Kind.DATA or name == "secrets" for name in names):
+    if not any(
+        kind_of(f"{name}/") in (Kind.DATA, Kind.OF_AGENTS) or name == stores.SECRETS.path for name in names
+    ):
         raise NotFound(
             f"there is no data to back up in {home.root}", hint="name the data directory with --home"
         )
@@ -71,11 +81,18 @@ def _check_target(home: Home, path: Path, *, force: bool) -> None:
         raise UsageError(f"{path} exists already", hint="choose another name, or add --force")
 
 
-def _write(home: Home, file: BinaryIO, *, with_keys: bool) -> Report:
+def _write(home: Home, file: BinaryIO, *, with_keys: bool, with_data: bool) -> Report:
     before = home.root.stat()
     archive = ArchiveWriter(file, Head(FORMAT, VERSION, str(home.root)))
-    is_wanted = partial(is_copied, with_keys=with_keys)
-    with closing(Snapshot(home.root, is_wanted, archive)) as snapshot:
+
+    def is_own(path: str) -> bool:
+        return kind_of(path) is Kind.OF_AGENTS
+
+    def is_wanted(path: str) -> bool:
+        is_index = path.endswith("-shm") and is_own(path) and is_shared_memory(home.root / path)
+        return not is_index and is_copied(path, with_keys=with_keys, with_data=with_data)
+
+    with closing(Snapshot(home.root, is_wanted, archive, is_in_place=is_own)) as snapshot:
         taken = snapshot.take()
     if not os.path.samestat(before, home.root.stat()):
         raise Unavailable(f"{home.root} was replaced during the backup", hint="repeat the backup")
@@ -91,6 +108,8 @@ def _write(home: Home, file: BinaryIO, *, with_keys: bool) -> Report:
     if others := [path for path in taken.left_out if kind_of(path) is Kind.FOREIGN or is_wanted(path)]:
         more = f" and {len(others) - NAMED_MAX} more" if len(others) > NAMED_MAX else ""
         warnings.append(f"left out, since AIP does not write them: {', '.join(others[:NAMED_MAX])}{more}")
+    if not with_data and stores.DATA.at(home).exists():
+        warnings.append(f"left out, as you have asked: {stores.DATA.relative()}/")
     sizes = archive.sizes.values()
     return Report(str(home.root), taken.at_s, len(sizes), sum(sizes), included, left_out, tuple(warnings))
 

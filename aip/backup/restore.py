@@ -6,7 +6,8 @@
     4  move       the paths are noted in `.restoring/moves.json`, moved into the home and synced; then `.restoring/` goes
 
 A restore that fails undoes its moves and removes what it made. After `kill -9` or a power cut the next restore does so.
-Settings, keys and secrets that the home has already stay, in place of the backup's. All else is for the owner only.
+Settings, keys, secrets and agents' folders that the home has already stay, in place of the backup's.
+All else is for the owner only.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from aip.actors.consensus.restore import AUDIT_KEY, audit_signer
+from aip.actors.launch.volume import IN_POD
 from aip.actors.records.platform import RESTORING, locked
 from aip.actors.records.running import find
 
@@ -30,11 +32,12 @@ from .. import stores
 from ..at_rest.sealing import HomeKeyNeeded
 from ..compute.bundle import make_readable
 from ..consensus.settings import folder_of
-from ..errors import AIPError, NotFound, UsageError
+from ..errors import AIPError, FromLater, NotFound, UsageError
 from ..governance.audit.log_writer import LogWriter
 from ..governance.audit.segments import is_log, log_path
 from ..governance.session_labels import SessionLabels
 from ..runtime.guard.restore_note import record_path
+from ..runtime.journal.later_versions import refuse_later_home
 from ..runtime.journal.log import DiskFull
 from ..settings import GROUP_RECORD, Home
 from ..system import sync_file
@@ -83,6 +86,7 @@ def restore(home: Home, path: Path, by: str, *, dry_run: bool = False) -> Report
                 return report
             with _staging(home, found.size_bytes) as staged:
                 _unpack(file, str(path), found, staged.root)
+                _refuse_later(staged, path)
                 report = _prepare(home, staged, found, report, by)
                 _move_in(home, staged)
             return report
@@ -207,6 +211,22 @@ def _write_file(root: Path, member: Member, chunks: Iterator[bytes]) -> None:
     os.utime(root / member.path, (member.changed_s, member.changed_s))
 
 
+def _refuse_later(staged: Home, backup: Path) -> None:
+    try:
+        refuse_later_home(staged)
+    except FromLater as error:
+        raise FromLater(error.message.replace(str(staged.root), f"the data in {backup}")) from None
+
+
+def _keep_own_folders(home: Home, staged: Home) -> list[str]:
+    """Leave the folders of agents whole that the home has already: a database and another one's log do not fit."""
+    found = (one.relative_to(staged.root) for one in stores.DATA.at(staged).glob("*/*/"))
+    kept = sorted(one for one in found if any(_files_in(home.root / one)))
+    for folder in kept:
+        shutil.rmtree(staged.root / folder)
+    return [f"{one}/" for one in kept]
+
+
 def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str) -> Report:
     warnings = keys_elsewhere(staged)
     with suppress(AIPError):  # The start reports invalid settings.
@@ -226,12 +246,17 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
         )
     taken_at_s = found.contents.taken_at_s
     times = {"taken_at_s": taken_at_s, "restored_at_s": max(taken_at_s, time.time())}
-    if stores.ORCHESTRATOR.at(staged).is_dir():  # Else it has no work.
+    if (
+        stores.ORCHESTRATOR.at(staged).is_dir() or IN_POD in os.environ
+    ):  # Else it has no work, and no pod waits for this.
+        staged.state.mkdir(mode=0o700, exist_ok=True)
         write_private(record_path(staged), json.dumps(times).encode(), replace=True)
     problems = audit_problems(staged)
     if not problems and is_log(log_path(staged.audit)):
         warnings += _enter_restore(home, staged, found, by)
-    if kept := sorted(path for path in found.files if os.path.lexists(home.root / path)):
+    own = _keep_own_folders(home, staged)
+    others = (path for path in found.files if not path.startswith(tuple(own)))
+    if kept := own + sorted(path for path in others if os.path.lexists(home.root / path)):
         warnings.append(f"these files were there and stay, in place of the backup's: {', '.join(kept)}")
     return replace(report, keys_left_out=missing, warnings=tuple(warnings), audit_problems=problems)
 

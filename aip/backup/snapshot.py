@@ -6,6 +6,7 @@ the broker marks a message as done after its recipient's checkpoint. So the copy
 
     1  walk      Old files are copied at once. Recent ones are *pinned*: a small one is read, and a large one is opened and its
                  size noted. AIP only appends to large files or replaces them, so a pin outlasts compaction and retention.
+                 Agents change their own files in place, so those are pinned by a copy (`own_files.py`).
     2  settle    Files that have changed since are pinned anew, until a look finds no change. That look is the instant.
     3  drain     The pins are copied. A later copy of a path replaces an earlier one.
 
@@ -13,7 +14,7 @@ With inotify(7) a look takes microseconds whatever the size of the home, since t
 system call returns. Folders without a watch (all on macOS; beyond the limit on Linux) are compared by stat(2) after the instant.
 That succeeds only if they rest for as long as the comparison takes.
 
-Limit: inotify does not see writers on other machines, as on a network file system.
+Limit: inotify does not see writers on other machines, as on a network file system, nor writes through mmap(2).
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from typing import TYPE_CHECKING, BinaryIO, Protocol
 
 from ..errors import Unavailable
 from ..system import inotify_watches_max, is_linux, open_files_max, raise_open_files
+from .own_files import HELD_S_MAX, OwnFiles
 
 if TYPE_CHECKING:
     from inotify_simple import INotify
@@ -113,8 +115,14 @@ class Snapshot:
     """`is_wanted` chooses files and folders by their paths. Close it after `take`."""
 
     def __init__(
-        self, root: Path, is_wanted: Callable[[str], bool], sink: Sink, watches_max: int | None = None
+        self,
+        root: Path,
+        is_wanted: Callable[[str], bool],
+        sink: Sink,
+        watches_max: int | None = None,
+        is_in_place: Callable[[str], bool] = lambda _: False,
     ) -> None:
+        self._is_in_place, self._own_files = is_in_place, OwnFiles()
         self._root = f"{root}/"
         self._is_wanted = is_wanted
         self._sink = sink
@@ -139,14 +147,17 @@ class Snapshot:
         while True:
             self._look()
             if not self._changed:
-                at_s = time.time()
-                if self._unwatched_have_rested() and self._drain():
+                at_s, has_rested = time.time(), self._unwatched_have_rested()
+                self._own_files.release_all()
+                if has_rested and self._drain():
                     removed = sorted(path for path in self._copied if path not in self._known_beside(path))
                     return Taken(at_s, self._folder_times, removed, sorted(self._left_out))
             if time.monotonic() > deadline_s:
+                own = next(filter(self._is_in_place, self._changed), "")
                 raise Unavailable(
                     f"the files of {self._root} did not rest for a moment within {SETTLE_WITHIN_S:g} s",
-                    hint="repeat the backup under less load, or after `aip down`",
+                    hint="repeat the backup under less load, or after `aip down`"
+                    + (f"; or add --without-data, since {own} keeps changing" if own else ""),
                 )
             changed, self._changed = self._changed, {}
             for path in changed:
@@ -154,6 +165,7 @@ class Snapshot:
 
     def close(self) -> None:
         self._events.close()
+        self._own_files.release_all()
         while self._pins:
             self._pins.popitem()[1].file.close()
 
@@ -161,6 +173,7 @@ class Snapshot:
 
     def _look(self) -> None:
         self._looked_at_s = time.monotonic()
+        self._own_files.release_all(HELD_S_MAX)
         for name in self._events.read():
             is_link_to_folder = "/" not in name and os.path.isdir(self._root + name)
             if (path := name + "/" * is_link_to_folder) in self._pins or self._is_wanted(path):
@@ -203,7 +216,7 @@ class Snapshot:
             return  # Its folder is gone, or is still to be scanned.
         if not path or path.endswith("/"):
             self._scan(path, is_busy=True)
-        else:
+        elif not self._own_files.is_unchanged(self._root + path):
             self._pin(path)
 
     def _scan(self, folder: str, *, is_busy: bool) -> None:
@@ -252,6 +265,7 @@ class Snapshot:
             self._forget(inner)
         for table in (self._stamps, self._folder_times, self._unwatched, self._known_beside(path)):
             table.pop(path, None)
+        self._own_files.release(self._root + path)
         if (pin := self._pins.pop(path, None)) is not None:
             pin.file.close()
 
@@ -274,11 +288,15 @@ class Snapshot:
             self._left_out.add(path)
             return
         file: BinaryIO = io.FileIO(descriptor)
-        if status.st_size <= SMALL_BYTES_MAX:
+        size_bytes = status.st_size
+        if self._is_in_place(path) and status.st_mtime >= self._old_before_s:
+            file = self._own_files.copy(self._root + path, file)
+            size_bytes, _ = file.seek(0, os.SEEK_END), file.seek(0)
+        elif status.st_size <= SMALL_BYTES_MAX:
             with file as opened:
                 file = io.BytesIO(opened.read(status.st_size))
         self._known_beside(path)[path] = _stamp(status)
-        self._pins[path] = _Pin(file, status.st_size, status.st_mtime)
+        self._pins[path] = _Pin(file, size_bytes, status.st_mtime)
         if status.st_mtime < self._old_before_s:
             self._copy(path)
         elif len(self._pins) > self._pins_max:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -36,8 +37,9 @@ KEYS_SHOWN_MAX = 20
 )
 @click.argument("file", type=click.Path(allow_dash=True, readable=False))
 @click.option("--without-keys", is_flag=True, help="Leave private keys and secrets out.")
+@click.option("--without-data", is_flag=True, help="Leave the folders of agents in data/ out.")
 @click.option("--force", is_flag=True, help="Replace an existing file.")
-def backup(session: Session, file: str, without_keys: bool, force: bool) -> None:
+def backup(session: Session, file: str, without_keys: bool, without_data: bool, force: bool) -> None:
     """Write the data directory to one file, while the platform runs or not.
 
     The file has the state of one instant, with all that was acknowledged before the command began. It includes private keys and
@@ -54,7 +56,9 @@ def backup(session: Session, file: str, without_keys: bool, force: bool) -> None
         )
     with _interrupted_by_sigterm():
         target = sys.stdout.buffer if is_stream else Path(file)
-        report = back_up(session.home, target, with_keys=not without_keys, force=force)
+        report = back_up(
+            session.home, target, with_keys=not without_keys, force=force, with_data=not without_data
+        )
     _show(session, report, file, f"{report.home} is backed up" + ("" if is_stream else f" to {file}"))
     _raise_audit_problems(report, "the backup is written, but the audit log in it does not verify")
 
@@ -66,20 +70,22 @@ def backup(session: Session, file: str, without_keys: bool, force: bool) -> None
     aip restore aip-backup.tar.gz
     aip restore aip-backup.tar.gz --home /srv/aip
     aip restore aip-backup.tar.gz --dry-run
+    aip restore - < aip-backup.tar.gz
     """,
 )
-@click.argument("file", type=click.Path(path_type=Path, readable=False))
+@click.argument("file", type=click.Path(path_type=Path, allow_dash=True, readable=False))
 @click.option("--dry-run", is_flag=True, help="Only verify the file, and print what it has.")
 def restore(session: Session, file: Path, dry_run: bool) -> None:
     """Restore a backup into a new data directory.
 
     The whole file is verified first, and a damaged one is refused with exit code 8. Existing data is never replaced. The next
     start resumes the backup's runs and messages: effects done since then may happen again, and later kill orders are gone.
+    FILE may be - for standard input.
     """
     from ..backup.restore import restore as restore_home
 
-    with _interrupted_by_sigterm():
-        report = restore_home(session.home, file, person(), dry_run=dry_run)
+    with _interrupted_by_sigterm(), _as_file(session, file) as path:
+        report = restore_home(session.home, path, person(), dry_run=dry_run)
     _show(
         session, report, str(file), f"{file} is intact" if dry_run else f"{file} is restored to {report.home}"
     )
@@ -88,7 +94,32 @@ def restore(session: Session, file: Path, dry_run: bool) -> None:
         session.say(
             "Effects done since then may happen again. Later kill orders, revocations and erasures are gone."
         )
-        session.say("Repeat those first. Next: aip up")
+        session.say(
+            "The pods start now." if "AIP_LEASE" in os.environ else "Repeat those first. Next: aip up"
+        )
+
+
+@contextmanager
+def _as_file(session: Session, file: Path) -> Iterator[Path]:
+    """A restore reads its file twice. Standard input is kept beside the home, where a pod has its volume."""
+    if str(file) != "-":
+        yield file
+        return
+    import shutil
+    import tempfile
+
+    from ..backup.report import disk_errors
+
+    if sys.stdin.isatty():
+        raise UsageError("standard input is a terminal", hint="name a file, or use: aip restore - < FILE")
+    beside = session.home.root.parent
+    with ExitStack() as stack:
+        with disk_errors("the restore"):
+            folder = beside if os.access(beside, os.W_OK) else None
+            copy = stack.enter_context(tempfile.NamedTemporaryFile(dir=folder, prefix="stdin-"))
+            shutil.copyfileobj(sys.stdin.buffer, copy)
+            copy.flush()
+        yield Path(copy.name)
 
 
 def _show(session: Session, report: Report, file: str, headline: str) -> None:

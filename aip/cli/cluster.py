@@ -254,7 +254,22 @@ def launch(session: Session, file: Path | None, yes: bool, **options: Any) -> No
     show_default=True,
     help="A folder whose aip.yaml, gateway.yaml and projects.json the head takes when they change.",
 )
-def pod(session: Session, lease: str, name: str, ip: str, port: int, slots: int, settings: Path) -> None:
+@click.option(
+    "--await-restore",
+    is_flag=True,
+    envvar="AIP_AWAIT_RESTORE",
+    help="Begin no empty platform: wait for `aip restore` in one pod (default: AIP_AWAIT_RESTORE).",
+)
+def pod(
+    session: Session,
+    lease: str,
+    name: str,
+    ip: str,
+    port: int,
+    slots: int,
+    settings: Path,
+    await_restore: bool,
+) -> None:
     """Be one of three or more equal pods of Kubernetes that are one platform.
 
     This is the command of configs/kubernetes/deployment.yaml. The pod that holds the Lease is the head, and the others are its
@@ -262,7 +277,7 @@ def pod(session: Session, lease: str, name: str, ip: str, port: int, slots: int,
     """
     from ..pod.supervisor import Pod, run
 
-    run(Pod(name, ip, port, lease, slots, session.home, settings))
+    run(Pod(name, ip, port, lease, slots, session.home, settings, await_restore))
 
 
 def make_secrets(session: Session, folder: Path, spec: ClusterSpec) -> None:

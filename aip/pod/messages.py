@@ -11,6 +11,7 @@ from ..errors import AIPError
 
 REPLICAS = 3
 GATEWAY_PORT = 8001  # Pods forward their own port to it.
+AWAITING = "awaits-restore"  # In `platform/` of a pod's home, while `aip restore` may fill it.
 
 
 class Start(msgspec.Struct, frozen=True):

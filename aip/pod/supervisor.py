@@ -24,7 +24,7 @@ from aip.actors.consensus.restore import SET_ASIDE, set_aside
 from aip.actors.ipc.paths import CONTROL, lasting_folders
 from aip.actors.launch import launcher
 from aip.actors.launch.drain import DRAIN_S
-from aip.actors.records.platform import version_difference, versions_here
+from aip.actors.records.platform import RESTORING, version_difference, versions_here
 
 from .. import stores
 from ..cluster.node import PORT as RAY_PORT
@@ -37,7 +37,7 @@ from .api import Api
 from .forwarder import CONNECTIONS_MAX, Address, Forwarder
 from .keys import KeySecret
 from .lease import Lease, Notes
-from .messages import GATEWAY_PORT, REPLICAS, Report, Start, say, text_of
+from .messages import AWAITING, GATEWAY_PORT, REPLICAS, Report, Start, say, text_of
 
 LEASE_EVERY_S = 1.0
 LOOK_EVERY_S = 0.2
@@ -58,6 +58,7 @@ class Pod:
     slots: int
     home: Home
     mounted: Path
+    awaits_restore: bool = False  # Until a group is founded, only a pod with a restored home takes the Lease.
 
     def __post_init__(self) -> None:
         try:
@@ -74,10 +75,10 @@ def run(pod: Pod) -> None:
     """Return after SIGTERM. Raises `UsageError` where this is no pod, or the home is another platform's."""
     api = Api.of_pod()
     pod.home.make()
-    if stores.ORCHESTRATOR.at(pod.home).exists() and not pod.home.is_replicated:
+    if stores.ORCHESTRATOR.at(pod.home).exists() and not (pod.home.is_replicated or pod.awaits_restore):
         raise UsageError(
             f"{pod.home.root} has the state of a platform without replicas",
-            hint="pods begin with empty volumes, or with those that they have left",
+            hint="pods begin with empty volumes, or with those that they have left; for a restored one, set AIP_AWAIT_RESTORE",
         )
     raise_open_files(4 * CONNECTIONS_MAX)
     asyncio.run(Supervisor(pod, api).run())
@@ -147,10 +148,31 @@ class Supervisor:
     async def _renew(self) -> None:
         async with self._writing:
             await self._attempt("Lease", self._lease.keep(may_take=self._may_lead()))
+            await self._attempt("restore", asyncio.to_thread(self._note_awaiting))
+
+    @property
+    def _is_first(self) -> bool:
+        """Whether the pods have no platform yet."""
+        return self._lease.is_known and not self._lease.notes.group
+
+    @property
+    def _has_backup(self) -> bool:
+        home = self._pod.home
+        return stores.RESTORED.at(home).exists() and not (home.root / RESTORING).exists()
+
+    def _note_awaiting(self) -> None:
+        mark = self._pod.home.platform / AWAITING
+        if not (self._pod.awaits_restore and self._is_first and not (self._lease.holder or self._has_backup)):
+            mark.unlink(missing_ok=True)
+        elif not mark.exists():
+            mark.parent.mkdir(mode=0o700, exist_ok=True)
+            mark.touch()
+            say(f"waiting for a backup: kubectl exec -i {self._pod.name} -- aip restore - < FILE")
 
     def _may_lead(self) -> bool:
-        is_first = self._lease.is_known and not self._lease.notes.group
-        not_before_s = max(self._resting_until_s, 0.0 if is_first else self._new_until_s)
+        if self._pod.awaits_restore and not self._lease.notes.group and not self._has_backup:
+            return False
+        not_before_s = max(self._resting_until_s, 0.0 if self._is_first else self._new_until_s)
         return not self._is_ending and time.monotonic() >= not_before_s
 
     def _has_replica(self) -> bool:
@@ -196,7 +218,8 @@ class Supervisor:
         pod, notes, known = self._pod, self._lease.notes, group_of(self._pod.home)
         is_writer = notes.writer == pod.name and known is not None and not known.unfinished
         is_writer = is_writer and self._is_of(notes.group)
-        token = await self._keys.take_over(with_files=not is_writer)
+        has_own_keys = is_writer or (not notes.group and self._has_backup)
+        token = await self._keys.take_over(with_files=not has_own_keys)
         self._lease.note(ip=pod.ip, versions=self._versions)
         await self._renew()
         is_first = not notes.group and not self._has_replica()

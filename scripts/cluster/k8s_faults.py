@@ -117,6 +117,34 @@ FAULTS: dict[str, Fault] = {
 }
 
 
+RESTORE = "restore"  # It goes back in time, so it runs without load.
+
+
+def restore(scene: Scene, manifests: Path, report: FaultReport) -> None:
+    """The head's backup fills a new deployment, whose head is then lost."""
+
+    def count(promise: str, wanted: int) -> None:
+        found = Gateway(platform.service(), scene.gateway.key).call(f"{CLERK}/restored", "add", 120.0)[
+            "count"
+        ]
+        report.check("checkpoints", promise, found == wanted, found)
+
+    count("a new count begins", 1)
+    key = platform.shell(platform.head(), "cat $AIP_HOME/audit/audit.vkey")
+    platform.back_up_and_restore(manifests)
+    report.note(f"three pods are ready; the head is {platform.head()}")
+    count("it goes on after the restore, with the same access key", 2)
+    refusals = [failure(pod, "aip restore /dev/null") for pod in platform.PODS]
+    report.check(
+        "pods", "none takes a second backup", all("does not wait" in one for one in refusals), refusals
+    )
+    lose(platform.head(), report)
+    count("it goes on under the next head", 3)
+    platform.copy(head := platform.head(), "/tmp/earlier.vkey", key)
+    error = failure(head, "aip audit verify --trust /tmp/earlier.vkey")
+    report.check("audit", "the log continues under the same key", not error, error)
+
+
 def under_load(fault: Fault, scene: Scene, report: FaultReport) -> None:
     gateway = scene.gateway
 
@@ -268,9 +296,12 @@ def main(manifests: Path, next_image: str, names: tuple[str, ...], machine: bool
     platform.remove(manifests)
     try:
         scene = start(begin("start", start), manifests, next_image)
-        for name in names or FAULTS:
+        for name in sorted(names or (*FAULTS, RESTORE), key=RESTORE.__eq__):
             reports[-1].took_s = time.monotonic() - reports[-1].began_s
-            under_load(FAULTS[name], scene, begin(name, FAULTS[name]))
+            if name == RESTORE:
+                restore(scene, manifests, begin(name, restore))
+            else:
+                under_load(FAULTS[name], scene, begin(name, FAULTS[name]))
     except (Broken, Refused, Failed) as error:
         reports[-1].check("all", "the platform went on", False, error)
     reports[-1].took_s = time.monotonic() - reports[-1].began_s

@@ -21,7 +21,7 @@ import psutil
 import yaml
 from hosts import NotHere
 from k8s_cluster import Cluster
-from k8s_faults import FAULTS
+from k8s_faults import FAULTS, RESTORE
 from k8s_node import PAUSE
 from k8s_programs import Failed
 
@@ -64,7 +64,9 @@ def image_name(manifests: Path) -> str:
 
 
 @click.group(invoke_without_command=True)
-@click.option("--only", type=click.Choice(list(FAULTS)), multiple=True, help="This fault instead of all.")
+@click.option(
+    "--only", type=click.Choice([*FAULTS, RESTORE]), multiple=True, help="This fault instead of all."
+)
 @click.option("--json", "machine", is_flag=True, help="One JSON object on stdout; the report goes to stderr.")
 @CHECKOUT
 @click.pass_context

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tempfile
 import time
 from pathlib import Path
 from typing import Any
@@ -71,6 +72,26 @@ def remove(manifests: Path) -> None:
     """Delete the platform with its volumes."""
     run("kubectl", "delete", "--ignore-not-found", "-f", manifests)
     run("kubectl", "delete", "pods,persistentvolumeclaims", "-l", "app=aip", "--grace-period=1")
+
+
+def back_up_and_restore(manifests: Path) -> None:
+    """Replace the platform by a new deployment with its backup, by the commands of docs/operate/kubernetes.md."""
+    with tempfile.NamedTemporaryFile() as file:
+        run("sh", "-c", f"kubectl exec {head()} -- aip backup - > {file.name}")
+        remove(manifests)
+        edit = 's/AIP_AWAIT_RESTORE, value: "no"/AIP_AWAIT_RESTORE, value: "yes"/'
+        run("sh", "-c", f"sed '{edit}' {manifests}/deployment.yaml | kubectl apply -f -")
+
+        def is_waiting() -> bool:
+            time.sleep(2.0)
+            try:
+                return run("kubectl", "logs", "-l", "app=aip").count("waiting for a backup") == len(PODS)
+            except Failed:  # A container has not started yet.
+                return False
+
+        until(is_waiting, READY_TIMEOUT_S, "three pods wait for a backup")
+        run("sh", "-c", f"kubectl exec -i {PODS[1]} -- aip restore - < {file.name}")
+    wait_until_ready()
 
 
 def lose(pod: str) -> float:

@@ -8,7 +8,7 @@ from ...errors import PlatformUnavailable, UsageError
 from ...settings import Home
 
 ANYWHERE = ("cluster", "doctor")
-OF_SUPERVISOR = ("up", "down", "dev", "gateway", "restore")
+OF_SUPERVISOR = ("up", "down", "dev", "gateway")
 
 
 def refuse_in_pod(words: Sequence[str], home: Home, lease: str) -> None:
@@ -20,6 +20,15 @@ def refuse_in_pod(words: Sequence[str], home: Home, lease: str) -> None:
     command = " ".join(words)
     if not words or words[0] in ANYWHERE or not needs_platform(words):
         return
+    if words[0] == "restore":
+        from ...pod.messages import AWAITING
+
+        if (home.platform / AWAITING).exists():
+            return
+        raise UsageError(
+            "this pod does not wait for a backup, and a restore replaces nothing",
+            hint='restore into a new deployment with AIP_AWAIT_RESTORE set to "yes": see docs/operate/kubernetes.md',
+        )
     if words[0] in OF_SUPERVISOR:
         raise UsageError(
             f"`aip {command}` is not for this pod, which starts and ends the platform and its gateway itself",

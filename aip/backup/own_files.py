@@ -1,0 +1,101 @@
+"""Pins the files that agents write themselves, for `snapshot.py`. These change in place, so a pin is a copy.
+
+An SQLite database with its `-wal` or `-journal` of the same instant is what `kill -9` leaves, and SQLite recovers from that
+(sqlite.org/howtocorrupt.html). Its `-shm` is left out, and made again. If a database keeps changing while it is copied, a read
+transaction holds it still. A writer in WAL mode goes on beside that; any other one waits, as it does for every reader.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+import sqlite3
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+MAGIC = b"SQLite format 3\0"
+COPIES_MAX = 3  # Of a database, before it is held.
+LOCK_WITHIN_S = 2.0
+HELD_S_MAX = 1.0  # After its copy. Python's writers wait five seconds by default.
+CHUNK_BYTES = 2**20
+IN_MEMORY_BYTES_MAX = 16 * 2**10
+
+
+def is_shared_memory(path: Path) -> bool:
+    return path.name.endswith("-shm") and os.path.exists(f"{str(path)[:-4]}-wal")
+
+
+class _Held(NamedTuple):
+    lock: ExitStack
+    since_s: float
+    file: BinaryIO
+    copy: BinaryIO
+
+
+class OwnFiles:
+    def __init__(self) -> None:
+        self._copies = Counter[str]()
+        self._held: dict[str, _Held] = {}
+
+    def copy(self, path: str, file: BinaryIO) -> BinaryIO:
+        """A copy of an open file, at its start. Takes the file over."""
+        with ExitStack() as stack:
+            stack.enter_context(
+                file
+            )  # Closing any descriptor of a file ends the locks of this process on it.
+            self._copies[path] += 1
+            is_restless = self._copies[path] > COPIES_MAX and os.pread(file.fileno(), len(MAGIC), 0) == MAGIC
+            if is_restless:
+                _hold(path, stack)
+            is_small = os.fstat(file.fileno()).st_size <= IN_MEMORY_BYTES_MAX
+            copy: BinaryIO = io.BytesIO() if is_small else tempfile.TemporaryFile()  # noqa: SIM115 - the pin closes it
+            shutil.copyfileobj(file, copy)
+            copy.seek(0)
+            if is_restless:
+                self._held[path] = _Held(stack.pop_all(), time.monotonic(), file, copy)
+            return copy
+
+    def is_unchanged(self, path: str) -> bool:
+        """Whether a held database equals its copy: the event of a change from before its lock comes after the copy."""
+        held = self._held.get(path)
+        if held is None or held.copy.closed or not _is_at(path, held.file):
+            return False
+        held.file.seek(0)
+        try:
+            while (chunk := held.file.read(CHUNK_BYTES)) == held.copy.read(len(chunk) or 1):
+                if not chunk:
+                    return True
+            return False
+        finally:
+            held.copy.seek(0)
+
+    def release(self, path: str) -> None:
+        """End the read transaction on this database, if there is one."""
+        if path in self._held:
+            self._held.pop(path).lock.close()
+
+    def release_all(self, older_s: float = 0.0) -> None:
+        for path, held in list(self._held.items()):
+            if time.monotonic() - held.since_s >= older_s:
+                self.release(path)
+
+
+def _is_at(path: str, file: BinaryIO) -> bool:
+    try:
+        return os.path.samestat(os.stat(path), os.fstat(file.fileno()))
+    except OSError:
+        return False
+
+
+def _hold(path: str, stack: ExitStack) -> None:
+    with suppress(sqlite3.Error):  # The copy is then repeated, as that of any other file.
+        database = sqlite3.connect(
+            f"{Path(path).as_uri()}?mode=ro", LOCK_WITHIN_S, isolation_level=None, uri=True
+        )
+        stack.enter_context(closing(database)).execute("BEGIN")
+        database.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchall()
