@@ -16,7 +16,6 @@ No message, journal, log line or error text contains a value: errors name the se
 from __future__ import annotations
 
 import os
-import re
 import stat
 from collections.abc import Callable
 from pathlib import Path
@@ -26,28 +25,17 @@ from .at_rest import check_successor, held, opened, sealed, sealing_of
 from .at_rest.sealing import OVERHEAD_BYTES
 from .errors import Denied, NotFound, UsageError
 from .settings import Home
-from .system import KEYRING_SERVICE, from_keyring, other_spelling
+from .settings.secret_names import NAME as NAME
+from .settings.secret_names import PREFIX as PREFIX
+from .settings.secret_names import check_name as check_name
+from .settings.secret_names import file_of as file_of
+from .settings.secret_names import is_reference as is_reference
+from .system import KEYRING_SERVICE, from_keyring
 from .system.private_file import write_private
 
-PREFIX = "secret:"
 # Where a cell on another node asks for secrets by name, because the home is on the control node. Raises `NotFound`.
 elsewhere: Callable[[str], str] | None = None
 SECRET_BYTES_MAX = 64 * 2**10  # Enough for a key, a token, or a certificate with its chain.
-# The name of an environment variable, and so also of a file.
-NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}\Z")
-
-
-def is_reference(text: str) -> bool:
-    return text.startswith(PREFIX) and NAME.match(text.removeprefix(PREFIX)) is not None
-
-
-def check_name(name: str) -> str:
-    """Return the name, or raise `UsageError`, without quoting a text that may be the secret itself."""
-    if not NAME.match(name):
-        raise UsageError(
-            "this is not the name of a secret", hint="letters, digits and _, not beginning with a digit"
-        )
-    return name
 
 
 def resolve(reference: str, home: Home | None = None) -> str:
@@ -87,17 +75,6 @@ def in_env_files(name: str, home: Home | None = None) -> dict[str, str]:
 
     name, folders = name.removeprefix(PREFIX), offered(home or Home.find(), "folder")
     return {value: one for one in folders if (value := read_env(Path(one)).values.get(name))}
-
-
-def file_of(name: str, home: Home | None = None) -> Path:
-    """Raises `UsageError` if this disk takes the name for that of another secret."""
-    path = stores.SECRETS.at(home or Home.find()) / check_name(name)
-    if other := other_spelling(path):
-        raise UsageError(
-            f"this disk cannot tell the secret {name} from the existing {other}",
-            hint=f"write {other}, or choose a name that differs by more than case",
-        )
-    return path
 
 
 def in_file(name: str, home: Home | None = None) -> str:

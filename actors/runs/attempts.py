@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import random
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import msgspec
 
 from aip.errors import AIPError, Cancelled, ErrorRecord, InputNeeded, from_record, plain, to_record
+from aip.governance.audit.feed import AuditFeed
+from aip.governance.kill import KillOrder
 from aip.governance.kill.fence import Lineage
 from aip.governance.policy.approval import refuse_unanswerable
 from aip.orchestration import run_messages as msg
@@ -20,6 +23,9 @@ from aip.orchestration.decision import grants_for
 from aip.orchestration.parse import check, parse
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.parse.problem import invalid
+from aip.orchestration.plan import Plan
+from aip.orchestration.run import RunMachine
+from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_state import Run
 from aip.orchestration.run_tasks import MESSAGES_CLEAN_UP
 from aip.runtime import codec
@@ -29,29 +35,70 @@ from aip.runtime.envelope import WAITED_S_MAX
 from aip.runtime.guard.approval import APPROVED
 from aip.runtime.guard.question import encode_answers, questions_in
 from aip.runtime.guard.sessions import PLAN_SETTING
+from aip.runtime.hosting.cell import Cell
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.waits import CANCEL
 from aip.settings import DEFAULT_LIMITS
 
 from ..clients.resolver import RegistryResolver
 from ..clients.run import RunClient
+from ..guard.local_policy import LocalPolicy
+from ..ipc.paths import NodePaths
+from ..ipc.peers import Peers
 from ..ipc.request import handles
-from ..records.run_spec import RunSpec
+from ..records.run_spec import Addresses, RunSpec
+from .accounts import RunAccounts
+from .budget import RunLedger
+from .people import RunPeople
 from .room import across_full_disk
 from .service_end import end_messages
 from .shared import Shared
 from .sub_run import LentBudgets, child_id, child_spec, outcome, outputs_of
-
-if TYPE_CHECKING:
-    from .run import ActiveRun
+from .values import RunValues
 
 INPUT_CHARS_MAX = 2_000  # Of an attempt's input, in its error.
+
+
+class AttemptedRun(Protocol):
+    """An `ActiveRun`, as far as its attempts use it. An update replaces its plan and agents, so attempts keep no copy."""
+
+    run: str
+    name: str
+    site: NodePaths
+    peers: Peers
+    feed: AuditFeed
+    rng: random.Random
+    policy: LocalPolicy
+    spec: RunSpec
+    plan: Plan
+    agents: Addresses
+    people: RunPeople
+    driver: RunDriver
+    machine: RunMachine
+    accounts: RunAccounts
+    ledger: RunLedger
+    values: RunValues
+    cell: Cell
+
+    @property
+    def needs_cells(self) -> bool: ...
+
+    @property
+    def calls_vendors(self) -> bool: ...
+
+    async def until_cells(self) -> None: ...
+
+    def next_sequence(self) -> int: ...
+
+    def kill_order(self) -> KillOrder | None: ...
+
+    def check_kill_order(self) -> None: ...
 
 
 class RunAttempts:
     """Performs the machine's commands to start attempts, and submits their outcomes to it."""
 
-    def __init__(self, active: ActiveRun, shared: Shared) -> None:
+    def __init__(self, active: AttemptedRun, shared: Shared) -> None:
         self._active = active
         self._shared = shared
         self._lent = LentBudgets()

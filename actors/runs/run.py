@@ -92,6 +92,7 @@ RESTING = frozenset({RunState.HELD, RunState.PAUSED, RunState.SERVING})
 
 class ActiveRun:
     cell: Cell
+    driver: RunDriver
 
     def __init__(
         self, shared: Shared, run: str, generation: int, peers: Peers, depart: Callable[[], None]

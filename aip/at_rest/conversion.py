@@ -17,8 +17,8 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from ..errors import Denied, UsageError
-from ..secret import file_of
 from ..settings import Home
+from ..settings.secret_names import file_of
 from ..system import sync_file
 from ..system.private_file import (
     is_draft,

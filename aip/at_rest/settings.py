@@ -6,9 +6,9 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field
 
-from ..secret import PREFIX, is_reference
 from ..settings import Home
 from ..settings.file import Section, section
+from ..settings.secret_names import PREFIX, is_reference
 from . import NODES
 
 NAME = "at_rest"

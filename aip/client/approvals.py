@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
 
@@ -32,15 +32,25 @@ from ..runtime.waits import DOUBT
 from ..settings import Home
 
 if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+    from aip.actors.clients.broker import BrokerClient
+    from aip.actors.clients.shard import ShardClient
+
     from ..results.approvals import (
         ApprovalRow,
+        BudgetStatus,
         Decided,
         Resolved,
         WaitPage,
     )
+    from ..results.messages import FailureRow
+    from ..results.runs import RunRow
     from ..runtime.state.doubt import Doubt
-    from .local import Platform
+    from ..stored_runs.listing import RunList
+    from .local_runs import LiveRuns
 
+T = TypeVar("T")
 Members = Mapping[str, Sequence[str]]
 
 
@@ -48,7 +58,45 @@ def is_of_message(id: str) -> bool:
     return id.startswith("m-")
 
 
-def waiting(platform: Platform, reader: Reader, query: WaitQuery) -> WaitPage:
+class WaitSource(Protocol):
+    """The `Platform` of `local.py`, as far as waits are listed and decided through it."""
+
+    home: Home
+
+    @property
+    def broker(self) -> BrokerClient: ...
+
+    @property
+    def shard(self) -> ShardClient: ...
+
+    @property
+    def _runs(self) -> LiveRuns: ...
+
+    @property
+    def _run_list(self) -> RunList: ...
+
+    def runs(self) -> list[RunRow]: ...
+
+    def get(self, request: Coroutine[Any, Any, T]) -> T: ...
+
+    def _waits(self, reader: Reader, query: WaitQuery) -> WaitPage: ...
+
+    def _doubts(self, project: str | None) -> list[Doubt]: ...
+
+    def _budgets(self, project: str | None) -> list[BudgetStatus]: ...
+
+    def _failures(self, chosen: Selection, project: str | None) -> list[FailureRow]: ...
+
+    def _act(self, run_id: str, verb: str, by: str, **details: Any) -> None: ...
+
+    def _answer_as(self, by: str, id: str, answers: Mapping[str, Any]) -> object: ...
+
+    def decide_message(
+        self, id: str, approval: str, approve: bool, *, comment: str, by: str, role: str, arguments: Any = ...
+    ) -> object: ...
+
+
+def waiting(platform: WaitSource, reader: Reader, query: WaitQuery) -> WaitPage:
     """A page of what waits, as far as the reader may see it."""
     is_member, kinds = reader.sees in ("all", "shared"), set(query.kinds)
     is_approver = _approver_check(platform.home, reader.person, reader.role)
@@ -79,7 +127,7 @@ def waiting(platform: Platform, reader: Reader, query: WaitQuery) -> WaitPage:
 
 
 def _of_runs(
-    platform: Platform, reader: Reader, is_approver: IsApprover, *, has_budgets: bool
+    platform: WaitSource, reader: Reader, is_approver: IsApprover, *, has_budgets: bool
 ) -> list[ApprovalRow]:
     from ..stored_runs.listing import run_list
 
@@ -92,7 +140,7 @@ def _of_runs(
     return rows
 
 
-def _in_doubt(platform: Platform, project: str | None) -> list[ApprovalRow]:
+def _in_doubt(platform: WaitSource, project: str | None) -> list[ApprovalRow]:
     """The rows of the messages that wait for the outcome of an effect."""
     return platform._waits(Reader("aip", project=project), WaitQuery(all=True, kinds=("doubt",)))["rows"]
 
@@ -150,7 +198,7 @@ def _members(home: Home, version: object) -> Members:
 
 
 def decide(
-    platform: Platform,
+    platform: WaitSource,
     id: str,
     approve: bool,
     *,
@@ -192,7 +240,7 @@ def decide(
 
 
 def resolve(
-    platform: Platform,
+    platform: WaitSource,
     id: str,
     happened: bool,
     result: Any,

@@ -619,3 +619,10 @@ def questions_for(call: Call, needed: InputNeeded) -> tuple[OnQuestion, Iterable
     if call.on_question is None or not questions:
         raise needed
     return call.on_question, questions
+
+
+def whoami() -> str:
+    """The person who acts, by the name of the operating system's account."""
+    import getpass
+
+    return f"user:{getpass.getuser()}"

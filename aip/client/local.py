@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import getpass
 import threading
 import time
 from collections.abc import (
@@ -46,6 +45,7 @@ from ..ids import is_channel
 from ..runtime.failure_selection import Selection
 from ..settings import Home
 from .interface import Call, Json, KillSwitch, PlatformAPI, Sent, TranscriptSource, forwarded
+from .interface import whoami as whoami
 
 if TYPE_CHECKING:
     from aip.actors.clients.audit import AuditClient
@@ -851,8 +851,3 @@ async def next_part(parts: AsyncGenerator[T, None]) -> list[T]:
 async def close_parts(parts: AsyncGenerator[Any, None]) -> None:
     with contextlib.suppress(RuntimeError):  # It still runs if its reader has just been cancelled.
         await parts.aclose()
-
-
-def whoami() -> str:
-    """The person who acts, by the name of the operating system's account."""
-    return f"user:{getpass.getuser()}"

@@ -21,12 +21,12 @@ from ..governance.kill import Fence
 from ..ids import is_channel, project_of
 from ..runtime.guard.credential import OWNER_ROLE, Claims
 from ..settings import Home
-from .interface import Call, Sent
-from .local import Platform, whoami
+from .interface import Call, Sent, whoami
 
 if TYPE_CHECKING:
     from ..runtime.new_message import NewMessage
     from .chat import ChatAPI
+    from .connection import Connection
 
 
 async def join_cell(home: Home, record: PlatformRecord, prefix: str = "client") -> ClientCell:
@@ -41,7 +41,7 @@ async def join_cell(home: Home, record: PlatformRecord, prefix: str = "client") 
 class Caller:
     """Its cell joins the platform with the first message."""
 
-    def __init__(self, platform: Platform) -> None:
+    def __init__(self, platform: Connection) -> None:
         self._platform = platform
         self._cell: ClientCell | None = None
         self._joining = asyncio.Lock()

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from ..stored_runs.index import RunIndex
     from ..stored_runs.listing import RunList
     from ..stored_runs.transcript_reader import TranscriptReader
-    from .local import Platform
+    from .connection import Connection
 
 LONG_POLL_S = 10.0
 FOLLOW_EVERY_S = 0.2
@@ -106,7 +106,7 @@ class _Details(TypedDict, total=False):
 class LiveRuns(StoredRuns):
     """The runs of a running platform."""
 
-    def __init__(self, platform: Platform, *, blocks: bool = True) -> None:
+    def __init__(self, platform: Connection, *, blocks: bool = True) -> None:
         """Without `blocks`, `watch`, `events` and `logs` never wait: they yield the seconds that their reader is to pause."""
         super().__init__(platform.home)
         self._platform = platform

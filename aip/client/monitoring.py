@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from ..results.agents import AgentView, BreakerView
     from ..results.status import Status
-    from .local import Platform
+    from .connection import Connection
 
 T = TypeVar("T")
 
@@ -27,7 +27,7 @@ NODE_TIMEOUT_S = 5.0  # A busy node answers within it; a frozen or unreachable o
 class Monitor:
     """Cells and nodes that do not answer are left out."""
 
-    def __init__(self, platform: Platform) -> None:
+    def __init__(self, platform: Connection) -> None:
         self._platform = platform
         self._get = platform.get
         self._orchestrator = platform.orchestrator

@@ -132,6 +132,7 @@ MODULES = {
     "aip.runtime.transcript_lifetime": "aip.runtime.transcripts.lifetime",
     "aip.runtime.turn_rules": "aip.runtime.turns.rules",
     "aip.runtime.turn_services": "aip.runtime.turns.services",
+    "aip.testing.work": "aip.testing.local_platform",
     "aip.testing_effects": "aip.testing",
     "aip.testing_transcripts": "aip.testing.transcripts",
     **{f"{old}.{one}": f"{new}.{one}" for (old, new), names in _MOVED.items() for one in names.split()},
@@ -232,7 +233,10 @@ SPLIT = {
     "aip.secret": {"aip.system": "SERVICE=KEYRING_SERVICE"},
     "aip.testing": {
         "aip.governance.effects.connector": "EffectFailed",
-        "aip.testing": "gateway=effect_gateway",
+        "aip.orchestration.budget": "BudgetLeases",
+        "aip.testing.local_platform": "ACCOUNT Approver CLIENT CREDENTIALS RUN Work",
+        "aip.testing.ports": "AllowAll CallableConnector CallableEffect EffectLedger LocalBudgets LocalEffects LocalFence "
+        "LocalKillOrders LocalLabels LocalResolver Outside STAMP_KEY effect_gateway gateway=effect_gateway",
     },
     "aip.threshold.groups": {"aip.threshold.records": "group_named"},
 }
@@ -257,7 +261,7 @@ RENAMED = {
     "FairScheduler.enqueue:rooms=pools FairScheduler.began:rooms=pools",
     "aip.projects.quota": "ProjectUsage.crowd=agents_and_slots ProjectUsage.lodge=admit_agents",
     "aip.runtime.new_message": "NewMessage.content=payload",
-    "aip.testing": "LocalTransport.deliver=transmit",
+    "aip.testing.ports": "LocalTransport.deliver=transmit",
 }
 
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from aip.actors.guard.local_policy import Approvals, LocalPolicy
 from aip.actors.guard.rule_conditions import check_conditions
@@ -17,18 +16,21 @@ from ..governance.policy import rollout
 from ..governance.policy.bundle import Bundle
 from ..governance.policy.engine import RegorusEngine
 from ..governance.policy.load_gate import pass_gate
+from ..runtime.delivery.placement import AgentFacts
 from ..runtime.guard.credential import Credentials
+from ..runtime.ports import Clock
 from ..settings import Home
-
-if TYPE_CHECKING:
-    from . import TestPlatform
 
 BUNDLES_KEPT = 16
 
 
 @contextmanager
 def enforced(
-    path: str | os.PathLike[str], platform: TestPlatform, credentials: Credentials, approvals: Approvals
+    path: str | os.PathLike[str],
+    known: Callable[[str], AgentFacts],
+    clock: Clock,
+    credentials: Credentials,
+    approvals: Approvals,
 ) -> Iterator[LocalPolicy]:
     """The policy at this path, with its labels in a temporary folder. Raises `BundleRejected`."""
     engine = RegorusEngine()
@@ -40,9 +42,9 @@ def enforced(
             home,
             lambda *_: None,
             lambda address: "cell",
-            known=lambda address: platform.placement.known(address),  # noqa: PLW0108 - it is made later
+            known=known,
             approvals=approvals,
-            clock=platform.clock,
+            clock=clock,
         )
         with closing(policy):
             policy.credentials = credentials

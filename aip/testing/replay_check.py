@@ -29,8 +29,8 @@ from ..runtime import codec
 from ..runtime.durable.state_marks import split
 from ..runtime.waits import DIVERGED
 from .clock import LOOK_EVERY_S
+from .local_platform import Work
 from .trial import Act, Interruption, Seen, Steps, Trial
-from .work import Work
 from .world import World
 
 KEY = "replay-check"

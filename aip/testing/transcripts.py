@@ -19,6 +19,7 @@ from ..runtime.durable.blocked_io import Watch, watching
 from ..runtime.durable.playback import Player, checked_transcript, is_of_older_release
 from ..runtime.durable.recorder import Asked
 from ..runtime.turns.agent_type import AgentType
+from .harness import configured, platform
 
 TRANSCRIPT_BYTES_MAX = 512 * 2**20  # Twice what a whole transcript can have.
 
@@ -40,8 +41,6 @@ async def play(
     Nodes of graphs and the code around the steps run too. If they use the network, start a program or write outside of the
     temporary folder, that gives a warning; with `block_io` it is refused, and fails the test.
     """
-    from . import configured, platform
-
     saved = _read(transcript)
     kind = agent if isinstance(agent, AgentType) else configured(agent)
     cls, address = kind.load(), f"{kind.name}/any"

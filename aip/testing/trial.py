@@ -36,7 +36,8 @@ from ..runtime.state.checkpoint import CheckpointTable
 from ..runtime.transcripts.transcript import ACTS, Outcome, State, StepBegun, StepEnded, Work, decode_entry
 from ..runtime.transcripts.typed_values import unpack
 from ..runtime.turns.turn import CURRENT
-from . import Outside, TestPlatform
+from .local_platform import LocalPlatform
+from .ports import Outside
 
 Steps = dict[tuple[Any, ...], bytes]  # The results of `ctx.step`, by work, name and values.
 
@@ -76,9 +77,9 @@ class Seen:
     interrupted: str = ""  # The place of its interruption, in words.
 
 
-class Trial(TestPlatform):
+class Trial(LocalPlatform):
     def __init__(
-        self, of: TestPlatform, data_dir: Path, steps: Steps, interruption: Interruption | None
+        self, of: LocalPlatform, data_dir: Path, steps: Steps, interruption: Interruption | None
     ) -> None:
         """`steps` gets the results of the first run, and gives them to all others."""
         kinds = [copy.copy(kind) for kind in of._kinds]

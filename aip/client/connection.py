@@ -1,0 +1,38 @@
+"""The `Platform` of `local.py`, as far as its parts use it. Imported only for types."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Coroutine, Generator
+from typing import Any, Protocol, TypeVar
+
+from aip.actors.clients.orchestrator import OrchestratorClient
+from aip.actors.clients.shard import ShardClient
+from aip.actors.ipc.peers import Peers
+from aip.actors.records.platform import PlatformRecord
+
+from ..settings import Home
+from ..stored_runs.listing import RunList
+
+T = TypeVar("T")
+
+
+class Connection(Protocol):
+    home: Home
+    record: PlatformRecord
+    peers: Peers
+    orchestrator: OrchestratorClient
+    is_bound: bool
+
+    @property
+    def shard(self) -> ShardClient: ...
+
+    @property
+    def _run_list(self) -> RunList: ...
+
+    def get(self, request: Coroutine[Any, Any, T]) -> T: ...
+
+    def _each(self, parts: AsyncGenerator[T, None]) -> Generator[T, None, None]: ...
+
+    def _address(self, target: str) -> str: ...
+
+    def _full(self, address: str) -> str: ...

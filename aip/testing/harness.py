@@ -1,0 +1,157 @@
+"""`platform` and `configured`, and the `TestPlatform` that a test gets."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import os
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any, Literal
+
+from ..agent import agent_of, type_name
+from ..errors import UsageError
+from ..model_profiles.catalogue import with_listed
+from ..model_profiles.names import with_defaults
+from ..runtime.executor import executor_of
+from ..runtime.guard.checks import Check, Permit
+from ..runtime.turns.agent_type import AgentType
+from ..runtime.turns.context_propagation import contain
+from ..settings import DEFAULT_LIMITS, Limits
+from .folders import with_folder_agents
+from .local_platform import CREDENTIALS, Approver, LocalPlatform, Work
+from .ports import Outside
+
+if TYPE_CHECKING:
+    pass
+
+
+class TestPlatform(LocalPlatform):
+    """A platform in this process. `call`, `tell` and `stream` send messages as a client.
+
+    Attributes:
+        audit: The audit log, a `MemoryAudit`.
+        approvals: The requests that the approver got.
+        clock: Returns the time of the cells, with all that was skipped.
+        sent: Target, capability and content of each `ctx.send`. These messages are not delivered.
+        timers: The timers that are set, by key. They never fire.
+        added: The tasks of `ctx.add_tasks`, by name. They do not run.
+        updated: The URIs of `ctx.resource_updated`.
+    """
+
+    __test__ = False
+
+    async def check_replay(
+        self,
+        target: str,
+        capability: str,
+        /,
+        *,
+        world: Any = (),
+        reset: Callable[[], object] | None = None,
+        timeout_s: float | None = None,
+        fields: Any = None,
+        **arguments: Any,
+    ) -> Any:
+        """`call`, after showing that the work is safe to replay (docs/guides/testing.md). Time is skipped.
+
+        Copies of this platform run the call many times, each with an interruption at another step. **Effects really run each
+        time.** If an interruption changes effects, messages, the answer, a checkpoint or the world, it raises `AssertionError`.
+        The last run is on this platform, and gives the answer.
+
+        Args:
+            world: The list, dict, set or `Path` of a file that effects change, or a tuple of these. It is put back before each
+                run, and compared after it.
+            reset: A function that puts back anything else, before each run.
+        """
+        from .replay_check import check
+
+        call = Work(self, CREDENTIALS, target, capability, arguments, timeout_s, dict(fields or {}), True)
+        await check(call, world, reset)
+        return await call.finish()
+
+
+def configured(thing: Any, name: str = "", config: Mapping[str, Any] | None = None, **more: Any) -> AgentType:
+    """An agent class or function under a name and with a configuration, like an entry in `agents` of a plan."""
+    kind, given = agent_of(thing), {**(config or {}), **more}
+    if (kind.__module__, kind.__name__) == ("aip.models.agent", "ModelAgent"):
+        given = with_listed(with_defaults(given), time.time())
+    return AgentType(name or type_name(kind), "", cls=kind, config=given)
+
+
+@asynccontextmanager
+async def platform(
+    *things: Any,
+    cells: int = 1,
+    limits: Limits = DEFAULT_LIMITS,
+    checks: Sequence[Check | Permit] = (),
+    budget: Mapping[str, int] | None = None,
+    effects: Mapping[str, Outside] | None = None,
+    answers: Mapping[str, Any] | None = None,
+    approver: Approver | None = None,
+    policy: str | os.PathLike[str] | None = None,
+    data_dir: str | os.PathLike[str] | None = None,
+    skip_time: bool = False,
+    ungoverned: Literal["allow", "refuse"] = "allow",
+    repeat_framework_tools: Sequence[str] | None = None,
+) -> AsyncIterator[TestPlatform]:
+    """A platform with these agents: classes, functions or `configured` ones. At the end each agent's `on_stop` runs.
+
+    Args:
+        cells: The number of cells over which the agents are spread, all in this process.
+        checks: Further checks for the guard.
+        budget: Limits by unit for all calls together, such as `{"tokens": 1_000}`.
+        effects: A function for each connector, which gets the request. If it raises `EffectFailed`, nothing has happened; any
+            other exception leaves the effect in doubt. Grants and allow-lists do not apply.
+        answers: Answers to `ctx.question`, by its `name`. None declines.
+        approver: Gets each request for approval. True approves; False or a comment denies; a dict corrects the arguments.
+        policy: The path of rules or of a bundle to enforce.
+        data_dir: The `ctx.data_dir` of all agents; by default a temporary folder.
+        skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
+        ungoverned: As in a plan: whether agents may send requests to vendors past the guard.
+        repeat_framework_tools: As in a plan: the tools that run again after a crash has cut them off; by default all.
+    """
+    if isinstance(repeat_framework_tools, str):
+        raise UsageError(f"repeat_framework_tools={repeat_framework_tools!r}: write a list of names")
+    if ungoverned not in ("allow", "refuse"):
+        raise UsageError(f"ungoverned={ungoverned!r}: write allow or refuse")
+
+    @cache
+    def folder() -> Path:
+        path = Path(data_dir or running.closing.enter_context(TemporaryDirectory(prefix="aip-data-")))
+        path.mkdir(parents=True, exist_ok=True)
+        return path
+
+    def data() -> Path:
+        with making:  # Synchronous capabilities ask from several threads.
+            return folder()
+
+    making = threading.Lock()
+    kinds = [thing if isinstance(thing, AgentType) else configured(thing) for thing in things]
+    kinds = [copy.copy(kind) for kind in with_folder_agents(kinds)]
+    for kind in kinds:
+        kind.data_dir = kind.data_dir or data
+        kind.refuses_ungoverned |= ungoverned == "refuse"
+        if repeat_framework_tools is not None:
+            kind.repeated_tools = tuple(repeat_framework_tools)
+    running = TestPlatform(
+        kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver, policy, skip_time
+    )
+    loop = asyncio.get_running_loop()
+    factory = loop.get_task_factory()
+    loop.set_default_executor(executor_of(limits))
+    contain(loop)
+    for cell in running.cells.values():
+        cell.start()
+    try:
+        yield running
+    finally:
+        for cell in list(running.cells.values()):
+            await cell.stop()
+        loop.set_task_factory(factory)
+        running.closing.close()

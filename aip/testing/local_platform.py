@@ -1,0 +1,416 @@
+"""The cells of a test, and its calls to them."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.actors.guard.principal import PrincipalCheck
+
+from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, Cancelled, NotFound, Sleeping, UsageError
+from ..file import File
+from ..governance.kill import KillOrder, Level, check_target
+from ..ids import event_queue, project_of
+from ..model_routing.model_calls import ModelCalls
+from ..orchestration.budget import Ledger
+from ..orchestration.conditions import holds
+from ..runtime import codec
+from ..runtime.delivery.placement import AgentFacts, CellRecord, Membership, Placement
+from ..runtime.envelope import Envelope, Kind
+from ..runtime.executor import executor_of
+from ..runtime.guard.approval import APPROVED, Asked, Grant, denial, label
+from ..runtime.guard.checks import Check, Guard, Permit
+from ..runtime.guard.correction import correct
+from ..runtime.guard.credential import Credentials, end_after
+from ..runtime.guard.question import encode_answers
+from ..runtime.hosting.cell import Cell
+from ..runtime.spending import MODEL_CALLS
+from ..runtime.state.checkpoint import MemoryCheckpoints
+from ..runtime.transcripts.step_log import MemorySteps
+from ..runtime.turns.agent_type import AgentType
+from ..runtime.turns.context_propagation import inherit
+from ..runtime.turns.frameworks import watch_imports
+from ..runtime.turns.turn import CURRENT
+from ..runtime.waits import CANCEL, WAITS, each
+from ..settings import Limits
+from .clock import SkippingClock
+from .ports import (
+    LocalBudgets,
+    LocalEffects,
+    LocalKillOrders,
+    LocalLabels,
+    LocalResolver,
+    LocalTransport,
+    MemoryAudit,
+    Outside,
+    effect_gateway,
+)
+
+if TYPE_CHECKING:
+    from aip.actors.guard.local_policy import LocalPolicy
+
+    from ..runtime.durable.playback import Player
+
+Approver = Callable[[Asked], bool | str | dict[str, Any]]
+
+CLIENT = "client/test"
+ACCOUNT = "test"
+RUN = "r-test"
+CREDENTIALS = Credentials(os.urandom(32), "user:test")
+SKIPS_MAX = 1_000  # Of one call. Each replays all steps before it, and more is a loop without an end.
+SKIP_HINT = "in a test, `aip.testing.platform(..., skip_time=True)` ends sleeps at once"
+
+
+watch_imports()  # As in a cell, the hooks are there before the author's code is imported.
+
+
+class LocalPlatform:
+    """Cells on the ports of `ports.py`. Tests get it as `TestPlatform`, and each run of a replay check as a `Trial`."""
+
+    def __init__(
+        self,
+        kinds: Sequence[AgentType],
+        cells: int,
+        limits: Limits,
+        checks: Sequence[Check | Permit],
+        budget: Mapping[str, int] | None,
+        effects: Mapping[str, Outside],
+        answers: Mapping[str, Any] | None = None,
+        approver: Approver | None = None,
+        policy: str | os.PathLike[str] | None = None,
+        skip_time: bool = False,
+    ) -> None:
+        inherit(CURRENT)  # As in a cell, whose hooks guard the threads that a turn starts.
+        self.closing = ExitStack()
+        self.cells: dict[str, Cell] = {}
+        self.clock = SkippingClock(self.cells)
+        self.skip_time = skip_time
+        self._waiting: dict[tuple[str, str, str], Work] = {}  # By target, capability and idempotency key.
+        self._options = checks, budget, effects, policy
+        self._grants: dict[str, list[Grant]] = {}  # By the idempotency key of the call.
+        self.policy: LocalPolicy | None = None
+        if policy is not None:
+            from .policy import enforced
+
+            self.policy = self.closing.enter_context(
+                enforced(policy, self._known, self.clock, CREDENTIALS, self._approvers)
+            )
+            checks = [self.policy.check, *checks]
+        self.approver = approver
+        self.approvals: list[Asked] = []  # Those that the approver was asked for.
+        self.answers = dict(answers or {})
+        self.audit = MemoryAudit()
+        self.checkpoints = MemoryCheckpoints()
+        self.steps = MemorySteps()
+        self.limits = limits
+        self._kinds = kinds
+        self._checks = checks
+        self._orders = LocalKillOrders()
+        fence = self._orders.check, self._orders.revision
+        self._gateway = effect_gateway(effects, self.checkpoints, self.audit, *fence, self.clock, self.policy)
+        self._executor = executor_of(limits)
+        self._ledger = Ledger()
+        self._labels = self.policy or LocalLabels()
+        self._account = "" if budget is None else ACCOUNT
+        self._ledger.open(ACCOUNT, budget or {})
+        self._sequence = 0
+        self._events: dict[str, list[bytes]] = {}
+        self.added: dict[str, Any] = {}  # Tasks that agents added with `ctx.add_tasks`, by name.
+        self.files: dict[str, File] = {}  # Those that were attached or returned, by their SHA-256.
+        self.updated: list[str] = []  # URIs that agents gave `ctx.resource_updated`.
+        self.sent: list[tuple[str, str, Any]] = []  # Target, capability and content of each `ctx.send`.
+        self.timers: dict[str, dict[str, Any]] = {}  # Those that are set, by key. None goes off.
+        names = [f"cell-test-{index}" for index in range(cells)]
+        self.membership = Membership(
+            epoch=1,
+            pools={
+                "test": tuple(
+                    CellRecord(cell_id=name, pool="test", node="here", generation=1) for name in names
+                )
+            },
+            types={kind.name: "test" for kind in kinds},
+        )
+        self.placement = Placement(self.membership)
+        for name in names:
+            self.add_cell(name)
+
+    def _known(self, address: str) -> AgentFacts:
+        return self.placement.known(address)
+
+    async def _approvers(self, run: str, work: str, digest: str) -> list[str]:
+        return [grant.by for grant in self._grants.get(work, ()) if grant.digest == digest]
+
+    def add_cell(self, name: str, generation: int = 1) -> Cell:
+        """Make a cell, in place of any with this name. The caller has to start it."""
+        budgets = LocalBudgets(f"{name}#{generation}", self._ledger)
+        cell = self.cells[name] = Cell(
+            name,
+            generation,
+            types={kind.name: kind for kind in self._kinds},
+            locator=self.placement,
+            transport=LocalTransport(self.cells),
+            extension=ModelCalls(),
+            checkpoints=self.checkpoints,
+            audit=self.audit,
+            guard=Guard(self._orders.check, [PrincipalCheck(CREDENTIALS), *self._checks, *budgets.checks]),
+            resolver=LocalResolver(
+                self._kinds, self.added, self.updated, self.sent, self.timers, self.files, self._events
+            ),
+            budgets=budgets,
+            effects=LocalEffects(self._gateway, name, generation, self._orders.revision, self.clock),
+            credentials=CREDENTIALS,
+            labels=self._labels,
+            steps=self.steps,
+            holds=holds,
+            clock=self.clock,
+            rng=random.Random(generation),
+            limits=self.limits,
+            executor=self._executor,
+        )
+        return cell
+
+    def _envelope(
+        self,
+        target: str,
+        capability: str,
+        arguments: Mapping[str, Any],
+        kind: Kind,
+        timeout_s: float | None,
+        fields: Any,
+    ) -> tuple[Cell, Envelope]:
+        cell = next(iter(self.cells.values()))
+        self._sequence += 1
+        fields = {
+            "budget": self._account,
+            "run": RUN,
+            "tenant": project_of(target),
+            "answers": encode_answers(self.answers),
+            **fields,
+        }
+        if isinstance(fields.get("labels"), Mapping):
+            fields["labels"] = tuple(fields["labels"].items())
+        envelope = cell.request(
+            CLIENT, self._sequence, target, capability, arguments, kind=kind, timeout_s=timeout_s, **fields
+        )
+        return cell, envelope
+
+    def kill(self, target: str, level: Level = Level.TERMINATE) -> None:
+        """Issue a kill order, which is in force on return, as with `aip kill`."""
+        order = KillOrder(check_target(target), self.clock(), "user:test", "the test says so", level=level)
+        self._orders.write(order)
+
+    def lift(self, target: str) -> None:
+        """Revoke the kill order on a target."""
+        order = KillOrder(check_target(target), self.clock(), "user:test", "the test says so", lifted=True)
+        self._orders.write(order)
+
+    def send_event(self, name: str, data: Any = None) -> None:
+        """Deliver an event for `ctx.wait_for_event`. Repeat a call that has ended in `Sleeping`, with its idempotency key."""
+        self._events.setdefault(event_queue(name), []).append(codec.encode({"data": data}))
+
+    def resolve_effect(self, id: str, happened: bool, result: Any = None) -> None:
+        """Record the outcome of the effect whose `EffectInDoubt` has this `details["doubt"]`. Then repeat the call."""
+        table = self.checkpoints.table
+        table.apply(table.decide_resolve(id, happened, result))
+
+    @property
+    def spent(self) -> Mapping[str, int]:
+        """The spending of all finished turns, by unit of the budget."""
+        found = self._ledger.statement(ACCOUNT)
+        return {unit: one for unit, one in found.spent.items() if unit != MODEL_CALLS or unit in found.limits}
+
+    async def call(
+        self,
+        target: str,
+        capability: str,
+        /,
+        *,
+        timeout_s: float | None = None,
+        fields: Any = None,
+        **arguments: Any,
+    ) -> Any:
+        """Call an agent with keyword arguments, and return its answer. It raises the errors of `Context.call`.
+
+        Args:
+            timeout_s: Seconds; by default `limits.call_timeout_s` (60).
+            fields: Fields of the message, such as `{"idempotency_key": "order-17"}`.
+
+        Raises:
+            InputNeeded: The platform's `answers` lack one for a question.
+            ApprovalNeeded: The call needs approval, and the platform has no `approver`.
+            ApprovalDenied: The approver denied the call.
+            Sleeping: The work sleeps for more than two seconds, and the platform has no `skip_time`.
+        """
+        return await self.call_with(target, capability, arguments, timeout_s, fields)
+
+    async def call_with(
+        self,
+        target: str,
+        capability: str,
+        arguments: Mapping[str, Any],
+        timeout_s: float | None = None,
+        fields: Any = None,
+    ) -> Any:
+        """`call` with the arguments as a map. It is repeated after approvals and skipped sleeps, as by a run."""
+        work = Work(
+            self, CREDENTIALS, target, capability, arguments, timeout_s, dict(fields or {}), self.skip_time
+        )
+        return await work.finish()
+
+    async def cancel(self, target: str) -> Any:
+        """Cancel the latest call of this agent that has raised a wait, such as `Sleeping`, as `aip messages cancel` does.
+
+        It returns when the work's `finally` blocks have run: None, or the answer if the code gives one all the same. If they
+        fail or wait, it raises as `call` does; a further `cancel` continues after a wait.
+
+        Raises:
+            NotFound: No call of this agent waits.
+        """
+        work = next((one for one in reversed(self._waiting.values()) if one.target == target), None)
+        if work is None:
+            raise NotFound(
+                f"no call of {target} waits",
+                hint="cancel after `call` has raised `Sleeping`, `InputNeeded` or `ApprovalNeeded`",
+            )
+        work.skips_time = self.skip_time
+        return await work.cancel()
+
+    async def _attempt(self, cell: Cell, envelope: Envelope) -> bytes | None:
+        return await cell.dispatch(envelope)
+
+    def play(self, player: Player) -> None:
+        """Answer the steps of this platform's own calls from a transcript."""
+        for cell in self.cells.values():
+            cell.player_of = lambda envelope: player if envelope.sender == CLIENT else None
+
+    async def tell(self, target: str, capability: str, /, **arguments: Any) -> None:
+        """Send a message, without waiting for the agent to handle it."""
+        cell, envelope = self._envelope(target, capability, arguments, Kind.TELL, None, {})
+        await cell.dispatch_tell(envelope)
+
+    async def stream(
+        self, target: str, capability: str, /, *, timeout_s: float | None = None, **arguments: Any
+    ) -> AsyncIterator[Any]:
+        """Iterate over the parts of an answer. Unlike `call`, this does not ask the approver."""
+        cell, envelope = self._envelope(target, capability, arguments, Kind.STREAM, timeout_s, {})
+        async for part in cell.dispatch_stream(envelope):
+            yield codec.decode(part)
+
+    async def watch(
+        self, target: str, capability: str, listener: Callable[[float | None, str], None], /, **arguments: Any
+    ) -> Any:
+        """Call an agent, and pass its progress messages to `listener`."""
+        cell, envelope = self._envelope(target, capability, arguments, Kind.CALL, None, {})
+        return codec.decode(await cell.dispatch(envelope, listener) or b"\xc0")
+
+
+@dataclass(eq=False)
+class Work:
+    """A call of a test in all its attempts. It is sent again after approvals and sleeps, as by a run or the broker."""
+
+    platform: LocalPlatform
+    credentials: Credentials
+    target: str
+    capability: str
+    arguments: Mapping[str, Any]
+    timeout_s: float | None
+    fields: dict[str, Any]
+    skips_time: bool
+    grants: list[Grant] = field(default_factory=list)
+    denials: dict[str, Any] = field(default_factory=dict)
+    decided: set[str] = field(default_factory=set)
+    skips: int = 0
+    is_cancelled: bool = False
+
+    async def finish(self) -> Any:
+        """The answer. Raises the error that ends the work, or a wait that nothing in this test ends."""
+        while True:
+            cell, envelope = self.platform._envelope(
+                self.target, self.capability, self.arguments, Kind.CALL, self.timeout_s, self._fields()
+            )
+            self.fields["idempotency_key"] = envelope.idempotency_key or envelope.id
+            work = self.target, self.capability, self.fields["idempotency_key"]
+            self.platform._waiting.pop(work, None)
+            try:
+                return codec.decode(await self.platform._attempt(cell, envelope) or b"\xc0")
+            except WAITS as error:
+                waits = error
+            if not self._decide(waits) and not await self._sleep(waits, envelope):
+                self.platform._waiting[work] = self
+                raise waits
+
+    async def cancel(self) -> Any:
+        """Send the clean-up. Returns None if the work ends in `Cancelled`, else as `finish`."""
+        self.is_cancelled = True
+        try:
+            return await self.finish()
+        except Cancelled:
+            return None
+
+    def _fields(self) -> dict[str, Any]:
+        given = self.fields.get("labels", ())
+        labels, fields = list(given.items() if isinstance(given, Mapping) else given), dict(self.fields)
+        if self.is_cancelled:
+            labels.append((CANCEL, "1"))
+        if self.decided:
+            if self.platform.policy:
+                labels.append(("message", fields["idempotency_key"]))
+            labels.append((APPROVED, label(self.grants)))
+            fields["answers"] = encode_answers(self.platform.answers | self.denials)
+        return {**fields, "labels": tuple(labels)}
+
+    def _decide(self, error: AIPError) -> bool:
+        """Ask the approver; False if there is nothing new to decide. Raises a denial that ends the work."""
+        platform, owner = self.platform, self.credentials.owner
+        if platform.approver is None or not (
+            isinstance(error, ApprovalNeeded) and "approval" in error.details
+        ):
+            return False
+        told = [one.details["approval"] for one in each(error) if "approval" in one.details]
+        several = msgspec.convert(told, list[Asked])
+        if any(asked.digest in self.decided for asked in several):
+            return False
+        platform.approvals += several
+        for asked in several:
+            self.decided.add(asked.digest)
+            decision = platform.approver(asked)
+            comment = decision if isinstance(decision, str) else ""
+            edited = decision if isinstance(decision, dict) else None
+            if correction := correct(asked, edited, True, owner, ""):
+                self.grants += correction.grants(asked.approvers[0])
+            elif decision is True or edited is not None:
+                self.grants.append(Grant(asked.digest, asked.approvers[0]))
+            elif asked.goes_on:
+                self.denials[asked.digest] = denial(owner, comment)
+            else:
+                raise ApprovalDenied(f"{owner} denied this", by=owner, comment=comment)
+        platform._grants[self.fields["idempotency_key"]] = self.grants
+        return True
+
+    async def _sleep(self, error: AIPError, envelope: Envelope) -> bool:
+        """Skip to the end of the work's sleep; False if it has none, or time is not skipped."""
+        sleep = next((one for one in each(error) if isinstance(one, Sleeping)), None)
+        if sleep is None or "until_s" not in sleep.details:
+            return False
+        if not self.skips_time:
+            sleep.hint = SKIP_HINT
+            return False
+        self.skips += 1
+        if self.skips > SKIPS_MAX:
+            raise UsageError(
+                f"{self.target} has slept {SKIPS_MAX} times in {self.capability}, the limit in a test",
+                hint="let its loop end in the test, or leave `skip_time` out and expect `Sleeping`",
+            )
+        await self.platform.clock.reach(sleep.details["until_s"])
+        if envelope.credential:
+            ends_at = end_after(
+                self.platform.clock() + (self.timeout_s or self.platform.limits.call_timeout_s)
+            )
+            self.fields["credential"] = self.credentials.renewed(envelope.credential, ends_at)
+        return True
