@@ -208,6 +208,7 @@ SPLIT = {
     "aip.rehearsals": {
         "aip.rehearsals.reporting": "DEFAULT_MAXIMA FALSE_ALARM GROWTHS KINDS NOISY_SHARE_MAX growth"
     },
+    "aip.runtime.durable.recorder": {"aip.runtime.durable.entry_writer": "WORK_BYTES_MAX"},
     "aip.runtime.journal": {
         "aip.runtime.journal.log": "COPY_TRIES_MAX Chain DiskFull FAST_SYNC_S FIRST Form Found GroupCommit INDEX_MAX "
         "Journal JournalFailed JournalHeld Position RECORD_HEAD_BYTES Record "

@@ -1,6 +1,7 @@
 """Durable work: records the steps of an attempt, and gives a repeated attempt the answers of those before it (semantics W1-W6).
 
 A repeated attempt runs the capability from its beginning. `replay.py` finds each step's record, and `sequencer.py` says when.
+`divergence.py` stops an attempt that leaves its records, and `entry_writer.py` appends the new ones.
 
     the step has                     then
     a record with an outcome         gets it, at its recorded place: nothing is sent or paid; kill orders hold, labels come back
@@ -19,10 +20,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
-from typing import NoReturn, Protocol
+from typing import NoReturn
 
 import msgspec
 
@@ -34,7 +34,6 @@ from ...errors import (
     Cancelled,
     DeadlineExceeded,
     EffectInDoubt,
-    InvalidPayload,
     Killed,
     Sleeping,
     Undelivered,
@@ -52,7 +51,6 @@ from ..transcripts.transcript import (
     CANCELLED,
     EMBED,
     Attempt,
-    Entry,
     Origin,
     Outcome,
     Request,
@@ -68,9 +66,9 @@ from ..transcripts.transcript import (
     StepsLost,
     TimerFired,
     Transcript,
+    Ungoverned,
     Work,
     decode_entry,
-    encode_entry,
     party,
     work_id,
 )
@@ -80,9 +78,13 @@ from ..transcripts.transcript import StepsDiverged as StepsDiverged
 from ..transcripts.transcript import TooManySteps as TooManySteps
 from ..waits import WAITS as WAITS
 from .asked import MODEL_CAPABILITIES as MODEL_CAPABILITIES
-from .asked import NODE, READ_IN_STEPS, difference, identity_of, lines_of
+from .asked import NODE, identity_of
 from .asked import Asked as Asked
 from .asked import kind_of as kind_of
+from .divergence import Divergence
+from .entry_writer import STEP_BYTES_MAX as STEP_BYTES_MAX
+from .entry_writer import EntryWriter
+from .entry_writer import References as References
 from .replay import Event, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
 from .stream_parts import Parts, decode_parts
@@ -91,23 +93,11 @@ from .unrecorded_calls import UnrecordedCalls
 
 STEPS_MAX = 50_000  # Of one piece of work: each attempt reads them all. An ask may make 2,000 times 17.
 RENEWED_BEFORE_S = 600.0  # With less time left, the loop of an agent goes on in a new attempt at its message.
-STEP_BYTES_MAX = 10 * 2**20  # Of one entry. Above the largest message; a stream is recorded whole.
-WORK_BYTES_MAX = 256 * 2**20  # Of all entries of a piece of work, which a repeated attempt has in memory.
 SLEEPS_MAX = 100_000  # Further ones of asyncio are not recorded: they are those of a polling loop.
-
-_log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 
 
 # The exception from `ENDS_THE_ATTEMPT`: an MCP server is down. Its effects end in doubt instead, so the work can go on.
 SERVER_LOST = "tool.server_lost"
-
-
-class References(Protocol):
-    """Shortens the arguments and requests of an attempt by what is stored elsewhere."""
-
-    arguments: bytes
-
-    def shortened(self, addition: bytes) -> bytes: ...
 
 
 def state_after(error: BaseException) -> State:
@@ -129,12 +119,11 @@ class Recorder:
         self._turn = turn
         self._steps = steps
         self._clock = clock
-        self._attempt = attempt
-        self._count = len(entries)
-        self._size_bytes = sum(map(len, entries))
+        self._writer = EntryWriter(steps, id, attempt, entries)
         self._number = 0  # Of the last step.
         self._timers = 0
         self._records = lanes_of(Transcript(), "")
+        self._divergence = Divergence(turn, id, self._records)
         self._lanes: dict[str, Lane] = {}
         self._parents: dict[int, Slot] = {}  # Steps with a function, by their serials.
         self._unrecorded = UnrecordedCalls(Transcript())
@@ -144,10 +133,6 @@ class Recorder:
         self._is_effect = False
         self._has_succeeded = False
         self._had_time = False  # At an earlier step of an agent's loop.
-        self._request = Request()  # The last one to a model that is on record.
-        self._refs: References | None = None
-        self._parted = ""
-        self._is_closed = False
         self._noted: asyncio.Future[None] | None = None
         self._has_settled = False  # Before the first function of this attempt.
         self._cancel_place = 0.0  # Once the code is cancelled.
@@ -156,7 +141,6 @@ class Recorder:
         self.is_older = False  # A release that governed only the top agent of a framework has begun the work.
         self.answer: bytes | None = None  # Of an earlier attempt, whose caller may have missed it.
         self.state = StateRecords(id, [], [], 0)
-        self._failure: BaseException | None = None  # Of the first entry that was not written.
 
     @classmethod
     async def open(
@@ -207,7 +191,7 @@ class Recorder:
         is_retry = bool(is_rejected or (last and last.state == "failed"))
         arguments = refs.arguments if refs else envelope.payload
         if not before.attempts or before.attempts[0].arguments == arguments:
-            recorder._refs = refs
+            recorder._writer.refs = refs
         # An outage says nothing against the answers before it, which are paid for.
         drops = is_retry and not (last and last.error and outside_cause(last.error))
         begun = Attempt(
@@ -216,11 +200,12 @@ class Recorder:
         before.apply(begun)
         recorder._number, recorder._timers = max(before.steps, default=0), len(before.timers)
         recorder._records = lanes_of(before, turn.agent.partition("/")[0])
+        recorder._divergence = Divergence(turn, id, recorder._records)
         recorder._is_effect, recorder.is_older = is_effect, not before.attempts[0].has_frameworks
         for step in before.steps.values():
             if step.begun.lane is not None and not step.is_dropped:
                 recorder._keys.reserve(step.begun.capability, step.begun.key)
-        recorder._write(begun)
+        recorder._writer.write(begun)
         recorder.has_records = bool(before.steps or before.notes)
         recorder.answer = last.result if last and not is_retry else None
         recorder.state = state_records(id, before, recorder._records[""], is_retry)
@@ -230,8 +215,8 @@ class Recorder:
 
     def note_state(self, note: bytes) -> None:
         """Append a note of the agent's attributes. The next step waits for it with its own entries."""
-        if not self._is_closed:
-            self._noted = self._write(StateNoted(note))
+        if not self._writer.is_closed:
+            self._noted = self._writer.write(StateNoted(note))
 
     def _cancel(self) -> bool:
         """Cancel the code of work that has replayed its records (semantics W20)."""
@@ -239,9 +224,9 @@ class Recorder:
         if not code.has_begun:
             return False
         if not (place := records.timers.get(CANCELLED, 0)):
-            place = self._count
+            place = self._writer.count
             with contextlib.suppress(AIPError):  # The next step meets it.
-                self._write(TimerFired("", CANCELLED, ()))
+                self._writer.write(TimerFired("", CANCELLED, ()))
         code.cancel(place)
         for skipped in [one for one in records.due if one <= place]:
             del records.due[skipped]
@@ -254,13 +239,11 @@ class Recorder:
 
     def check_complete(self) -> None:
         """Raise `StepsDiverged` if the capability has returned without an act that an earlier attempt has made."""
-        for records in (self._records[""], *(one.records for one in self._lanes.values())):
-            if (step := records.unreached()) is not None:
-                self._parted = self._parted or (
-                    f"this attempt parts from the records of {self.id}: it would end without step {step.begun.number} "
-                    f"({step.begun.name}){lines_of(step)}, or with other values than that was made with"
-                )
-                raise StepsDiverged(self._parted, hint=READ_IN_STEPS, step=step.begun.number, work=self.id)
+        self._divergence.check_complete(self._lanes.values())
+
+    def note_ungoverned(self, entry: Ungoverned) -> None:
+        """Append a request that has passed no guard."""
+        self._writer.write(entry)
 
     def halt(self) -> None:
         """End the waits of the branches that a stopped capability has left."""
@@ -272,7 +255,7 @@ class Recorder:
 
     def abandon(self) -> None:
         """End all waits, and record nothing more."""
-        self._is_closed = True
+        self._writer.is_closed = True
         self._sequencer.close(goes_on=self._has_succeeded)
         for lane in self._lanes.values():
             lane.events.clear()
@@ -285,12 +268,12 @@ class Recorder:
         again = self._again(error) if isinstance(error, AIPError) else ()
         # A retry may go on with the work.
         if self._cancel_place and not self._has_cleaned_up and state != "waiting":
-            again = (*again, self._cancel_place, *range(int(self._cancel_place), self._count))
+            again = (*again, self._cancel_place, *range(int(self._cancel_place), self._writer.count))
         self._has_succeeded = error is None
         with contextlib.suppress(AIPError):
             try:
-                written = self._write(
-                    Outcome(self._clock(), state, result, record, self._parted, again), state
+                written = self._writer.write(
+                    Outcome(self._clock(), state, result, record, self._divergence.text, again), state
                 )
             finally:
                 self.abandon()
@@ -434,7 +417,7 @@ class Recorder:
     async def timer(self, asked: Asked, delay_s: float, sleeping: Sleeping | None = None) -> None:
         """Wait for a timer, whose name begins with its kind. With `sleeping`, the attempt may end meanwhile."""
         sequencer, due_s = self._sequencer, self._clock() + delay_s
-        if not self._has_succeeded and (self._is_closed or self._turn.stopped is not None):
+        if not self._has_succeeded and (self._writer.is_closed or self._turn.stopped is not None):
             raise sleeping or Cancelled("the turn that this timer belongs to has ended")
         with self._slot(asked) as slot:
             lane = slot.lane
@@ -468,11 +451,11 @@ class Recorder:
             await sequencer.deliver(slot, None)
 
     def _write_timers(self, lane: Lane) -> None:
-        if (lane.has_steps or lane.parent is None) and lane.unwritten and not self._is_closed:
+        if (lane.has_steps or lane.parent is None) and lane.unwritten and not self._writer.is_closed:
             fired, lane.unwritten = lane.unwritten, []
-            self._write_parents(lane)
+            self._writer.write_parents(lane)
             for slot, entry in fired:
-                place, _ = self._write_in(lane, entry)
+                place, _ = self._writer.write_in(lane, entry)
                 slot.given = place
                 lane.events.append(Event(slot.asked, place=place, is_setback=slot.timer == "timeout"))
 
@@ -491,7 +474,7 @@ class Recorder:
 
     @contextlib.contextmanager
     def _slot(self, asked: Asked) -> Iterator[Slot]:
-        if not self._has_succeeded and (self._is_closed or self._turn.stopped is not None):
+        if not self._has_succeeded and (self._writer.is_closed or self._turn.stopped is not None):
             # A sandbox waits for an answer. Other code must not get an error that a retry loop would catch.
             raise Cancelled("the attempt has ended") if self._is_remote else asyncio.CancelledError
         identity = identity_of(asked)
@@ -505,16 +488,16 @@ class Recorder:
             yield slot
         except asyncio.CancelledError:
             if (
-                slot.timer in ("sleep", "wake") and not self._is_closed
+                slot.timer in ("sleep", "wake") and not self._writer.is_closed
             ):  # It has no entry, but its branch may act on it.
                 slot.lane.events.append(
-                    Event(identity, place=self._count - 0.5, is_setback=True, is_cancellation=True)
+                    Event(identity, place=self._writer.count - 0.5, is_setback=True, is_cancellation=True)
                 )
             slot.given = 0
             raise
         finally:
             self._sequencer.leave(slot)
-            if slot.given and not self._is_closed:
+            if slot.given and not self._writer.is_closed:
                 self._code.gives(asked.origin, slot.given)
 
     @property
@@ -571,20 +554,20 @@ class Recorder:
             elif not _runs_each_time(found):
                 await sequencer.hold(slot)
         try:
-            if self._failure is not None:
-                raise self._failure
+            if self._writer.failure is not None:
+                raise self._writer.failure
             if found is not None and found.is_replayed and found.ended is not None:
                 check()
                 await self._replay(slot, asked, found, found.ended)
                 return found.begun, found.ended
-            self._admit(slot, asked)
+            self._divergence.admit(slot, asked)
             await self._unless_cancelled(slot, asked)
             self._renew(slot, asked)
             sequencer.move(slot, "running")
             begun = self._numbered(slot, asked)
-            if asked.kind in ACTS and not self._is_closed:
+            if asked.kind in ACTS and not self._writer.is_closed:
                 _note_act(slot)
-                await asyncio.shield(self._write_begun(slot, asked))
+                await asyncio.shield(self._writer.write_begun(slot, asked))
             elif slot.asked.family == "step aip.checkpoint" and self._noted is not None:
                 # A state must not be saved without the notes of its changes.
                 await asyncio.shield(self._noted)
@@ -627,15 +610,15 @@ class Recorder:
         if asked.kind == "model" and asked.capability != EMBED:
             if found.begun.digest != slot.asked.digest:
                 if (renamed := lane.records.conflict(slot.asked, found)) is not None:
-                    raise self._diverged(renamed, asked)
+                    raise self._divergence.error(renamed, asked)
             elif ended.error is None:
-                self._request = Request.of(found.begun.number, asked.payload)
+                self._writer.request = Request.of(found.begun.number, asked.payload)
         if ended.labels:
             self._turn.seen_labels(ended.labels)
         is_new = not found.place or found.cancelled_s is not None
         place = found.place
-        if is_new and not self._is_closed:
-            place, _ = self._write_in(lane, StepSeen(found.begun.number))
+        if is_new and not self._writer.is_closed:
+            place, _ = self._writer.write_in(lane, StepSeen(found.begun.number))
         self._note_end(slot, place, ended)
         if is_new:
             await self._sequencer.deliver(slot, None)
@@ -653,39 +636,6 @@ class Recorder:
         if asked.kind == "call":
             raise error from raised
         raise raised
-
-    def _admit(self, slot: Slot, asked: Asked) -> None:
-        """Raise `StepsDiverged` if a step that is about to be made might repeat a recorded act."""
-        records = slot.lane.records
-        if slot.record is None:
-            if refusal := asked.origin.refusal:
-                raise StepsDiverged(refusal[0], hint=refusal[-1], work=self.id)
-            if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
-                raise self._diverged(other, asked)
-            if (
-                asked.kind == "model"
-                and (other := next(records.unused(slot.asked), None))
-                and other.is_replayed
-            ):
-                self._diverged(other, asked)
-        level = slot if asked.kind in ACTS else None
-        while level is not None:
-            if (owed := level.lane.records.owed(level.record)) is not None:
-                error = self._diverged(owed, asked)
-                if asked.kind != "call":
-                    raise error
-                asked.diverged = error.message  # It may only fill a cache that a restart has emptied.
-            level = level.lane.parent
-
-    def _diverged(self, step: Step, asked: Asked) -> StepsDiverged:
-        """Say where this attempt leaves its records: the first such place, since the others follow from it."""
-        here = difference(step, asked)
-        text = f"{self._parted}, and would make {here}"
-        if not self._parted:
-            text = self._parted = f"this attempt parts from the records of {self.id} at {here}"
-            _log.warning("%s", text, extra={"agent": self._turn.agent, "run": self._turn.run})
-        hint = READ_IN_STEPS if self._records[step.begun.lane or ""].is_unchanged(step) else ""
-        return StepsDiverged(text, hint=hint, step=step.begun.number, work=self.id)
 
     def _numbered(self, slot: Slot, asked: Asked) -> StepBegun:
         """Give a step its number, its recipient and its idempotency key."""
@@ -722,30 +672,6 @@ class Recorder:
         )  # fmt: skip
         return slot.begun
 
-    def _write_begun(self, slot: Slot, asked: Asked, is_answered: bool = False) -> asyncio.Future[None]:
-        begun = slot.begun
-        assert begun is not None
-        self._write_parents(slot.lane)
-        if asked.kind == "model":
-            request, is_chat = Request.of(begun.number, asked.payload), asked.capability != EMBED
-            base = self._request if is_chat and self._request.step < begun.number else Request()
-            added = request.added_to(base)
-            begun = msgspec.structs.replace(
-                begun, request=self._refs.shortened(added) if self._refs else added
-            )
-            if is_chat and is_answered:  # Another attempt may make a failed step with other arguments.
-                self._request = request
-        _, written = self._write_in(slot.lane, begun)
-        slot.is_written = True
-        return written
-
-    def _write_parents(self, lane: Lane) -> None:
-        parent = lane.parent
-        if parent is not None and parent.begun is not None and not parent.is_written:
-            self._write_parents(parent.lane)
-            self._write_in(parent.lane, parent.begun)
-            parent.is_written = True
-
     async def _end(
         self,
         slot: Slot,
@@ -758,7 +684,7 @@ class Recorder:
         """Record an outcome, and return when the code is to get it."""
         if isinstance(error, BudgetExceeded):
             await self._sequencer.outlast_acts(slot)
-        if self._is_closed:
+        if self._writer.is_closed:
             return
         if slot.is_cut_off and asked.is_of_framework:
             raise asyncio.CancelledError  # Its outcome is what the framework has made of that cancellation.
@@ -781,8 +707,8 @@ class Recorder:
                 slot.begun.number, self._clock(), result, record, labels, replays, is_stream, packed
             )
             if not slot.is_written:
-                self._write_begun(slot, asked, error is None)
-            place, written = self._write_in(slot.lane, ended)
+                self._writer.write_begun(slot, asked, error is None)
+            place, written = self._writer.write_in(slot.lane, ended)
             if replays:
                 self._note_end(slot, place, ended)
             if isinstance(error, AIPError) and not self._is_for_code(slot, error):
@@ -812,7 +738,7 @@ class Recorder:
 
     async def _cancelled(self, slot: Slot, asked: Asked, after_s: float) -> None:
         """Record that the code has cancelled a step, and return when the cancellation is to reach it."""
-        if self._is_closed or self._turn.stopped is not None or self._turn.cell.tasks.ended:
+        if self._writer.is_closed or self._turn.stopped is not None or self._turn.cell.tasks.ended:
             outer = slot.lane.parent
             while outer is not None:  # No cancellation reaches those that run in the loop of a thread.
                 outer.is_cut_off, outer = True, outer.lane.parent
@@ -828,15 +754,17 @@ class Recorder:
             lane.records.due.pop(place, None)
             if not is_recorded:
                 if not slot.is_written:
-                    self._write_begun(slot, asked)
-                place, _ = self._write_in(lane, StepCancelled(begun.number, after_s))
+                    self._writer.write_begun(slot, asked)
+                place, _ = self._writer.write_in(lane, StepCancelled(begun.number, after_s))
             lane.events.append(Event(slot.asked, place=place, is_setback=True, is_cancellation=True))
             if not is_recorded and not self._is_remote:
                 await self._sequencer.deliver(slot, None)
 
     def _ends_attempt(self, error: AIPError) -> bool:
         # The time of the attempt is over, which the receiver may notice first.
-        if error is self._failure or (isinstance(error, DeadlineExceeded) and not self._turn.remaining_s()):
+        if error is self._writer.failure or (
+            isinstance(error, DeadlineExceeded) and not self._turn.remaining_s()
+        ):
             return True
         # A spent budget is a certain refusal, with which code and teams go on.
         return (
@@ -852,38 +780,6 @@ class Recorder:
         if not self._is_for_code(slot, error):
             await self._sequencer.park(slot, error)
         raise error
-
-    def _write_in(self, lane: Lane, entry: Entry) -> tuple[float, asyncio.Future[None]]:
-        """Append an entry of a lane, and return its place too."""
-        if place := lane.insertion(self._count):
-            entry = msgspec.structs.replace(entry, place=place)
-        return place or self._count, self._write(entry)
-
-    def _write(self, entry: Entry, state: State = "running") -> asyncio.Future[None]:
-        """Append an entry. If it fails, so does each later one: waiting for the last is enough."""
-        if self._is_closed:
-            raise Cancelled("the turn that this step belongs to has ended")
-        try:
-            data = encode_entry(entry)
-        except UnicodeEncodeError as error:
-            raise InvalidPayload(f"a step cannot be recorded: {error}") from None
-        if len(data) > STEP_BYTES_MAX or (
-            state == "running" and self._size_bytes + len(data) > WORK_BYTES_MAX
-        ):
-            raise TooManySteps(
-                f"a step of {len(data)} bytes cannot be recorded: the limits are {STEP_BYTES_MAX} bytes for one, "
-                f"and {WORK_BYTES_MAX} for a piece of work, of which {self._size_bytes} are used"
-            )
-        written = self._steps.append(self.id, self._attempt, self._count, data, state)
-        written.add_done_callback(self._written)
-        self._count += 1
-        self._size_bytes += len(data)
-        return written
-
-    def _written(self, written: asyncio.Future[None]) -> None:
-        if not written.cancelled():
-            failure = written.exception()
-            self._failure = self._failure or failure
 
 
 def _has_unwound(error: Exception, record: Step | None) -> bool:

@@ -238,7 +238,7 @@ class CellTurn:
         self.cell.audit.note(ungoverned.REFUSED if is_refused else ungoverned.PASSED, self.agent, detail)
         if isinstance(recorder, Recorder):
             with contextlib.suppress(AIPError):  # The attempt has ended, or its next step meets this error.
-                recorder._write(Ungoverned(self.cell.clock(), what, why, is_refused))
+                recorder.note_ungoverned(Ungoverned(self.cell.clock(), what, why, is_refused))
         elif is_rehearsal:
             self.cell.services.skip_rehearsed(self.agent, ungoverned.refusal(what, why, is_rehearsal))
 

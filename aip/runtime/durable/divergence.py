@@ -1,0 +1,62 @@
+"""Finds where a repeated attempt leaves the records of those before it, and stops it before it could repeat an act."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+
+from ..transcripts.transcript import ACTS, Step, StepsDiverged
+from .asked import READ_IN_STEPS, Asked, difference, lines_of
+from .replay import Records
+from .sequencer import Lane, RecordedTurn, Slot
+
+_log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
+
+
+class Divergence:
+    def __init__(self, turn: RecordedTurn, id: str, records: Mapping[str, Records]) -> None:
+        self._turn, self._id, self._records = turn, id, records
+        self.text = ""  # Of the first place at which the attempt has left them.
+
+    def admit(self, slot: Slot, asked: Asked) -> None:
+        """Raise `StepsDiverged` if a step that is about to be made might repeat a recorded act."""
+        records = slot.lane.records
+        if slot.record is None:
+            if refusal := asked.origin.refusal:
+                raise StepsDiverged(refusal[0], hint=refusal[-1], work=self._id)
+            if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
+                raise self.error(other, asked)
+            if (
+                asked.kind == "model"
+                and (other := next(records.unused(slot.asked), None))
+                and other.is_replayed
+            ):
+                self.error(other, asked)
+        level = slot if asked.kind in ACTS else None
+        while level is not None:
+            if (owed := level.lane.records.owed(level.record)) is not None:
+                error = self.error(owed, asked)
+                if asked.kind != "call":
+                    raise error
+                asked.diverged = error.message  # It may only fill a cache that a restart has emptied.
+            level = level.lane.parent
+
+    def error(self, step: Step, asked: Asked) -> StepsDiverged:
+        """Say where this attempt leaves its records: the first such place, since the others follow from it."""
+        here = difference(step, asked)
+        text = f"{self.text}, and would make {here}"
+        if not self.text:
+            text = self.text = f"this attempt parts from the records of {self._id} at {here}"
+            _log.warning("%s", text, extra={"agent": self._turn.agent, "run": self._turn.run})
+        hint = READ_IN_STEPS if self._records[step.begun.lane or ""].is_unchanged(step) else ""
+        return StepsDiverged(text, hint=hint, step=step.begun.number, work=self._id)
+
+    def check_complete(self, lanes: Iterable[Lane]) -> None:
+        """Raise `StepsDiverged` if the capability has returned without an act that an earlier attempt has made."""
+        for records in (self._records[""], *(one.records for one in lanes)):
+            if (step := records.unreached()) is not None:
+                self.text = self.text or (
+                    f"this attempt parts from the records of {self._id}: it would end without step {step.begun.number} "
+                    f"({step.begun.name}){lines_of(step)}, or with other values than that was made with"
+                )
+                raise StepsDiverged(self.text, hint=READ_IN_STEPS, step=step.begun.number, work=self._id)

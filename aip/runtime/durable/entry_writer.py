@@ -1,0 +1,90 @@
+"""Appends the entries of one attempt to the transcript of its work, in order and within the limits on their size."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Protocol
+
+import msgspec
+
+from ...errors import Cancelled, InvalidPayload
+from ..transcripts.transcript import EMBED, Entry, Request, State, Steps, TooManySteps, encode_entry
+from .asked import Asked
+from .sequencer import Lane, Slot
+
+STEP_BYTES_MAX = 10 * 2**20  # Of one entry. Above the largest message; a stream is recorded whole.
+WORK_BYTES_MAX = 256 * 2**20  # Of all entries of a piece of work, which a repeated attempt has in memory.
+
+
+class References(Protocol):
+    """Shortens the arguments and requests of an attempt by what is stored elsewhere."""
+
+    arguments: bytes
+
+    def shortened(self, addition: bytes) -> bytes: ...
+
+
+class EntryWriter:
+    def __init__(self, steps: Steps, id: str, attempt: int, entries: Sequence[bytes]) -> None:
+        self._steps, self._id, self._attempt = steps, id, attempt
+        self._size_bytes = sum(map(len, entries))
+        self.count = len(entries)  # So it is the place of the next entry.
+        self.request = Request()  # The last one to a model that is on record.
+        self.refs: References | None = None
+        self.is_closed = False
+        self.failure: BaseException | None = None  # Of the first entry that was not written.
+
+    def write(self, entry: Entry, state: State = "running") -> asyncio.Future[None]:
+        """Append an entry. If it fails, so does each later one: waiting for the last is enough."""
+        if self.is_closed:
+            raise Cancelled("the turn that this step belongs to has ended")
+        try:
+            data = encode_entry(entry)
+        except UnicodeEncodeError as error:
+            raise InvalidPayload(f"a step cannot be recorded: {error}") from None
+        if len(data) > STEP_BYTES_MAX or (
+            state == "running" and self._size_bytes + len(data) > WORK_BYTES_MAX
+        ):
+            raise TooManySteps(
+                f"a step of {len(data)} bytes cannot be recorded: the limits are {STEP_BYTES_MAX} bytes for one, "
+                f"and {WORK_BYTES_MAX} for a piece of work, of which {self._size_bytes} are used"
+            )
+        written = self._steps.append(self._id, self._attempt, self.count, data, state)
+        written.add_done_callback(self._written)
+        self.count += 1
+        self._size_bytes += len(data)
+        return written
+
+    def write_in(self, lane: Lane, entry: Entry) -> tuple[float, asyncio.Future[None]]:
+        """Append an entry of a lane, and return its place too."""
+        if place := lane.insertion(self.count):
+            entry = msgspec.structs.replace(entry, place=place)
+        return place or self.count, self.write(entry)
+
+    def write_parents(self, lane: Lane) -> None:
+        parent = lane.parent
+        if parent is not None and parent.begun is not None and not parent.is_written:
+            self.write_parents(parent.lane)
+            self.write_in(parent.lane, parent.begun)
+            parent.is_written = True
+
+    def write_begun(self, slot: Slot, asked: Asked, is_answered: bool = False) -> asyncio.Future[None]:
+        begun = slot.begun
+        assert begun is not None
+        self.write_parents(slot.lane)
+        if asked.kind == "model":
+            request, is_chat = Request.of(begun.number, asked.payload), asked.capability != EMBED
+            base = self.request if is_chat and self.request.step < begun.number else Request()
+            added = request.added_to(base)
+            begun = msgspec.structs.replace(begun, request=self.refs.shortened(added) if self.refs else added)
+            if is_chat and is_answered:  # Another attempt may make a failed step with other arguments.
+                self.request = request
+        _, written = self.write_in(slot.lane, begun)
+        slot.is_written = True
+        return written
+
+    def _written(self, written: asyncio.Future[None]) -> None:
+        if not written.cancelled():
+            failure = written.exception()
+            self.failure = self.failure or failure
