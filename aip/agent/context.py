@@ -500,6 +500,7 @@ class Context:
         """Start an agent of a type of the same code (its class, or its name) and return its address.
 
         Its `on_start` has succeeded when this returns. It inherits this agent's run, so a kill of the run reaches it.
+        An agent of this agent's own class gets the same `config`, unless that class is also deployed without one.
 
         Args:
             key: The key in its address; by default a new one.

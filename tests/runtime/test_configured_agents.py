@@ -22,6 +22,10 @@ class Writer(aip.Agent):
     async def write(self) -> list[str]:
         return [self.config.tone] * self.config.lines
 
+    @aip.capability
+    async def delegate(self, ctx: aip.Context) -> list[str]:
+        return await ctx.call(await ctx.spawn(type(self)), "write")
+
 
 class Bare(aip.Agent):
     @aip.capability
@@ -165,3 +169,20 @@ async def test_a_capability_ends_at_its_own_timeout() -> None:
     async with platform(Buyer) as p:
         with pytest.raises(DeadlineExceeded, match=r"still at slow after its 0\.01 s"):
             await p.call("buyer/x", "slow")
+
+
+@pytest.mark.parametrize(
+    ("name", "others", "tone"),
+    [
+        ("writer.3f2a9c01@0123456789ab", [], "warm"),  # As a plan deploys it.
+        ("critic", [], "warm"),
+        ("writer.3f2a9c01@0123456789ab", ["writer@0123456789ab"], "dry"),
+    ],
+)
+async def test_a_configured_agent_spawns_one_of_its_own_class(
+    name: str, others: list[str], tone: str
+) -> None:
+    async with platform(
+        configured(Writer, name, tone="warm"), *(configured(Writer, one) for one in others)
+    ) as p:
+        assert await p.call(f"{name}/a", "delegate") == [tone]

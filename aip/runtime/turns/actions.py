@@ -15,7 +15,7 @@ import msgspec
 
 from ...agent import Context, Principal, turn_of
 from ...errors import AIPError, EffectInDoubt, Fenced, InvalidPayload, Sleeping, Upgraded, UsageError
-from ...ids import base_type, check_address, is_channel, plain_type
+from ...ids import base_type, check_address, is_channel, plain_type, type_name
 from .. import codec
 from ..agent_error import sendable
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Progress
@@ -256,7 +256,7 @@ class Actions:
     async def spawn(self, kind: str, key: str | None) -> str:
         turn = self.turn
         activation = turn.activation
-        name = kind if "@" in kind else turn.of_own_code(kind)
+        name = kind if "@" in kind else self._spawned_type(kind)
         if activation.spawned >= turn.cell.limits.spawn_per_agent_max:
             raise UsageError(
                 f"{turn.agent} has spawned {activation.spawned} agents, the limit",
@@ -268,6 +268,13 @@ class Actions:
         await turn.cell.services.note_started(turn.envelope, plain_type(name))
         await self.call(address, "aip.start", {}, None, "")
         return address
+
+    def _spawned_type(self, kind: str) -> str:
+        """The type that a name means in this agent's code. Its own class may be deployed only with a configuration."""
+        turn = self.turn
+        named, own = turn.of_own_code(kind), turn.activation.kind.name
+        is_own_class = kind in (plain_type(own), type_name(type(turn.activation.instance)))
+        return own if is_own_class and turn.cell.locator.locate(f"{named}/any") is None else named
 
     async def kill(self, target: str, reason: str) -> None:
         turn = self.turn
