@@ -28,7 +28,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from multiprocessing.util import Finalize, register_after_fork
 from pathlib import Path
 from typing import Any, TextIO
@@ -79,18 +79,25 @@ def begin_new_log(path: Path) -> None:
 
 
 def erase_lines(runs: Path, run: str, person: str) -> int:
-    """Remove the lines that were written for a person, and return their number. Writers go on in the new file."""
-    opened, owner, count = line_opener(log_path(runs, run)), owner_name(person), 0
+    """Remove the lines that were written for a person, and return their number."""
+    owner = owner_name(person)
+    return remove_lines(runs, run, lambda told: told.get("owner") == owner or told.get("person") == person)
+
+
+def remove_lines(
+    runs: Path, run: str, is_meant: Callable[[dict[str, Any]], bool], *, dry_run: bool = False
+) -> int:
+    """Remove lines from a run's log, and return their number. Writers go on in the new file."""
+    opened, count = line_opener(log_path(runs, run)), 0
 
     def stays(line: bytes) -> bool:
-        told = json.loads(opened(line))
-        return bool(told.get("owner") != owner and told.get("person") != person)
+        return not is_meant(json.loads(opened(line)))
 
     for path in (log_path(runs, run), runs / run / OLD_LOG_FILE):
         with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
             lines = [line for line in file if line.endswith(b"\n")]
-            if len(kept := [*filter(stays, lines)]) < len(lines):
-                count += len(lines) - len(kept)
+            count += len(lines) - len(kept := [*filter(stays, lines)])
+            if len(kept) < len(lines) and not dry_run:
                 write_private(path, b"".join(kept), replace=True)
                 with path.open("ab", buffering=0) as new:  # The lines that came meanwhile.
                     new.write(b"".join(line for line in file if line.endswith(b"\n") and stays(line)))

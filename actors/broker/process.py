@@ -62,6 +62,7 @@ from ..ipc.request import handlers_of, handles
 from .approvals import BrokerApprovals
 from .chat import BrokerChat
 from .ended_services import EndedServices
+from .erasure import BrokerErasure
 from .expiry import BrokerExpiry
 from .failed_work import FailedWork
 from .file_requests import FileRequests
@@ -98,6 +99,7 @@ class Broker(Process):
             store,
             approvals,
             self._kept_effects,
+            BrokerErasure(store),
             FileRequests(store),
             BrokerHistory(store),
             self._failed_work,

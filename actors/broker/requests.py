@@ -11,8 +11,7 @@ from aip.errors import AIPError, NotFound, UsageError
 from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.addresses import is_url
-from aip.messaging.chats import REMOVED_AT_ONCE_MAX
-from aip.messaging.states import ENDED, Message, Progress, State
+from aip.messaging.states import Message, Progress, State
 from aip.messaging.topics import Subscription
 from aip.results.messages import (
     MessagePage,
@@ -25,13 +24,10 @@ from aip.results.messages import (
     WebhookView,
 )
 from aip.runtime import codec
-from aip.runtime.guard.conversations import is_of
-from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.question import decode_answers, encode_answers
 
 from ..base.process import Process
 from ..clients.broker import BrokerClient
-from ..clients.client_cell import sender_of
 from ..ipc.request import handles
 from .guard import LOOK_EVERY_S
 from .history import note_answers
@@ -166,36 +162,6 @@ class BrokerRequests:
         await project.commit(*written)
         project.delivery.serve(project.messages.get(id)[0].line)
         return await (self._settled(id, tenant) if wait else self._show(id, tenant))
-
-    @handles(BrokerClient.erase_messages)
-    async def _erase_messages(self, person: str, tenant: str, runs: list[str]) -> int:
-        project, sender, of_runs = self._store.project(tenant), sender_of(person), set(runs)
-        ids = [
-            message.id
-            for message, progress in project.messages.listed()
-            if (message.sender == sender or message.run in of_runs or person_of(message.credential) == person)
-            and not is_of(message.recipient, person)  # Those go with their conversations.
-            and (progress.state in ENDED or not message.keep_s)
-        ]
-        await project.delivery.erase(ids)
-        await project.journal.compact()
-        return len(ids)
-
-    @handles(BrokerClient.erase_conversations)
-    async def _erase_conversations(self, person: str, tenant: str) -> int:
-        project = self._store.project(tenant)
-        ids = [
-            message.id
-            for message, _ in project.messages.listed()
-            if is_of(message.recipient, person) or (message.timer and is_of(message.sender, person))
-        ]
-        chats = project.messages.chats
-        while some := list(itertools.islice(chats.of(sender_of(person)), REMOVED_AT_ONCE_MAX)):
-            project.delivery.write(*map(chats.delete, some))
-        await project.delivery.erase(ids)
-        await project.files.erase(sender_of(person))
-        await project.journal.compact()
-        return len(ids)
 
     # Queues and topics ----------------------------------------------------------------------------------------------
 

@@ -55,6 +55,15 @@ class KeptCount(TypedDict):
     away: str  # Why the connector's receiver cannot be reached; "" if it can.
 
 
+class Naming(NamedTuple):
+    """A message or a conversation that names a person."""
+
+    id: str
+    sender: str  # A person or a trigger; else an agent.
+    recipient: str
+    is_open: bool
+
+
 class Who(NamedTuple):
     """The person whose conversations a request is about, with their project and the role of their access key."""
 
@@ -240,6 +249,18 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def erase_messages(self, person: str, tenant: str, runs: list[str]) -> int:
         """Cancel and forget the messages that were sent for a person or by these runs. Effects that are still due stay."""
+
+    @idempotent
+    async def messages_naming(self, person: str, tenant: str, runs: list[str]) -> list[Naming]:
+        """The messages that name a person, but for turns, and for those that were sent for them or by these runs."""
+
+    @idempotent
+    async def conversations_naming(self, person: str, tenant: str, sender: str) -> list[Naming]:
+        """The conversations of the person `sender` that name a person."""
+
+    @idempotent
+    async def erase_ended(self, ids: list[str], tenant: str) -> int:
+        """Remove those of these messages that have ended from the disk: how many there were."""
 
     @idempotent
     async def erase_conversations(self, person: str, tenant: str) -> int:

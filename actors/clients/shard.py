@@ -109,6 +109,13 @@ class ShardClient(Client):
         """
 
     @idempotent
+    async def erase_work(self, transcripts: list[str], events: list[str], by: str) -> tuple[int, int]:
+        """Remove these ended transcripts from the disk, and the states of the agents that triggers have made for single events.
+
+        `events` are the keys of these agents. Returns the numbers of transcripts and agents.
+        """
+
+    @idempotent
     async def erase_transcripts(
         self, person: str, tenant: str | None, by: str, messages: list[str] | None = ...
     ) -> int:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from operator import methodcaller
 
 from aip import stores
 from aip.errors import AIPError, to_record
@@ -219,6 +220,17 @@ class CheckpointShard(Process):
             project = "all" if tenant is None else tenant or "default"
             self.feed.note("transcripts.erased", project, {"transcripts": count, "by": by})
         return count
+
+    @handles(ShardClient.erase_work)
+    async def _erase_work(self, transcripts: list[str], events: list[str], by: str) -> tuple[int, int]:
+        _only("the work of others", VISITOR.name)
+        agents = sum(len(self._table.erase(methodcaller("endswith", key), key)) for key in events)
+        if agents:
+            self._outdated.set()
+            await self._journal.compact()
+        count = await self._steps.erase_ended(transcripts)
+        self.feed.note("transcripts.erased", "all", {"transcripts": count, "agents": agents, "by": by})
+        return count, agents
 
     # Upgrades -------------------------------------------------------------------------------------------------------
 

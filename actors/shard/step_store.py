@@ -35,7 +35,14 @@ from aip.runtime.journal.log import DiskFull
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Clock
 from aip.runtime.transcripts import lifetime
-from aip.runtime.transcripts.files import INLINE_BYTES_MAX, RUN, TranscriptFiles, digest_of, is_reference
+from aip.runtime.transcripts.files import (
+    INLINE_BYTES_MAX,
+    RUN,
+    WORK,
+    TranscriptFiles,
+    digest_of,
+    is_reference,
+)
 from aip.runtime.transcripts.index import ALL, person_key
 from aip.runtime.transcripts.step_log import (
     FORM,
@@ -457,6 +464,24 @@ class StepStore:
                     self._keep([UnnamedRecord(person, tenant)])
                 await self._compact()
                 await asyncio.to_thread(self.files.index.keep_only, person_key(person), kept)
+        return len(erased)
+
+    async def erase_ended(self, ids: Sequence[str]) -> int:
+        """Erase those of these transcripts whose work has ended, and return their number. The work cannot be repeated."""
+        if self._journal is None:
+            return 0
+        now, erased = self._clock(), set()
+
+        def after(log: Log) -> Log:
+            if log.is_erased or not lifetime.has_ended(log):
+                return log
+            erased.add(log.work.id)
+            return lifetime.erased(log, now)
+
+        async with self._filing:
+            with _needing_room("the marks of erased work"):
+                await self._change([id for id in ids if WORK.match(id)], after)
+                await self._compact()
         return len(erased)
 
     @handles(ShardClient.forget_transcripts)

@@ -19,6 +19,7 @@ from .framework.session import Session, person
     examples="""
     aip erase user:ada --dry-run
     aip erase ada@example.org --reason "request 4711" --yes
+    aip erase ada@example.org --mentions
     """,
 )
 @click.argument("name", metavar="PERSON")
@@ -28,14 +29,19 @@ from .framework.session import Session, person
     metavar="TEXT",
     help="The reason, which stays in the audit log: do not name the person.",
 )
+@click.option(
+    "--mentions",
+    is_flag=True,
+    help="Also erase the ended events, messages, conversations, transcripts and log lines of others that name the person.",
+)
 @click.option("--dry-run", is_flag=True, help="Only print the runs that would go, and what would stay.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) -> None:
+def erase(session: Session, name: str, reason: str, mentions: bool, dry_run: bool, yes: bool) -> None:
     """Erase a person in all projects, and list what stays.
 
     This removes their conversations, messages, transcripts, memories, log lines and ended runs, and destroys their key for the
     audit log. It cannot be undone, and is safe to repeat. It exits with 4 if something of theirs is kept, such as a run that has
-    not ended. Starts the platform if none is running.
+    not ended, or if a record of others names them, such as a webhook's event. Starts the platform if none is running.
     """
     from ..client.erasure import NOT_REACHED, Erasure
     from ..projects.project import check_member
@@ -46,9 +52,13 @@ def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) ->
         meant = text.line(
             f"the data of {whom} in all projects, with {text.count(len(erasure.runs), 'ended run')}"
         )
-        if not dry_run:
+        if mentions:
+            meant += ", and the records of others that name them"
+        if dry_run:
+            erasure.look_for_mentions(vault_of(session))
+        else:
             confirm(session, yes, f"Erase {meant}?")
-            erasure.perform(vault_of(session), reason)
+            erasure.perform(vault_of(session), reason, with_mentions=mentions)
     erased = dict(+erasure.erased)
 
     def render() -> None:
@@ -56,7 +66,8 @@ def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) ->
         if dry_run:
             session.write("\n  ".join((f"would erase  {meant}", *erasure.runs)))
         else:
-            session.write(f"erased       {counts or 'nothing: no data has this name'}")
+            nothing = "nothing" if erasure.kept else "nothing: no data was found under this name"
+            session.write(f"erased       {counts or nothing}")
         for one in erasure.kept:
             session.write(f"kept         {text.line(one['what'])}\n  next       {text.line(one['remedy'])}")
         session.write("not reached  " + "\n             ".join(NOT_REACHED))

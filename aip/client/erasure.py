@@ -6,6 +6,7 @@ A step that fails does not stop the others. It is reported, and a repetition com
 
 from __future__ import annotations
 
+import re
 import shlex
 import time
 from collections import Counter
@@ -20,7 +21,7 @@ from aip.actors.retention.artifacts import GRACE_S
 
 from .. import stores
 from ..errors import AIPError
-from ..governance.audit.content import ANYBODY, CONTENT, split
+from ..governance.audit.content import has_plain_content
 from ..governance.audit.erasure import Vault
 from ..governance.audit.feed import FLUSH_EVERY_S
 from ..governance.audit.segments import entries, lines, log_path
@@ -35,6 +36,7 @@ from ..settings import Home
 from ..stores.removal import remove_person
 from ..stores.table import not_reached
 from .conversations import erase_under, spellings_of
+from .mentions import Mentioned, in_audit_log
 
 if TYPE_CHECKING:
     from .local import Platform
@@ -61,6 +63,7 @@ class Erasure:
         self.kept: list[dict[str, str]] = []
         self.runs: dict[str, float] = {}  # Their workflows that have ended, and when.
         self._services: list[str] = []
+        self._submitters: dict[str, str] = {}  # Of all runs.
         self._look()
 
     def _keep(self, what: str, remedy: str) -> None:
@@ -83,6 +86,7 @@ class Erasure:
         for row in platform.runs():
             run, is_over = row["run"], row["state"] in ENDED
             names.add(row["submitted_by"])
+            self._submitters[run] = row["submitted_by"]
             with self._trying(f"run {run}"):
                 if is_service := bool(ownership(platform.home, run).serves):
                     self._services.append(run)
@@ -110,7 +114,19 @@ class Erasure:
                     f"if that is the same person: aip erase {shlex.quote(name)}",
                 )
 
-    def perform(self, vault: Vault, reason: str) -> None:
+    def look_for_mentions(self, vault: Vault) -> None:
+        """Add to `kept` what belongs to others and names the person."""
+        with self._trying("mentions in the work of others"):
+            for what, remedy in self._mentioned().kept():
+                self._keep(what, remedy)
+        with self._trying("mentions in the audit log"):
+            for what, remedy in in_audit_log(self._platform, vault, self._person, self._submitters):
+                self._keep(what, remedy)
+
+    def _mentioned(self) -> Mentioned:
+        return Mentioned(self._platform, self._person, self.runs, self._services)
+
+    def perform(self, vault: Vault, reason: str, *, with_mentions: bool = False) -> None:
         platform, person, by, home = self._platform, self._person, self._by, self._platform.home
         tenants = sorted({"", *(one.tenant for one in self._page.projects.values())})
         for tenant, name in product(tenants, self._spellings):
@@ -148,12 +164,16 @@ class Erasure:
         for run, name in product(self._services, self._spellings):
             with self._trying(f"the log of {run}"):
                 self.erased["log_lines"] += erase_lines(home.runs, run, name)
+        if with_mentions:
+            with self._trying("mentions in the work of others"):
+                self.erased.update(self._mentioned().erase(by))
         with self._trying("the audit log"):
             self._erase_audit(vault, reason)
         # The name stays while a kept record, such as a role, needs it.
         if not self.kept and names_file(home).current().began_at:
             with self._trying("their name"), names_file(home).changed() as names:
                 names.forget(person)
+        self.look_for_mentions(vault)
 
     def _erase_logins(self, person: str) -> None:
         from ..protocols.mcp.personal_login import erase_logins  # With the protocol's SDK.
@@ -180,12 +200,12 @@ class Erasure:
         platform = self._platform
         names = [*vault.spellings(self._person, lines(log_path(platform.home.audit)))]
         self.erased["audit_keys"] += len(names)
-        for name in [ANYBODY, *names] if self.erased.total() else ():  # A mistyped name destroys nothing.
+        for name in names:
             platform.get(platform.audit.erase(name, self._by, reason))
-        marks = self._person, *self.runs
+        # Not `user:adam` for `user:ada`.
+        marks = re.compile(f"({'|'.join(map(re.escape, (*self._spellings, *self.runs)))})(?![A-Za-z0-9@_-])")
         if plain := sum(
-            bool(split(one["kind"], one["detail"])[1].keys() - {CONTENT})
-            and any(mark in str(one) for mark in marks)
+            has_plain_content(one["kind"], one["detail"]) and marks.search(str(one)) is not None
             for one in entries(platform.home.audit)
         ):
             self._keep(

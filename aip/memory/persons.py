@@ -16,6 +16,9 @@ import re
 import unicodedata
 from collections.abc import Iterator
 from enum import IntEnum
+from itertools import chain
+
+import msgspec
 
 from .items import Item, Relation
 
@@ -26,6 +29,7 @@ NEIGHBOURS_MAX = 8  # The characters on each side of a mention that are read.
 _ADDRESS = re.compile(r"[^\s@]+@[^\s@]+")
 _WITH_KIND = re.compile(r"[a-z]+:\S+")
 _TELEPHONE = re.compile(r"\+[0-9]{8,}")
+_ESCAPED_SPACE = re.compile(r"\\[nrt]")  # In JSON within a text.
 _POSSESSIVE = re.compile("['\u2019]s(?![a-z0-9])")
 # Punctuation that joins the parts of an id. `mailto:` may precede an address, and only a longer domain continues one.
 _JOIN_BEFORE = ".-+@'\u2019"
@@ -79,6 +83,47 @@ class Person:
         if Match.CERTAIN in _mentions(self._distinctive, text):
             return Match.CERTAIN
         return Match.DOUBTFUL if any(_mentions(self._loose, loose)) else Match.NO
+
+
+class Mentions:
+    """Finds the certain mentions of a person in what belongs to others: events, messages, transcripts, lines of logs.
+
+    The platform writes the id of an approver, `user:ada`, into the work that they have decided. So that form counts only in what
+    a sender has `given`.
+    """
+
+    def __init__(self, id: str) -> None:
+        mailbox = id.rpartition("/")[2]  # Of `user:app/shop/li@example.org`.
+        self._persons = [
+            Person(id),
+            *([Person(mailbox)] if "/" in id and _ADDRESS.fullmatch(mailbox) else ()),
+        ]
+        self._as_principal = re.compile(re.escape(KIND + id.removeprefix(KIND)), re.IGNORECASE)
+
+    def are_in(self, value: object, *, given: object = None) -> bool:
+        texts = chain(_texts(given), (self._as_principal.sub(" ", text) for text in _texts(value)))
+        plain = (_ESCAPED_SPACE.sub(" ", text).replace("%40", "@") for text in texts)
+        return any(one.in_text(text) is Match.CERTAIN for text in plain for one in self._persons)
+
+
+def _texts(value: object) -> Iterator[str]:
+    """All texts in a value, also in the MessagePack that records hold as bytes."""
+    left = [value]
+    while left:
+        match one := left.pop():
+            case str():
+                yield one
+            case bytes() | msgspec.Raw():
+                try:
+                    left.append(msgspec.msgpack.decode(one))
+                except (ValueError, RecursionError):
+                    yield bytes(one).decode(errors="replace")
+            case dict():
+                left += one.items()
+            case list() | tuple():
+                left += one
+            case msgspec.Struct():
+                left += msgspec.structs.astuple(one)
 
 
 def _folded(text: str) -> str:

@@ -24,6 +24,7 @@ from ..runtime import codec
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.approval import Asked, audit_name
 from ..runtime.guard.conversations import conversation_owner
+from ..runtime.guard.credential import person_of
 from ..runtime.guard.question import questions_in
 from ..runtime.guard.waiting import row_of
 from ..runtime.guard.waiting import shown as shown_of
@@ -209,6 +210,8 @@ def audited(message: Message, asked: Asked) -> dict[str, Any]:
         "run": asked.run or message.run,
         **({"rule": asked.rule} if asked.rule else {}),
     }
+    if not message.sender.startswith("client/") and (person := person_of(message.credential)):
+        detail["person"] = person  # An agent has sent it for them.
     return {**detail, "tenant": message.tenant} if message.tenant else detail
 
 

@@ -10,6 +10,7 @@ import heapq
 import re
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -25,7 +26,7 @@ from ..runtime.journal.log import open_copy
 from ..runtime.journal.state_journal import replay
 from ..runtime.transcripts import lifetime
 from ..runtime.transcripts.files import WORK, TranscriptFiles
-from ..runtime.transcripts.index import Key, Row, agent_name, person_key, row_of, tag
+from ..runtime.transcripts.index import ALL, Key, Row, agent_name, person_key, row_of, tag
 from ..runtime.transcripts.step_log import FORM, Log, StepTable
 from ..runtime.transcripts.transcript import REHEARSAL, State, Transcript, Work, decode_entry, encode_entry
 from .transcript_search import has_words, preview, words_of
@@ -261,6 +262,13 @@ class TranscriptReader:
         if log is None or (row.id not in self._table.logs and log.filed_us != row.filed_us):
             return None
         return log if lifetime.is_shown(log, self._now) else None
+
+    def stored(self) -> Iterator[Log]:
+        """All transcripts on the disk with their entries, also those that are no longer shown, whoever the viewer is."""
+        for id in dict.fromkeys((*self._table.logs, *self._files.index.ids(ALL))):
+            with suppress(Corrupt, FileNotFoundError):  # Nothing can read it, or it has just gone.
+                if (log := self._log(id)) and not log.is_erased:
+                    yield self._with_parts(log)
 
     def knows(self, person: str) -> bool:
         """Whether the sums of spending have this person, or the index, as after an erasure that was cut off."""

@@ -10,7 +10,7 @@ from aip.actors.audit.sealing import Sealer
 from aip.actors.base.run_log import RunLogs, erase_lines
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.governance.audit import AuditChain, Batch, Note, log_path
-from aip.governance.audit.content import ANYBODY
+from aip.governance.audit.content import ANYBODY, has_plain_content
 from aip.governance.audit.erasure import Disclosure, PersonKeyFolder, Vault
 from aip.model_input.model_tools import digest
 from aip.runtime.envelope import Envelope, decode_record, record
@@ -47,6 +47,12 @@ def entered(home, kind, subject, detail):
         ("effect.begun", OF_ADA, {"key": f"refund:m-1:{DIGEST}#2", "run": "r-3"}, "user:ada"),
         ("effect.begun", "till/any", {"says": DIGEST, "request": DIGEST, "person": "user:Ada"}, "user:ada"),
         ("message.refused", "till/any", {"input": {"a": [DIGEST]}, "sender": "client/user:ada"}, "user:ada"),
+        (
+            "approval.asked",
+            "m-1",
+            {"digest": DIGEST, "sender": f"client/user:{'a' * 70}"},
+            f"user:{'a' * 70}",
+        ),
         ("effect.failed", "till/any", {"error": DIGEST, "run": "r-3"}, ANYBODY),
         ("process.task_failed", "cell-0", {"error": DIGEST}, ANYBODY),
         ("a.new_kind", "", {"a_new_field": DIGEST, "count": 3}, ANYBODY),
@@ -58,6 +64,14 @@ def test_content_is_readable_only_with_its_holders_key(home, kind, subject, deta
     assert Disclosure.of(home)(entry)["detail"] == detail
     assert PersonKeyFolder(home).destroy(holder)
     assert DIGEST not in str(Disclosure.of(home)(entry))
+
+
+def test_only_an_entry_of_an_earlier_version_counts_as_plain(home):
+    detail = {"approvals": [f"m-1:{DIGEST}"], "comment": "No."}
+    assert has_plain_content("approval.decided", detail)
+    assert not has_plain_content(
+        "approval.decided", entered(home, "approval.decided", "m-1", detail)["detail"]
+    )
 
 
 def test_a_refusal_names_its_rules_without_their_texts(home):

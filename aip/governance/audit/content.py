@@ -15,7 +15,7 @@ from ...runtime.turns.audit_note import PREFIX
 from .entry_fields import AGENT_FIELDS, run_said
 
 CONTENT = "content"  # The member of a detail that has it, encrypted.
-# The holder of content whose person is not known. It may be anybody's, so `aip erase` destroys this key too.
+# The holder of content whose person is not known. No erasure of a person destroys its key: it is also other people's.
 ANYBODY = "aip:anybody"
 
 FACTS = frozenset(
@@ -56,6 +56,11 @@ def split(
     return facts, content
 
 
+def has_plain_content(kind: str, detail: Mapping[str, Any]) -> bool:
+    """Whether a stored detail is of a version that did not `split`. The masks that it leaves among the facts are no content."""
+    return CONTENT not in detail and bool(split(kind, detail)[1])
+
+
 def holder(person: str) -> str:
     """The name of the key of a person's content."""
     return f"user:{person_name(person)}"
@@ -65,12 +70,9 @@ def holder_of(kind: str, subject: str, facts: Mapping[str, Any], submitter: Call
     """The holder of an entry's content: the person for whom the work was done. `submitter` gives that of a workflow."""
     person = str(facts.get("person") or "")
     for address in () if person else (subject, *(str(facts.get(name, "")) for name in AGENT_FIELDS)):
-        name = (
-            address.removeprefix("client/")
-            if address.startswith("client/user:")
-            else conversation_owner(address)
-        )
-        if 0 < len(name) <= NAME_CHARS_MAX:  # A longer one is a hash.
+        if address.startswith("client/user:"):
+            return holder(name_of_key(address.removeprefix("client/")))
+        if 0 < len(name := conversation_owner(address)) <= NAME_CHARS_MAX:  # A longer one is a hash.
             return holder(name_of_key(name))
     person = person or submitter(run_said(str(facts.get("run") or ""), kind, subject))
     return holder(person) if person else ANYBODY

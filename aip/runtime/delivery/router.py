@@ -21,6 +21,7 @@ from ...settings import Limits
 from ..backoff import Backoff
 from ..envelope import Cancel, Claim, Credit, Envelope, HandOver, Item, Kind, Reply, Taken, Waited
 from ..executor import Tasks
+from ..guard.credential import person_of
 from ..ports import Audit, Clock, Locator, Transport
 from .calls import OpenCalls, agent_lost, not_begun
 from .frames import FrameSender
@@ -253,6 +254,8 @@ class Router:
             if error is not None:
                 detail = {"id": envelope.id, "sender": envelope.sender, "capability": envelope.capability}
                 detail |= {"code": error.code, "error": error.message[:500]}
+                if person := person_of(envelope.credential):  # Their key encrypts the error.
+                    detail["person"] = person
                 self._audit.note("tell.failed", envelope.recipient, detail)
             return
         if error is None and envelope.origin == self._cell and envelope.kind == Kind.CALL:

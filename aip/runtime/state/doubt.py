@@ -61,6 +61,7 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def audited(self) -> dict[str, Any]:
         detail = {"effect": self.effect, "key": self.key, "run": self.run, "doubt": self.id}
+        detail |= {"person": self.person} if self.person else {}
         return {**detail, "tenant": self.project} if self.project else detail
 
 

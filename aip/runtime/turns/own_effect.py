@@ -93,7 +93,8 @@ async def perform(
 
     if grant.status == "doubt":
         raise await in_doubt("an earlier attempt did not end")
-    caller, about = asyncio.current_task(), {"effect": name, "key": key, "run": turn.run}
+    caller = asyncio.current_task()
+    about = {"effect": name, "key": key, "run": turn.run, **person_detail(turn.envelope)}
     decided: dict[str, Any] = {"policy": ruled, "decision": message.id} if ruled else {}
     if claimed(message):
         decided |= used(message.labels, digest_of(message))
@@ -108,7 +109,7 @@ async def perform(
     refusal = cell.guard.fence.effect(turn.envelope, cell.clock())
     if refusal is not None:
         # The order came while the intent was being written. Nothing was done, and that is what the record says.
-        await end(None, "effect.refused", code=refusal.code, **person_detail(turn.envelope))
+        await end(None, "effect.refused", code=refusal.code)
         raise refusal
     try:
         result = await _act(turn, action, timeout_s)

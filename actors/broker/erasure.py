@@ -1,0 +1,109 @@
+"""The broker's part of an erasure (`aip/client/erasure.py`): a person's messages, and those of others that name them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from itertools import islice
+
+from aip.ids import name_of_key
+from aip.messaging.chat_log import OPEN
+from aip.messaging.chats import REMOVED_AT_ONCE_MAX
+from aip.messaging.states import ENDED, Message
+from aip.principals import is_same
+from aip.runtime.guard.conversations import is_of
+from aip.runtime.guard.credential import person_of
+
+from ..base.process import only_clients
+from ..clients.broker import BrokerClient, Naming
+from ..clients.client_cell import sender_of
+from ..ipc.request import handles
+from .store import MessageStore
+
+SEARCHED_AT_ONCE_MAX = 100  # Messages, before other requests have their turn.
+
+
+class BrokerErasure:
+    def __init__(self, store: MessageStore) -> None:
+        self._store = store
+
+    @handles(BrokerClient.erase_messages)
+    async def _erase_messages(self, person: str, tenant: str, runs: list[str]) -> int:
+        project, sender, of_runs = self._store.project(tenant), sender_of(person), set(runs)
+        ids = [
+            message.id
+            for message, progress in project.messages.listed()
+            if (message.sender == sender or message.run in of_runs or person_of(message.credential) == person)
+            and not is_of(message.recipient, person)  # Those go with their conversations.
+            and (progress.state in ENDED or not message.keep_s)
+        ]
+        await project.delivery.erase(ids)
+        await project.journal.compact()
+        return len(ids)
+
+    @handles(BrokerClient.erase_conversations)
+    async def _erase_conversations(self, person: str, tenant: str) -> int:
+        project = self._store.project(tenant)
+        ids = [
+            message.id
+            for message, _ in project.messages.listed()
+            if is_of(message.recipient, person) or (message.timer and is_of(message.sender, person))
+        ]
+        chats = project.messages.chats
+        while some := list(islice(chats.of(sender_of(person)), REMOVED_AT_ONCE_MAX)):
+            project.delivery.write(*map(chats.delete, some))
+        await project.delivery.erase(ids)
+        await project.files.erase(sender_of(person))
+        await project.journal.compact()
+        return len(ids)
+
+    @handles(BrokerClient.messages_naming)
+    async def _messages_naming(self, person: str, tenant: str, runs: list[str]) -> list[Naming]:
+        from aip.memory.persons import Mentions  # Most brokers never need the package.
+
+        only_clients("search the messages of others")
+        messages, mentions, of_runs = self._store.project(tenant).messages, Mentions(person), set(runs)
+        found = []
+        for number, (message, progress) in enumerate(list(messages.listed())):
+            if not number % SEARCHED_AT_ONCE_MAX:
+                await asyncio.sleep(0)
+            if message.id in messages.chats or _is_own(message, person, of_runs):
+                continue
+            if mentions.are_in((message.said, progress), given=message.payload):
+                found.append(
+                    Naming(message.id, _sent_for(message), message.recipient, progress.state not in ENDED)
+                )
+        return found
+
+    @handles(BrokerClient.conversations_naming)
+    async def _conversations_naming(self, person: str, tenant: str, sender: str) -> list[Naming]:
+        from aip.memory.persons import Mentions
+
+        only_clients("search the conversations of others")
+        messages, mentions, found = self._store.project(tenant).messages, Mentions(person), []
+        for head in list(messages.chats.of(sender_of(sender))):
+            await asyncio.sleep(0)
+            if chat := messages.chats.find(head.sender, head.id):
+                # A turn's message has the questions and answers, which the turn lacks.
+                progress = [messages.get(one.id)[1] for one in chat.turns if one.id in messages]
+                if mentions.are_in((chat, progress), given=[one.prompt for one in chat.turns]):
+                    found.append(Naming(chat.id, sender, chat.address, chat.state in OPEN))
+        return found
+
+    @handles(BrokerClient.erase_ended)
+    async def _erase_ended(self, ids: list[str], tenant: str) -> int:
+        only_clients("erase the messages of others")
+        project = self._store.project(tenant)
+        ended = [id for id in ids if id in project.messages and project.messages.get(id)[1].state in ENDED]
+        await project.delivery.erase(ended)
+        await project.journal.compact()
+        return len(ended)
+
+
+def _sent_for(message: Message) -> str:
+    kind, _, key = message.sender.partition("/")
+    return person_of(message.credential) or (name_of_key(key) if kind == "client" else message.sender)
+
+
+def _is_own(message: Message, person: str, runs: Collection[str]) -> bool:
+    return is_same(_sent_for(message), person) or is_of(message.recipient, person) or message.run in runs
