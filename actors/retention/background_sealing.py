@@ -16,6 +16,8 @@ from aip.runtime.journal.disk import convert_journals, open_journals
 from aip.settings import Home
 from aip.system.private_file import write_private
 
+PASS = 2  # Raise it when more is encrypted, so that an earlier note does not count. 2 has the documents of `knowledge`.
+
 
 def seal_earlier_files(home: Home) -> int:
     """Returns the number of files that it has encrypted."""
@@ -23,10 +25,12 @@ def seal_earlier_files(home: Home) -> int:
         status = record_path(home).stat()
     except FileNotFoundError:
         return 0
-    note, record = stores.ALL_SEALED.at(home), f"{status.st_ino} {status.st_ctime_ns}\n".encode()
+    note, record = stores.ALL_SEALED.at(home), f"{status.st_ino} {status.st_ctime_ns} {PASS}\n".encode()
     if note.is_file() and note.read_bytes() == record:
         return 0
-    count = seal_rest(home) + convert_journals(home)
+    from aip.compute.knowledge import seal_all_documents  # Most starts have nothing to do.
+
+    count = seal_rest(home) + convert_journals(home) + len(seal_all_documents(home).documents)
     with suppress(FileNotFoundError):  # A file went while they were listed: the next start looks again.
         if not lying_open(home) and not open_journals(home):
             write_private(note, record, replace=True)

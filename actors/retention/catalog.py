@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import re
 import shutil
@@ -222,21 +223,24 @@ def _open_entry(run: str, spec: RunSpec) -> Entry:
     return Entry(run, spec.project, spec.plan, parent)
 
 
-def code_of(spec: RunSpec) -> Iterator[str]:
-    """The types and the digests of bundles that a run uses, with those of the plans that it runs."""
+def code_of(spec: RunSpec, watched_since_s: float = math.inf) -> Iterator[str]:
+    """The types and the digests of bundles that a run uses, with those of the plans that it runs.
+
+    An update of a service since `watched_since_s` may still be rolled back, and so uses the version before it too.
+    """
     for use in spec.pools:
         yield from use.spec.types
         yield from bundles_of(use.spec)
     for inner in spec.plans.values():
         yield from code_of(inner)
-    if spec.on_trial is not None:
+    if spec.on_trial is not None and spec.on_trial.since_s >= watched_since_s:
         yield from code_of(spec.on_trial.before)
 
 
-def code_of_run(home: Home, run: str) -> Iterator[str]:
+def code_of_run(home: Home, run: str, watched_since_s: float = math.inf) -> Iterator[str]:
     """The same of a stored specification; nothing if there is none. Raises `Corrupt`."""
     with contextlib.suppress(NotFound, NotADirectoryError):
-        yield from code_of(read_spec(home, run))
+        yield from code_of(read_spec(home, run), watched_since_s)
 
 
 def bundles_of(pool: PoolSpec) -> set[str]:

@@ -4,7 +4,7 @@ Each edit under `aip dev`, each update of a service and each upgrade leaves all 
 
     a run that is kept, a schedule or a published plan has it
     it has agents outside of runs, whose states an upgrade may still take over; or agents in memory
-    an upgrade from it or to it can be taken back
+    an upgrade from it or to it can be taken back, or the update of a service from it can be rolled back
     a message that may be delivered, or a subscription, names it
     an open run, or an agent outside of runs, has spawned an agent of it: the parent may keep that address
     it is the newest version of a class that was deployed by itself, or a name of a service
@@ -26,6 +26,7 @@ import msgspec
 
 from aip import stores
 from aip.at_rest import held
+from aip.documents.sealed import SUFFIX, file_of
 from aip.governance.kill.fence import Lineage
 from aip.ids import base_type, is_standing, is_well_known, pool_of, project_of, type_of
 from aip.settings import Home
@@ -55,12 +56,18 @@ class CodeRemover:
     """`has_cells` tells whether a pool runs or wants a cell. `changed` makes the pools follow their declarations."""
 
     def __init__(
-        self, root: Root, keeper: CatalogKeeper, has_cells: Callable[[str], bool], changed: Callable[[], None]
+        self,
+        root: Root,
+        keeper: CatalogKeeper,
+        has_cells: Callable[[str], bool],
+        changed: Callable[[], None],
+        update_watch_s: float,
     ) -> None:
         self._root = root
         self._keeper = keeper
         self._has_cells = has_cells
         self._changed = changed
+        self._update_watch_s = update_watch_s
         self._removing = asyncio.Lock()
         self._declared: set[str] | None = None  # Since a sweep began.
 
@@ -123,7 +130,7 @@ class CodeRemover:
                 found.update(code_of_run(templates, template))
         opened = set(self._keeper.catalog.open_runs())
         for run in opened:
-            found.update(code_of_run(home, run))
+            found.update(code_of_run(home, run, self._root.clock() - self._update_watch_s))
         spawned = (one for some in Lineage(_lineage(home)).children().values() for one in some if "@" in one)
         return found | {type_of(one) for one in spawned if is_standing(one) or run_of(one) in opened}
 
@@ -174,7 +181,7 @@ def _is_old(home: Home, pool: PoolSpec, before_s: float) -> bool:
 
 
 def _old_files(home: Home, before_s: float, is_unused: Callable[[str], bool]) -> list[Path]:
-    """Bundles, the manifests and claims of names beside them, and the drafts of killed processes."""
+    """Bundles, the manifests, claims of names, documents and parsed texts beside them, and the drafts of killed processes."""
 
     def is_due(path: Path) -> bool:
         if path.name.startswith((ASIDE, ".new-")):
@@ -189,17 +196,21 @@ def _old_files(home: Home, before_s: float, is_unused: Callable[[str], bool]) ->
 
 
 def _delete(home: Home, files: Iterable[Path], before_s: float, pools: Collection[str]) -> None:
-    """A bundle leaves its name in one step, unless `pack` has just found it."""
+    """A bundle leaves its name in one step, unless `pack` has just found it. Its sealed documents never go before it."""
     for path in files:
         if not path.is_dir():
-            path.unlink(missing_ok=True)
+            with held(home.code):
+                is_needed = path.suffix == SUFFIX and path.with_suffix("").is_dir()
+                if not is_needed and _is_older(path, before_s):
+                    path.unlink(missing_ok=True)
             continue
         aside = path if path.name.startswith(".") else path.with_name(f"{ASIDE}{os.urandom(8).hex()}")
         with held(home.code):
             if not _is_older(path, before_s):
                 continue
             path.rename(aside)
-        sync_folder(home.code)
+            sync_folder(home.code)
+            file_of(path).unlink(missing_ok=True)
         shutil.rmtree(aside)
     for path in _lineage_of_other_pools(home, pools):
         if _is_older(path, before_s):

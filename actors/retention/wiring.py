@@ -76,7 +76,9 @@ class Retention:
         )
         self.keeper = CatalogKeeper(home, declarations, write)
         self.remover = Remover(root, self.keeper)
-        self.code = CodeRemover(root, self.keeper, self._has_cells, self._follow_declarations)
+        self.code = CodeRemover(
+            root, self.keeper, self._has_cells, self._follow_declarations, process.site.limits.update_watch_s
+        )
         self._sweeper = Sweeper(root, self.keeper, self.remover, self.code)
         self._may_remove = asyncio.Event()
         self._has_work = asyncio.Event()

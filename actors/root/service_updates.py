@@ -12,8 +12,9 @@ from typing import Any
 
 import msgspec
 
+from aip.compute.bundle import renewed
 from aip.compute.inspection import inspect_code
-from aip.errors import AIPError, Denied, PlatformUnavailable, UsageError
+from aip.errors import AIPError, Denied, NotFound, PlatformUnavailable, UsageError
 from aip.governance.kill.orders import PLAN
 from aip.projects import DEFAULT
 from aip.runtime.ports import CellLost, NotSent
@@ -140,7 +141,15 @@ class ServiceUpdates:
             if known.on_trial is None or known.on_trial != bad.on_trial:  # A person was faster.
                 self.watch.follow(known)
                 return
-            fresh = updated(known, known.on_trial.before)
+            before = known.on_trial.before
+            # Retention leaves its code from now on. It is gone only if `update_watch_s` was raised after it had passed.
+            if before.bundle and not await asyncio.to_thread(
+                renewed, self.process.site.home.code / before.bundle
+            ):
+                raise NotFound(
+                    f"the version of {known.plan} before its update is removed", hint="submit it again"
+                )
+            fresh = updated(known, before)
             fresh = msgspec.structs.replace(fresh, updated_by=ROLLED_BACK_BY, rollback=rollback)
             await self._replace(known, fresh, is_bound=False, within_s=INSTALL_S, is_watched=False)
 

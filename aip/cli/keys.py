@@ -214,7 +214,7 @@ def _record(session: Session, kind: str, subject: str, detail: Json) -> None:
 
 @keys.command("seal", examples="aip keys seal")
 def seal(session: Session) -> None:
-    """Encrypt secrets, the platform's keys, runs, artifacts and journals, under the key that `at_rest` in aip.yaml names.
+    """Encrypt secrets, the platform's keys, runs, artifacts, knowledge and journals, under the key of `at_rest` in aip.yaml.
 
     Every start of the platform does the same. Memories and messages are journals.
     """
@@ -222,14 +222,22 @@ def seal(session: Session) -> None:
 
     from ..at_rest.conversion import seal_rest
     from ..at_rest.settings import key_name
+    from ..compute.knowledge import seal_all_documents
     from ..runtime.journal.disk import convert_journals
+
+    def seal_all(home: Home) -> int:
+        count = seal_secrets(home) + seal_rest(home) + convert_journals(home)
+        documents, warnings = seal_all_documents(home)
+        for warning in warnings:
+            session.say("\n".join(text.line(one, text.BLOCK_CHARS_MAX) for one in warning.splitlines()))
+        return count + len(documents)
 
     if not key_name(session.home):
         raise UsageError(
             "aip.yaml does not name an encryption key for this data directory",
             hint="write `at_rest: {key: secret:HOME_KEY}` into it, and keep a random key in the keyring",
         )
-    _convert(lambda home: seal_secrets(home) + seal_rest(home) + convert_journals(home), "sealed")
+    _convert(seal_all, "sealed")
     if not (session.home.root / RECOVERY_RECORD).exists():
         session.say("these files are lost with their key; `aip keys recovery` deals shares of it to people")
 
@@ -238,9 +246,15 @@ def seal(session: Session) -> None:
 def open_() -> None:
     """Decrypt all that `aip keys seal` has encrypted. Remove `at_rest` from aip.yaml first."""
     from ..at_rest.conversion import open_home
+    from ..compute.knowledge import restore_documents
     from ..runtime.journal.disk import convert_journals
 
-    _convert(lambda home: open_home(home, convert_journals), "opened")
+    def open_all(home: Home) -> int:
+        count = open_home(home, convert_journals)
+        restore_documents(home)
+        return count
+
+    _convert(open_all, "opened")
 
 
 @contextmanager

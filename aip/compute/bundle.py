@@ -9,6 +9,7 @@ names. Its digest covers paths and contents in sorted order, so the same code ha
 Bundles are not sealed, and go to other nodes and gateways. So they also leave out AIP's own secrets that lie beside a plan:
 homes, the shares and replicas of nodes, and people's signing keys and recovery shares. Other private keys may be those of the
 agents: they are copied, with a warning that names them. So are files that git ignores, which may be generated code.
+In an encrypted home the documents of `knowledge` count for the digest, and lie sealed beside the bundle (`knowledge.py`).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import re
 import shutil
 import tempfile
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
@@ -180,11 +181,12 @@ def _is_recovery_share(path: Path) -> bool:
         return _RECOVERY_SHARE in file.read(_HEAD_BYTES)
 
 
-def digest_of(folder: Path, files: list[Path]) -> str:
+def digest_of(folder: Path, files: list[Path], apart: Mapping[str, bytes] | None = None) -> str:
+    """`apart` has the content of those files that are not in the folder."""
     whole = hashlib.sha256()
     for path in files:
         name = path.as_posix().encode()
-        data = (folder / path).read_bytes()
+        data = apart[path.as_posix()] if apart and path.as_posix() in apart else (folder / path).read_bytes()
         whole.update(
             len(name).to_bytes(4, "big") + name + len(data).to_bytes(8, "big") + hashlib.sha256(data).digest()
         )
@@ -207,11 +209,17 @@ def pack(
         store.mkdir(mode=0o700, parents=True, exist_ok=True)
         fresh = Path(tempfile.mkdtemp(prefix=".new-", dir=store))
         try:
+            documents = _documents_apart(root, files, place)
             for path in files:
-                (fresh / path).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(root / path, fresh / path)
-            if digest_of(fresh, files) != digest:
+                if path.as_posix() not in documents:
+                    (fresh / path).parent.mkdir(parents=True, exist_ok=True)
+                    shutil.copyfile(root / path, fresh / path)
+            if digest_of(fresh, files, documents) != digest:
                 raise UsageError(f"{folder} changed while it was read", hint="submit again")
+            if documents:
+                from ..documents.sealed import write_documents
+
+                write_documents(place, documents)
             make_readable(fresh)
             try:
                 fresh.rename(place)
@@ -221,6 +229,18 @@ def pack(
         finally:
             shutil.rmtree(fresh, ignore_errors=True)
     return digest, place
+
+
+def _documents_apart(root: Path, files: list[Path], place: Path) -> dict[str, bytes]:
+    """The documents of `knowledge`, if the bundle is for an encrypted home."""
+    from ..at_rest import sealed_home_of
+
+    if sealed_home_of(place) is None:
+        return {}
+    from .knowledge import is_sealing, split  # Most homes are open.
+
+    chosen = split(root, files).documents if is_sealing(place) else ()
+    return {path.as_posix(): (root / path).read_bytes() for path in chosen}
 
 
 def renewed(place: Path) -> bool:

@@ -14,7 +14,9 @@ from typing import Any
 
 from ..agent.folders import agent_name
 from ..compute.bundle import warn_once
+from ..compute.knowledge import SETTING, seal_documents
 from ..documents.folder import version_of
+from ..documents.sealed import documents_below
 from ..errors import UsageError
 from ..ids import SERVED_BY
 from ..orchestration.parse import Problem
@@ -30,7 +32,7 @@ def with_folder_agents(
         name, at, is_of_plan = agent_name(setting, folder), agent.position, setting in agent.config
         is_trusted = is_of_plan or agent.isolation is not Isolation.CONTAINER
         try:
-            config = _config(below / folder, bundle, source if is_trusted else None)
+            config = _config(setting, below / folder, bundle, source if is_trusted else None)
             one = AgentSpec(
                 name, SERVED_BY[setting], 1, 1, Isolation.CELL, None, None, None, {}, Restart(), at
             )
@@ -55,11 +57,16 @@ def _named(plan: Plan, manifests: Mapping[str, Mapping[str, Any]]) -> Iterator[t
                     yield agent, setting, folder
 
 
-def _config(path: Path, bundle: Path, source: Path | None) -> dict[str, Any]:
+def _config(setting: str, path: Path, bundle: Path, source: Path | None) -> dict[str, Any]:
     try:
         bundle = bundle.resolve()
         packed = Path(os.path.normpath(bundle / path))
-        if packed.is_relative_to(bundle) and packed.is_dir():
+        if packed.is_relative_to(bundle) and (packed.is_dir() or documents_below(packed)):
+            if (
+                setting == SETTING and packed.is_dir()
+            ):  # Its name is computed, or the bundle is older than the key.
+                for warning in seal_documents(bundle, [packed.relative_to(bundle)]).warnings:
+                    warn_once(warning)
             return {"folder": str(packed.relative_to(bundle.parent)), "version": version_of(packed)}
         if source is not None and (source / path).is_dir():
             return {"folder": str((source / path).resolve()), "version": version_of(source / path)}

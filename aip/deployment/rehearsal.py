@@ -23,6 +23,7 @@ from aip.actors.records.pool import REHEARSER, REHEARSER_TYPE
 from aip.actors.records.run_spec import PoolUse, Rehearsal, RunSpec, plan_name, read_spec
 
 from ..compute.bundle import digest_of, files_of
+from ..documents.sealed import read_documents
 from ..errors import NotFound, PlanInvalid, UsageError
 from ..formats.amounts import PER_DAY, PER_MONTH, unit_name
 from ..governance.policy import rollout
@@ -218,7 +219,8 @@ def _without_rules(home: Home, spec: RunSpec) -> object:
     if not spec.bundle or not folder.is_dir():
         return None
     files = [one for one in files_of(folder) if str(one) not in RULES_FILES]
-    return spec.plan_source, digest_of(folder, files)
+    documents = read_documents(folder)
+    return spec.plan_source, digest_of(folder, sorted({*files, *map(Path, documents)}), documents)
 
 
 def _turns(

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
 from aip.documents.reader import FILE_BYTES_MAX, Unreadable
+from aip.documents.sealed import documents_below
 from aip.errors import UsageError
 
 FILES_MAX = 20_000  # As in a bundle.
+_SKIPPED = (".", "~$", "__pycache__")
 
 
 def files_in(folder: Path) -> dict[str, Path]:
@@ -24,7 +27,7 @@ def files_in(folder: Path) -> dict[str, Path]:
 
 def _walk(folder: Path) -> Iterator[Path]:
     for entry in list(os.scandir(folder)):
-        if entry.name.startswith((".", "~$", "__pycache__")):
+        if entry.name.startswith(_SKIPPED):
             continue
         if entry.is_dir(follow_symlinks=False):
             yield from _walk(Path(entry))
@@ -41,12 +44,35 @@ def bytes_of(path: Path, name: str) -> bytes:
         raise Unreadable(f"cannot read {name}: {error.strerror}", hint="check the file") from None
 
 
+def documents_in(folder: Path) -> dict[str, Callable[[], bytes]]:
+    """As `files_in`, with the sealed documents of a bundle's folder. Each value reads a file as `bytes_of` does."""
+
+    def read(name: str) -> bytes:
+        try:
+            return sealed[name][: FILE_BYTES_MAX + 1] if name in sealed else bytes_of(files[name], name)
+        except Unreadable:
+            sealed.update(documents_below(folder))  # It may have been sealed since it was listed.
+            if name not in sealed:
+                raise
+            return read(name)
+
+    try:
+        files, sealed = files_in(folder), documents_below(folder)
+    except FileNotFoundError:
+        if not (sealed := documents_below(folder)):
+            raise
+        files = {}
+    names = sorted(name.split("/") for name in {*files, *sealed})
+    shown = ("/".join(parts) for parts in names if not any(part.startswith(_SKIPPED) for part in parts))
+    return {name: partial(read, name) for name in shown}
+
+
 def version_of(folder: Path) -> str:
     """A digest of all names and contents."""
     whole = hashlib.sha256()
-    for name, path in files_in(folder).items():
+    for name, read in documents_in(folder).items():
         try:
-            whole.update(name.encode() + b"\0" + hashlib.sha256(bytes_of(path, name)).digest())
+            whole.update(name.encode() + b"\0" + hashlib.sha256(read()).digest())
         except Unreadable as error:
             whole.update(error.message.encode())
     return whole.hexdigest()[:32]

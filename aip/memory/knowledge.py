@@ -2,7 +2,8 @@
 
 An index belongs to one version of its folder and never changes, so a search sees all of an update or none of it. Like that of a
 memory it is made at each start. Only the text of each file is kept, by the digest of its content: a file is parsed once, also
-if the process is killed. These texts lie beside the bundles, and retention removes them like unused code.
+if the process is killed. These texts lie beside the bundles, sealed if the home is. Retention removes those that no start has
+read for `code_days`.
 """
 
 from __future__ import annotations
@@ -24,12 +25,13 @@ import msgspec
 from pydantic import Field
 
 from ..agent import Agent, Context, capability
+from ..at_rest import read_file, write_file
 from ..documents import Document, Reader, Unreadable
-from ..documents.folder import bytes_of, files_in
+from ..documents.folder import documents_in
 from ..documents.passages import SEARCH, Passage, passages
+from ..errors import Corrupt
 from ..ids import project_of
 from ..settings import Home
-from ..system.private_file import write_private
 from .agent import QUERY_CHARS_MAX, new_index
 from .items import Item, Query
 
@@ -77,12 +79,12 @@ class FolderIndex:
         return [msgspec.structs.replace(self.passages[one.id - 1], weak=one.weak) for one in hits]
 
     def _read(self, folder: Path) -> Iterator[bool]:
-        files = files_in(folder)
+        files = documents_in(folder)
         self.files, self._index = len(files), new_index()
         with closing(Reader()) as reader:
-            for name, path in files.items():
+            for name, read in files.items():
                 try:
-                    self._add(name, self._document(reader, bytes_of(path, name), name))
+                    self._add(name, self._document(reader, read(), name))
                 except Unreadable as error:
                     self.unreadable.append(f"{error.message}; {error.hint}")
                 self.done += 1
@@ -101,8 +103,8 @@ class FolderIndex:
         kept = self._texts / f"{key}.text" if self._texts else None
         outcome: Document | str | None = None
         if kept:
-            with suppress(OSError, ValueError):  # It is new, or a power cut has damaged it.
-                outcome = msgspec.json.decode(kept.read_bytes(), type=Document | str)
+            with suppress(OSError, ValueError, Corrupt):  # It is new, or a power cut has damaged it.
+                outcome = msgspec.json.decode(read_file(kept), type=Document | str)
                 os.utime(kept)
         if outcome is None:
             self.parsed += 1
@@ -112,7 +114,7 @@ class FolderIndex:
                 outcome = str(error.details["cause"])
             try:
                 if kept and outcome not in PASSING:
-                    write_private(kept, msgspec.json.encode(outcome), replace=True, sync=False)
+                    write_file(kept, msgspec.json.encode(outcome), sync=False)
             except OSError as error:
                 logging.getLogger("aip.memory").warning("%s will be parsed again: %s", name, error)
         if isinstance(outcome, str):

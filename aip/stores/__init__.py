@@ -43,7 +43,11 @@ _WITH_RUNS = Retention(("runs_days",), "`runs_days`", by_age=False)
 _NAMED = (
     "their name and idempotency keys, in the audit log and in records of effects, payments and reputation"
 )
-_SAID = "what other people's runs and conversations, councils and kill orders say of them"
+_SAID = "what other people's runs, councils and kill orders say of them, and their decisions in others' work"
+_UNMARKED = (
+    "events, messages and transcripts of others that have them without this id, such as by their name alone"
+)
+_KNOWN = "what the documents of `knowledge` say of them"
 
 # Work ---------------------------------------------------------------------------------------------------------------------
 
@@ -87,6 +91,30 @@ ARTIFACTS = Store(
     quota=Quota.RUN,
     if_lost="runs lack these results",
 )
+DOCUMENTS = Store(
+    name="documents",
+    path="code/{digest}.documents",
+    holds="the documents of `knowledge` with their names; without `at_rest` they lie in their code",
+    version=1,
+    files=(Files("", ITSELF, Copy.WHOLE, Encryption.FILE),),
+    readable="",
+    erasure=Erasure("", _KNOWN),
+    retention=Retention(("code_days", "runs_days"), "with their code", by_age=False),
+    quota=Quota.NONE,
+    if_lost="their agents do not start",
+)
+TEXTS = Store(
+    name="parsed documents",
+    path="code/{digest}.text",
+    holds="the text of each document of `knowledge`",
+    version=1,
+    files=(Files("", ITSELF, Copy.WHOLE, Encryption.FILE),),
+    readable="",
+    erasure=Erasure("", _KNOWN),
+    retention=Retention(("code_days",), "`code_days` after they were last read", by_age=False),
+    quota=Quota.NONE,
+    if_lost="the documents are parsed again",
+)
 CODE = Store(
     name="code",
     path="code",
@@ -97,7 +125,7 @@ CODE = Store(
         Files(".*/**", ANY, Copy.NONE, Encryption.NONE),
         Files("", r"\..*", Copy.NONE, Encryption.NONE),
         Files("*/**", ANY, Copy.WHOLE, Encryption.NONE),
-        Files("", r".+\.(json|use|text)", Copy.WHOLE, Encryption.NONE),
+        Files("", r".+\.(json|use)", Copy.WHOLE, Encryption.NONE),
     ),
     readable="code",
     erasure=IMPERSONAL,
@@ -148,7 +176,7 @@ MESSAGES = Store(
     version=8,
     files=journal(),
     readable="",
-    erasure=Erasure("messages", _SAID),
+    erasure=Erasure("messages", _UNMARKED),
     retention=Retention((), "by kind; chats after `conversations_days`", by_age=False),
     quota=Quota.FOLDER,
     if_lost="messages are not delivered, and chats are empty",
@@ -162,7 +190,7 @@ CHECKPOINTS = Store(
     readable="",
     erasure=Erasure(
         "conversations",
-        "what shared agents keep in states and results of effects, and effects that are still due",
+        "what shared agents and those of events keep in states and results of effects, and effects that are still due",
     ),
     retention=Retention((), "with their run, service or chat", by_age=False),
     quota=Quota.NONE,
@@ -191,7 +219,7 @@ TRANSCRIPTS = Store(
         Files("*", r"w-[0-9a-f]{32}(\.[0-9a-f]{32})?", Copy.WHOLE, Encryption.FILE),
     ),
     readable="",
-    erasure=Erasure("transcripts", _SAID),
+    erasure=Erasure("transcripts", _UNMARKED),
     retention=Retention((), "the plan's `transcripts`", by_age=False),
     quota=Quota.NONE,
     if_lost="nothing can be shown, replayed or rehearsed",
@@ -458,7 +486,9 @@ PERSON_KEYS = Store(
     version=1,
     files=(Files("", r"[0-9a-f]{64}\.key", Copy.KEY, Encryption.FIRST),),
     readable="",
-    erasure=Erasure("audit", ""),
+    erasure=Erasure(
+        "audit", "audit content of no known person, which `aip audit erase aip:anybody` destroys as a whole"
+    ),
     retention=FOR_GOOD,
     quota=Quota.NONE,
     if_lost="that content is unreadable",

@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 import pytest
 from processes_kit import POOL
-from retention_kit import DAY_S, Aging, a_run, aging, files_of, set_view
+from retention_kit import DAY_S, Aging, a_run, age, aging, files_of, set_view
 
 from aip.actors.broker.project import has_ended
 from aip.actors.records.declarations import Declarations, Kind
-from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
+from aip.actors.records.run_spec import OnTrial, PoolUse, RunSpec, read_spec, write_spec
 from aip.actors.retention import removal, wiring
 from aip.actors.root.project_quotas import tally_of
 from aip.errors import NotFound, PlatformUnavailable, UsageError
@@ -344,6 +344,39 @@ async def test_code_stays_while_anything_can_still_need_it(old: Aging) -> None:
     declared = {kind for pool in old.declarations.pools.values() for kind in pool.types}
     assert declared == {*kinds.values(), f"clerk@{20:012}", f"clerk@{23:012}"} - {kinds["cell"]}
     assert {kind for kind in old.sender.made.registry._types if kind.startswith("clerk")} == declared
+
+
+@pytest.mark.parametrize(
+    ("state", "updated_s_ago", "stays"),
+    [("serving", 60, True), ("serving", 7_200, False), ("cancelled", 60, False)],
+)
+async def test_the_version_before_an_update_goes_with_its_documents_once_no_rollback_can_come(
+    old: Aging, state: str, updated_s_ago: float, stays: bool
+) -> None:
+    before, now = await old.deploy(1), await old.deploy(2)
+    documents = [Path(f"{pool.code_root}.documents") for pool in (before, now)]
+    texts = [old.home.code / f"{digit * 64}.text" for digit in "12"]
+    for path in (*documents, *texts):
+        path.touch()
+    age(texts[0], 8)
+    age(documents[1], 40)
+    run = a_run(old.home, 0, state, pools=[now])
+    spec = read_spec(old.home, run)
+    trial = OnTrial(
+        msgspec.structs.replace(spec, pools=[PoolUse(before, {})]), time.time() - updated_s_ago, {}
+    )
+    write_spec(old.home, msgspec.structs.replace(spec, on_trial=trial))
+    old.keep_for(code_days=7)
+
+    await old.gc()
+
+    assert [path.exists() for path in (Path(before.code_root), *documents, *texts)] == [
+        stays,
+        stays,
+        True,
+        False,
+        True,
+    ]
 
 
 async def test_code_that_is_submitted_again_during_a_sweep_stays(

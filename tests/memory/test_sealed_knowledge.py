@@ -1,0 +1,192 @@
+"""In an encrypted home, no document of `knowledge` is readable on the disk, nor is its name."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from aip import stores
+from aip.actors.retention.background_sealing import seal_earlier_files
+from aip.at_rest import record_path
+from aip.at_rest.conversion import seal_home
+from aip.cli.framework.session import Session
+from aip.cli.main import aip
+from aip.compute.bundle import digest_of, files_of, pack, warn_once
+from aip.compute.knowledge import seal_all_documents, split
+from aip.deployment.build import prepare
+from aip.documents.folder import documents_in, version_of
+from aip.settings import Home
+from tests.memory.test_knowledge import indexed, write
+
+DOCUMENTS = {
+    "handbook/marker-folder/marker-name.md": "A hotel has a marker.",
+    "handbook/marker-2.txt": "Trains",
+}
+CLASS = 'import aip, os\nclass Clerk(aip.LLMAgent):\n    model = "writer"\n    knowledge = {}\n'
+
+
+def plan(use: str = "aip.models:LLMAgent", **more: object) -> str:
+    config = {} if ":Clerk" in use else {"model": "writer", "knowledge": "./handbook"}
+    models = {"writer": {"base_url": "http://127.0.0.1:1/v1", "model": "m"}}
+    agents = {"clerk": {"use": use, "config": config}}
+    return json.dumps(
+        {
+            "apiVersion": "aip/v1",
+            "kind": "Plan",
+            "metadata": {"name": "desk"},
+            "models": models,
+            "agents": agents,
+            **more,
+        }
+    )
+
+
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
+    (made := Home(tmp_path / "home")).make()
+    monkeypatch.setenv("AIP_HOME", str(made.root))
+    monkeypatch.setenv("HOME_KEY", "a key of this test, which is long enough")
+    return made
+
+
+def encrypt(home: Home) -> None:
+    (home.root / "aip.yaml").write_text("at_rest: {key: secret:HOME_KEY}")
+    seal_home(home)
+
+
+def keys(home: Home, command: str) -> None:
+    done = CliRunner().invoke(aip, ["keys", command], obj=Session(home=home))
+    assert done.exit_code == 0, (done.output, done.exception)
+
+
+def marked(home: Home) -> list[Path]:
+    paths = (one.relative_to(home.root) for one in home.root.rglob("*"))
+    return [
+        one
+        for one in paths
+        if "marker" in str(one)
+        or ((home.root / one).is_file() and b"marker" in (home.root / one).read_bytes())
+    ]
+
+
+def submitted(home: Home, folder: Path) -> dict[str, str]:
+    """The configuration of the plan's knowledge."""
+    spec = prepare(home, (folder / "plan.yaml").read_bytes(), "plan.yaml", folder, {})
+    (found,) = (one for use in spec.pools for one in use.spec.configs.values() if "folder" in one)
+    return found
+
+
+def hit(home: Home, config: dict[str, str]) -> tuple[str, str]:
+    first = indexed(home.code / config["folder"], home.code).search("hotel", 1)[0]
+    return first.file, first.text
+
+
+HIT = "marker-folder/marker-name.md", "A hotel has a marker."
+
+
+@pytest.mark.parametrize("is_computed", [False, True])
+def test_documents_are_sealed_when_they_come_and_those_from_before_the_key_too(
+    home: Home, tmp_path: Path, is_computed: bool
+) -> None:
+    code = {"plan.yaml": plan("desk:Clerk"), "desk.py": CLASS.format('"hand" + "book"')}
+    folder = write(tmp_path / "app", {**DOCUMENTS, **(code if is_computed else {"plan.yaml": plan()})})
+    first = submitted(home, folder)
+    assert (hit(home, first), len(marked(home))) == (HIT, 4)
+
+    encrypt(home)
+    keys(home, "seal")
+    assert submitted(home, folder) == first
+    second = submitted(home, write(folder, {"handbook/marker-3.md": "A new marker."}))
+    assert (hit(home, first), hit(home, second), marked(home)) == (HIT, HIT, [])
+    assert second["version"] == version_of(folder / "handbook")
+    assert indexed(home.code / second["folder"], home.code).parsed == 0
+
+    (home.root / "aip.yaml").unlink()
+    keys(home, "open")
+    bundle = (home.code / second["folder"]).parent
+    assert (digest_of(bundle, files_of(bundle)), list(home.code.glob("*.documents"))) == (bundle.name, [])
+    assert hit(home, first) == HIT
+
+
+def test_a_start_seals_the_documents_of_a_home_that_an_earlier_version_has_encrypted(
+    home: Home, tmp_path: Path
+) -> None:
+    config = submitted(home, write(tmp_path / "app", {**DOCUMENTS, "plan.yaml": plan()}))
+    hit(home, config)
+    listed, bundle = documents_in(home.code / config["folder"]), (home.code / config["folder"]).parent
+    encrypt(home)
+    record, age_ns = record_path(home).stat(), bundle.stat().st_mtime_ns
+    home.state.mkdir(exist_ok=True)
+    stores.ALL_SEALED.at(home).write_text(f"{record.st_ino} {record.st_ctime_ns}\n")
+
+    seal_earlier_files(home)
+
+    assert (marked(home), bundle.stat().st_mtime_ns) == ([], age_ns)
+    assert listed[HIT[0]]() == HIT[1].encode()  # An agent that was reading goes on.
+
+
+def test_sealing_that_was_cut_off_is_completed(home: Home, tmp_path: Path) -> None:
+    folder = write(tmp_path / "app", {**DOCUMENTS, "plan.yaml": plan()})
+    encrypt(home)
+    _, bundle = pack(folder, home.code)
+    (bundle / "handbook").mkdir()
+    shutil.copy(folder / "handbook/marker-2.txt", bundle / "handbook")
+
+    seal_all_documents(home)
+
+    assert (marked(home), version_of(bundle / "handbook")) == ([], version_of(folder / "handbook"))
+
+
+def test_a_bundle_has_no_plain_documents_whichever_plan_it_is_for(home: Home, tmp_path: Path) -> None:
+    encrypt(home)
+    files = {f"desk/{name}": text for name, text in {**DOCUMENTS, "plan.yaml": plan()}.items()}
+    _, bundle = pack(write(tmp_path / "app", {**files, "desk/handbook/~$marker.docx": ""}), home.code)
+    assert (marked(home), len(documents_in(bundle / "desk/handbook/marker-folder"))) == ([], 1)
+    assert version_of(bundle / "desk/handbook") == version_of(tmp_path / "app/desk/handbook")
+
+
+def test_code_that_reads_its_documents_keeps_them_and_gets_a_warning(
+    home: Home, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    code = (
+        CLASS.format('"handbook"')
+        + '    instructions = open(os.path.dirname(__file__) + "/handbook/marker-2.txt").read()'
+    )
+    encrypt(home)
+    warn_once.cache_clear()
+    config = submitted(
+        home, write(tmp_path / "app", {**DOCUMENTS, "plan.yaml": plan("desk:Clerk"), "desk.py": code})
+    )
+    assert hit(home, config) == HIT
+    assert (
+        "the knowledge folder 'handbook' is stored unencrypted, as code: desk.py seems to read it"
+        in caplog.text
+    )
+
+
+@pytest.mark.parametrize(
+    ("files", "is_sealed"),
+    [
+        ({"a.py": CLASS.format('"./handbook/"')}, True),
+        ({"src/a.py": CLASS.format('Path(__file__).parents[1] / "handbook"')}, True),
+        ({"a.py": "def f(:", "plan.yaml": plan(), "b.yaml": "kind: Plan\n]"}, True),
+        ({"plan.yaml": plan(), "a.py": '"Search the handbook", "https://example.org/handbook/"'}, True),
+        ({"plan.yaml": plan(), "test_a.py": 'open("handbook/a.md")'}, True),
+        ({"plan.yaml": plan(), "handbook/a.py": "", "handbook/b/SKILL.md": "", "handbook/b/c.md": ""}, True),
+        ({"plan.yaml": plan(), "a.py": 'HERE / "handbook"'}, False),
+        ({"plan.yaml": plan(), "a.py": "os.listdir(self.knowledge)"}, False),
+        ({"plan.yaml": plan(tools={"files": {"command": ["serve", "--root=./handbook"]}})}, False),
+        ({"plan.yaml": plan().replace("./handbook", ".")}, False),
+    ],
+)
+def test_only_documents_that_no_code_needs_leave_a_bundle(
+    tmp_path: Path, files: dict[str, str], is_sealed: bool
+) -> None:
+    found = split(write(tmp_path, {**DOCUMENTS, **files}), files_of(tmp_path))
+    assert (found.documents, len(found.warnings)) == (
+        (sorted(map(Path, DOCUMENTS)), 0) if is_sealed else ([], 1)
+    )
