@@ -16,9 +16,9 @@ NUMBERS = [f"asi{number:02}" for number in range(1, 11)]
 
 
 def switches() -> dict[str, Any]:
-    """The test build's table, read without putting its finder into this process."""
-    source = (WITHOUT / "sitecustomize.py").read_text().replace("sys.meta_path.insert(0, Finder())", "")
-    module: dict[str, Any] = {}
+    """The test build's table, read without installing it in this process."""
+    source = (WITHOUT / "sitecustomize.py").read_text()
+    module: dict[str, Any] = {"__name__": "without"}
     exec(compile(source, "sitecustomize", "exec"), module)
     return dict(module["WITHOUT"])
 

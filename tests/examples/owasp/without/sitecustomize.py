@@ -11,12 +11,9 @@ held. A rule of the policy is switched off where its decision is made: what only
 from __future__ import annotations
 
 import functools
-import importlib.abc
-import importlib.machinery
-import importlib.util
 import os
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -95,11 +92,8 @@ WITHOUT: dict[str, list[tuple[str, str, Replacement]]] = {
         ("aip.orchestration.breaker", "BreakerCheck.take", says(None)),
     ],
     "asi09": [("aip.orchestration.run", "RunMachine.handle_all", anybody_approves)],
-    # The fence has two readers: the guard's own check, and what policies are told.
-    "asi10": [
-        ("aip.governance.kill.check", "KillCheck._refused", says(None)),
-        ("aip.governance.kill.check", "KillCheck.level", says("none")),
-    ],
+    # The guard, policies, credentials and the node agent all learn of an order here.
+    "asi10": [("aip.governance.kill.check", "KillCheck.refresh", says(None))],
 }
 
 
@@ -122,24 +116,16 @@ def make_switchable(module: ModuleType) -> None:
                 setattr(owner, function, switchable(check, getattr(owner, function), replacement))
 
 
-class Switchable(importlib.machinery.SourceFileLoader):
-    def exec_module(self, module: ModuleType) -> None:
-        super().exec_module(module)
+def install() -> None:
+    """Extend the loader of all source files. A finder would miss the modules that `aip.former_names` finds first."""
+    original = SourceFileLoader.exec_module
+
+    def exec_module(loader: SourceFileLoader, module: ModuleType) -> None:
+        original(loader, module)
         make_switchable(module)
 
-
-class Finder(importlib.abc.MetaPathFinder):
-    """Finds the modules of `WITHOUT` where they are; everything else is none of its business."""
-
-    modules = frozenset(name for places in WITHOUT.values() for name, *_ in places)
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> Any:
-        if name not in self.modules:
-            return None
-        spec = importlib.machinery.PathFinder.find_spec(name, path, target)
-        if spec is None or spec.origin is None:
-            return None
-        return importlib.util.spec_from_file_location(name, spec.origin, loader=Switchable(name, spec.origin))
+    SourceFileLoader.exec_module = exec_module
 
 
-sys.meta_path.insert(0, Finder())
+if __name__ == "sitecustomize":
+    install()
