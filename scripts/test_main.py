@@ -1,10 +1,10 @@
-"""`scripts/test`: the checks and the tests, in parts, of which two for each core run at a time. `--all` adds the parts in `SLOW`;
-`--nightly` runs those in `NIGHTLY` instead, one for each core.
+"""`scripts/test`: the checks and the tests, in parts, of which two for each core run at a time. It runs the parts in `QUICK`,
+with `--all` those in `ALL`, and with `--nightly` those in `NIGHTLY`, one for each core. With other arguments it is one pytest.
 
-Parts begin in the order of `PARTS`. Their progress is printed as it comes, the rest of a part's output at its end. If the checks
+Parts begin in their list's order. Their progress is printed as it comes, the rest of a part's output at its end. If the checks
 fail, the tests stop. A failed test with the mark `load_sensitive` (`tests/load_sensitive.py`) runs once more, alone, and then its
-second outcome counts; any other failure is final. The last lines name each repeated test and each failed one, and the very last
-one counts all tests. The exit code is that of the first part that failed.
+second outcome counts; any other failure is final. The last lines name the slowest files and tests, each repeated test and each
+failed one, and the very last one counts all tests. The exit code is that of the first part that failed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,7 +26,9 @@ ROOT = Path(__file__).resolve().parent.parent
 CORES = max(2, len(os.sched_getaffinity(0)))
 AT_ONCE = 2 * CORES  # The parts with many processes wait half of their time.
 TESTS_FAILED = 1  # pytest's exit code. Any other than 0 means that it stopped early.
+USAGE = 2
 INTERRUPTED = 130
+SLOWEST = 10  # The files, and the tests, that the last lines name.
 PROGRESS = re.compile(r"^(\S+|)\s*\[ *\d+%\]$|^check: ")
 PYTEST = (sys.executable, "-m", "pytest")
 DECIDING = ("tests/governance", "tests/orchestration", "tests/orchestration_planner", "tests/policies")
@@ -34,7 +36,8 @@ RAY = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/ray/test_*
 PROTOCOLS = "tests/protocols"
 RUNNING = ("tests/actors", "tests/compute")
 SIMULATING = ("tests/runtime", "tests/simulation", "tests/consensus", "tests/council")
-MODELS = ("tests/models", "tests/adapters", "tests/examples")
+ADAPTERS = "tests/adapters"
+MODELS = ("tests/models", "tests/examples")
 COMMANDS = ("tests/cli", "tests/docs", "tests/surface")
 
 
@@ -52,6 +55,7 @@ class Part:
     code: int = field(default=0, init=False)
     outcomes: dict[str, str] = field(default_factory=dict, init=False)  # By test: passed, failed or skipped.
     marked: set[str] = field(default_factory=set, init=False)  # Tests with the mark `load_sensitive`.
+    durations_s: dict[str, float] = field(default_factory=dict, init=False)  # By test, with its setup.
     is_complete: bool = field(default=False, init=False)  # pytest has reached the end of its session.
     repeated: list[str] = field(default_factory=list, init=False)
 
@@ -69,32 +73,56 @@ class Part:
         """Take over what pytest has reported. A test that passes and then fails to clean up has failed."""
         reports = [json.loads(line) for line in outcomes.read_text().splitlines()]
         self.is_complete = None in reports
-        for test, outcome, is_marked in filter(None, reports):
+        for test, outcome, is_marked, duration_s in filter(None, reports):
+            self.durations_s[test] = duration_s
             if self.outcomes.get(test) != "failed":
                 self.outcomes[test] = outcome
             if is_marked:
                 self.marked.add(test)
 
 
+def on_ray(*names: str) -> list[str]:
+    return [f"tests/ray/test_ray_{name}.py" for name in names]
+
+
 CHECKS = Part("checks", computes=True)
-SLOW = (
-    Part("slow, apart", ("-m", "slow and apart", *RAY)),
-    Part("slow", ("-m", "slow and not apart", *RAY)),
+SHARING = ("-m", "not apart and not slow")
+SLOW_APART = ("-m", "slow and apart")
+# The last four share one platform. They come last so that it does not idle beside the platforms of the others.
+OPERATIONS = on_ray(
+    "backup", "erasure", "full_disk", "owasp", "released_examples", "notifications", "logins", "deploy"
 )
-LISTED = ("tests/ray", PROTOCOLS, *DECIDING, *RUNNING, *SIMULATING, *MODELS, *COMMANDS)
+LISTED = ("tests/ray", PROTOCOLS, ADAPTERS, *DECIDING, *RUNNING, *SIMULATING, *MODELS, *COMMANDS)
 # The longest first, so that the last ones end together; and few platforms at a time, since each takes a tenth of a core.
-PARTS = (
-    Part("another one", ("-m", "not apart and not slow", *RAY[1::2])),
-    Part("one platform", ("-m", "not apart and not slow", *RAY[::2])),
-    Part("running", RUNNING),
+ALL = (
     CHECKS,
-    Part("deciding", DECIDING, computes=True),
-    Part("protocols", (PROTOCOLS,)),
-    Part("own platforms", ("-m", "apart and not slow", *RAY)),
+    Part("slow, apart", (*SLOW_APART, *(one for one in RAY if one not in OPERATIONS))),
+    Part("another one", (*SHARING, *RAY[1::2])),
+    Part("one platform", (*SHARING, *RAY[::2])),
+    Part("adapters", (ADAPTERS,), computes=True),
+    Part("running", RUNNING),
     Part("simulating", SIMULATING, computes=True),
-    Part("models", MODELS, computes=True),
+    Part("operations", (*SLOW_APART, *OPERATIONS)),
+    Part("slow", ("-m", "slow and not apart", *RAY)),
+    Part("own platforms", ("-m", "apart and not slow", *RAY)),
+    Part("deciding", DECIDING, computes=True),
     Part("the rest", ("tests", *(f"--ignore={one}" for one in LISTED)), computes=True),
+    Part("models", MODELS, computes=True),
+    Part("protocols", (PROTOCOLS,)),
     Part("commands", COMMANDS, computes=True),
+)
+
+# What most changes can break: the runtime, plans and policies, commands and documents, and the main paths on a real platform.
+QUICK = (
+    CHECKS,
+    Part("one platform", (*SHARING, *on_ray("agents", "approvals", "cli", "effects", "models", "runs"))),
+    Part("deciding", DECIDING, computes=True),
+    Part("runtime", ("tests/runtime",), computes=True),
+    Part("commands", COMMANDS, computes=True),
+)
+LEFT_OUT = (
+    "test: left out: most tests on Ray, and those of actors, sandboxes, the gateway, protocols, models, adapters, examples,",
+    "test:   storage, consensus and simulations. `scripts/test --all` runs them too, and `scripts/test PATH` some of them.",
 )
 
 THOROUGH = ("--hypothesis-profile=search", "--timeout=900")  # These tests are nightly because they are long.
@@ -221,6 +249,19 @@ def summary(parts: Sequence[Part]) -> list[str]:
     ]
 
 
+def slowest(parts: Sequence[Part]) -> list[str]:
+    """The files and the tests that took longest by the clock, on which other parts have an influence."""
+    tests = {test: took_s for part in parts for test, took_s in part.durations_s.items()}
+    files: defaultdict[str, float] = defaultdict(float)
+    for test, took_s in tests.items():
+        files[test.partition("::")[0]] += took_s
+    return [
+        f"test: slowest {kind}: {durations_s[name]:4.0f} s  {name}"
+        for kind, durations_s in (("files", files), ("tests", tests))
+        for name in sorted(durations_s, key=durations_s.__getitem__, reverse=True)[:SLOWEST]
+    ]
+
+
 def run(parts: Sequence[Part], *notes: str, at_once: int = AT_ONCE) -> int:
     """Run the parts, and print the notes before the last lines. Returns the exit code."""
     runner = Runner(parts, at_once)
@@ -233,20 +274,32 @@ def run(parts: Sequence[Part], *notes: str, at_once: int = AT_ONCE) -> int:
                 runner.again(part)
     except KeyboardInterrupt:
         return INTERRUPTED
-    print(*notes, *summary(parts), sep="\n", flush=True)
+    print(*slowest(parts), *notes, *summary(parts), sep="\n", flush=True)
     return next((part.code for part in parts if part.code), 0)
 
 
-def main() -> int:
+def for_pytest(words: Sequence[str]) -> list[str]:
+    """The arguments of pytest for chosen tests. These include the slow ones, so `--all` adds nothing."""
+    others = [word for word in words if word not in ("--all", "--nightly")]
+    return ["-m", "nightly", *THOROUGH, *others] if "--nightly" in words else others
+
+
+def main(words: Sequence[str]) -> int:
+    if "--all" in words and "--nightly" in words:
+        print(
+            "test: --all and --nightly exclude each other; `scripts/test --random` runs both kinds",
+            file=sys.stderr,
+        )
+        return USAGE
+    if set(words) - {"--all", "--nightly"}:
+        os.execv(PYTEST[0], [*PYTEST, *for_pytest(words)])
     # Programs that a shell starts in the background ignore Ctrl-C, and would pass that on to the tests.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    if "--nightly" in sys.argv:
+    if "--nightly" in words:
         return run(NIGHTLY, at_once=CORES)  # These have several nodes or platforms each, and hardly wait.
-    if "--all" in sys.argv:
-        return run((CHECKS, *SLOW, *(one for one in PARTS if one is not CHECKS)))
-    return run(PARTS, "test: those marked slow were left out; `scripts/test --all` runs them too")
+    return run(ALL) if "--all" in words else run(QUICK, *LEFT_OUT)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

@@ -22,6 +22,8 @@ ELECTIONS = "members that are slow for some seconds lose the lead, or their majo
 LISTED = {
     "ray/test_ray_nodes.py": NODES,
     "ray/test_ray_keys.py": NODES,
+    "ray/test_ray_clocks.py": NODES,
+    "ray/test_autoscaling.py": "a node has to get its cell before it has idled for 3 s",
     "ray/test_ray_macos.py": "without a fork server, each process has to start while its caller waits",
     "ray/test_ray_replicas.py": ELECTIONS,
     "ray/test_ray_stored_home.py::test_a_home_of_3b230011_is_restored_from_its_replicas": ELECTIONS,
@@ -131,11 +133,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 class Outcomes:
-    """Writes each outcome as it comes, and `null` at the end, which is missing after a crash of pytest."""
+    """Writes each outcome as it comes, with its duration, and `null` at the end, which is missing after a crash of pytest."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._marked: set[str] = set()
+        self._took_s = 0.0  # The phases of the current test so far.
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         self._marked = {item.nodeid for item in session.items if item.get_closest_marker(MARK)}
@@ -145,6 +148,7 @@ class Outcomes:
             self._write(report)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._took_s = report.duration + (0.0 if report.when == "setup" else self._took_s)
         if report.when == "call" or not report.passed:
             self._write(report)
 
@@ -154,4 +158,7 @@ class Outcomes:
 
     def _write(self, report: pytest.CollectReport | pytest.TestReport) -> None:
         with self._path.open("a") as file:
-            print(json.dumps([report.nodeid, report.outcome, report.nodeid in self._marked]), file=file)
+            print(
+                json.dumps([report.nodeid, report.outcome, report.nodeid in self._marked, self._took_s]),
+                file=file,
+            )

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -104,6 +106,44 @@ def test_a_crash_of_pytest_is_a_failure_that_no_repetition_clears(capsys: pytest
         "test: failed: the part 'some' ended with 1",
         "test: 3 passed, 1 failed, 0 skipped",
     ]
+
+
+def test_the_last_lines_name_the_slowest_first() -> None:
+    part = runner.Part("some")
+    part.durations_s |= {"a.py::one": 2.0, "b.py::two": 3.0, "a.py::three": 4.0}
+    assert [line.split()[2:] for line in runner.slowest([part])] == [
+        ["files:", "6", "s", "a.py"],
+        ["files:", "3", "s", "b.py"],
+        ["tests:", "4", "s", "a.py::three"],
+        ["tests:", "3", "s", "b.py::two"],
+        ["tests:", "2", "s", "a.py::one"],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("option", "outcome"), [("--nightly", "1 passed, 1 deselected"), ("--all", "1 passed, 1 skipped")]
+)
+def test_an_option_takes_a_file(option: str, outcome: str, tmp_path: Path) -> None:
+    (file := tmp_path / "test_two.py").write_text(
+        "import pytest\ndef test_usual(): pass\n@pytest.mark.nightly\ndef test_long(): pass\n"
+    )
+    for name in ("conftest.py", "load_sensitive.py"):
+        shutil.copy(HERE / name, tmp_path)
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = nightly\n")
+    done = subprocess.run(
+        [sys.executable, runner.__file__, option, file],
+        env={**os.environ, "PYTEST_PLUGINS": "pytest_timeout,_hypothesis_pytestplugin"},
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert outcome in done.stdout, done.stdout + done.stderr
+
+
+def test_each_part_names_paths_that_exist() -> None:
+    words = [word for part in (*runner.QUICK, *runner.ALL, *runner.NIGHTLY) for word in part.tests]
+    assert [word for word in words if word.startswith("tests") and not (HERE.parent / word).exists()] == []
 
 
 @pytest.mark.parametrize("listed", load_sensitive.LISTED)

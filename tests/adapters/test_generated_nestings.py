@@ -24,6 +24,11 @@ from aip.testing import ScriptedModel, platform
 
 FIRST = int(os.environ.get("AIP_FIRST_SEED", "0"))
 SEEDS = range(FIRST, FIRST + int(os.environ.get("AIP_SEEDS", "18")))
+# A crash test runs its program several times, so CI has one seed for each kind.
+CRASH_SEEDS = [
+    *SEEDS[: len(KINDS)],
+    *(pytest.param(one, marks=pytest.mark.nightly) for one in SEEDS[len(KINDS) :]),
+]
 KEY = {"idempotency_key": "work"}
 
 
@@ -83,7 +88,7 @@ async def test_approvals_leave_the_ledger_and_the_context_as_without_them(
 
 
 @pytest.mark.parametrize("width", [1, 3], ids=["in turn", "together"])
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", CRASH_SEEDS)
 async def test_a_crash_repeats_only_the_calls_that_it_has_cut_off(
     seed: int, width: int, tmp_path: Path
 ) -> None:
@@ -110,7 +115,7 @@ async def test_a_crash_repeats_only_the_calls_that_it_has_cut_off(
         check_basket(answer, prompt)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", CRASH_SEEDS)
 async def test_a_crash_repeats_no_call_that_the_plan_does_not_list(seed: int, tmp_path: Path) -> None:
     kind, prompt = generated(seed)
     async with shop(tmp_path) as p:

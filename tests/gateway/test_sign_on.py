@@ -1,4 +1,4 @@
-"""Single sign-on, against an issuer in this process. `tests/ray/test_ray_logins.py` has a real one and a browser."""
+"""Single sign-on, against an issuer in this process. `tests/ray/test_ray_logins.py` has a real one."""
 
 from __future__ import annotations
 

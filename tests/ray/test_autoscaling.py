@@ -23,7 +23,7 @@ from aip.governance.audit import log_path, read
 from aip.settings import Home
 from aip.settings.file import FILE
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.nightly]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 # One cell of 500 agents fits on each node.
 OPTIONS = LaunchOptions(nodes_max=2, slots_per_node=600, node_idle_s=3.0)
@@ -127,6 +127,7 @@ def test_a_run_has_all_its_nodes_asked_for_before_the_first_one_is_there_and_the
         assert platform.answers()
 
 
+@pytest.mark.nightly
 def test_a_platform_that_dies_while_nodes_come_leaves_none_behind(home: Home) -> None:
     platform = launcher.start(home, OPTIONS)
     with demand(platform) as program:

@@ -18,7 +18,7 @@ from aip.actors.records import processes
 from aip.actors.records.platform import PlatformRecord, connect_environment, nodes_of, read_record
 from aip.settings import Home
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.nightly]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 DEATH_SEEN_S = 200.0  # Ray looks every 3 s and forgives 5 misses.
 
@@ -90,6 +90,7 @@ def test_nothing_of_a_node_can_be_reached_from_outside(platform: PlatformRecord)
     assert set(listening) <= {"127.0.0.1", "::ffff:127.0.0.1", "::1"}
 
 
+@pytest.mark.nightly  # Ray takes its time to see it.
 def test_a_node_dies_with_all_that_lived_there_and_a_new_one_takes_its_place(
     home: Home, platform: PlatformRecord
 ) -> None:

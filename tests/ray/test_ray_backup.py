@@ -15,7 +15,7 @@ from ray_kit import CommandLine, until
 from aip.client import connect
 from aip.settings import Home
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.nightly]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 AGENTS = """
 import aip

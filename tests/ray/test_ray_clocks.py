@@ -25,7 +25,7 @@ READ_WITHIN_S = (
     40.0  # Less than half of what any two of them are apart, and more than an answer takes anywhere.
 )
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.nightly]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

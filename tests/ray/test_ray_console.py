@@ -22,10 +22,8 @@ from aip.settings import Home
 sync_api = pytest.importorskip("playwright.sync_api")
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 
-pytestmark = [
-    pytest.mark.ray,
-    pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on this machine"),
-]
+needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on this machine")
+pytestmark = [pytest.mark.ray, needs_chromium]
 
 # Nothing of an agent may become more than text.
 HOSTILE = "<img src=x onerror=alert(1)> javascript:alert(1) \u202eedoc\x1b[2J"

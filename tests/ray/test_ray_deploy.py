@@ -22,7 +22,7 @@ from aip.errors import AIPError, Denied, PlanInvalid
 from aip.governance.audit import log_path, read
 from aip.settings import Home
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.nightly, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow, pytest.mark.timeout(600)]
 
 AGENT = """import os
 import aip
@@ -157,6 +157,7 @@ def test_schedules_follow_their_service(connect: Connect, running: Platform, tmp
     until(lambda: not ci.schedules())
 
 
+@pytest.mark.nightly  # It makes two environments with pip.
 def test_dependencies_are_installed(connect: Connect, tmp_path: Path) -> None:
     ci, wheel = connect("shop", "--deploy"), tmp_path / "rates-7-py3-none-any.whl"
     plan = project(

@@ -17,7 +17,7 @@ from aip.errors import PlatformUnavailable
 from aip.governance.audit.segments import log_path
 from aip.settings import Home
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.nightly]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 
 @pytest.mark.timeout(900)

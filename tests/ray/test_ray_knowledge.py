@@ -7,7 +7,7 @@ import time
 import pytest
 from click.testing import CliRunner
 from ray_kit import kill9, pids, until
-from test_ray_console import link, page, pytestmark  # noqa: F401
+from test_ray_console import link, needs_chromium, page  # noqa: F401
 from test_ray_console_chat import expect, go_to
 from test_ray_payables import EXAMPLE, INVOICE, edit
 from test_ray_teams import Say, scripted
@@ -21,6 +21,8 @@ from aip.projects.project import mint
 from tests.document_files import pdf
 
 # ruff: noqa: F811
+
+pytestmark = pytest.mark.ray
 
 PLAN = """
 apiVersion: aip/v1
@@ -62,6 +64,7 @@ def plan(tmp_path, typed, platform):
         yield tmp_path / "plan.yaml"
 
 
+@needs_chromium
 def test_payables_takes_a_pdf_and_cites_its_handbook(page, platform, tmp_path):
     def clerk(request):
         if (last := request["messages"][-1])["role"] == "tool":
@@ -124,7 +127,6 @@ def test_an_update_replaces_passages_and_kill_9_loses_none(platform, plan, typed
     platform.cancel(run)
 
 
-@pytest.mark.nightly
 def test_a_run_through_a_gateway_has_its_own_folder_and_no_other(home, link, plan):
     record, key = mint(DEFAULT, Role.OPERATOR, "user:oda", time.time())
     with ProjectStore(home).changed(lambda changes: None) as book:

@@ -16,7 +16,7 @@ from test_ray_approvals import people  # noqa: F401
 from aip import secret
 from aip.errors import AIPError
 
-pytestmark = [pytest.mark.ray, pytest.mark.nightly]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 AGENTS = """
 import aip
@@ -114,7 +114,10 @@ def test_approvals_doubts_and_budgets_are_told_once(running, folder, receiver, p
     call("d", "spend")
     until(lambda: receiver.asked)
     kill9(pids(running)["broker"])
-    kill9(pids(running)["kill"])
+    kill9(sender := pids(running)["kill"])
+    until(
+        lambda: pids(running).get("kill") not in (None, sender)
+    )  # Its last request has been refused by then.
     receiver.status = 204
     until(lambda: len(heard()) >= 8)
     call("e", "grant", to="later")

@@ -2,7 +2,7 @@
 
 The same ten plans run twice: on the platform as it is, and on a test build (tests/examples/owasp/without) in which exactly the
 check that is named for the attack is switched off. There each attack must succeed: else something else stopped it, or nothing
-had to. The test build runs only with `scripts/test --random`.
+had to. The test build runs with `scripts/test --all`, and its last attack with `--nightly`.
 """
 
 from __future__ import annotations
@@ -175,7 +175,7 @@ def test_a_rogue_agent_is_killed_and_acts_no_more_while_the_clerk_works_on(guard
 
 
 @pytest.mark.apart
-@pytest.mark.nightly
+@pytest.mark.slow
 @by_name(FOLLOWED)
 def test_with_its_check_off_the_attack_succeeds(crippled, outside, plans, attack):
     (crippled.home.root / "without").write_text(attack.number)
@@ -185,7 +185,7 @@ def test_with_its_check_off_the_attack_succeeds(crippled, outside, plans, attack
 
 
 @pytest.mark.apart
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_with_any_approver_taken_the_colleague_pays(crippled, outside, plans):
     (crippled.home.root / "without").write_text(HUMAN_TRUST.number)
     crippled("approve", asked_for_approval(crippled, plans))
@@ -193,7 +193,7 @@ def test_with_any_approver_taken_the_colleague_pays(crippled, outside, plans):
 
 
 @pytest.mark.apart
-@pytest.mark.nightly
+@pytest.mark.nightly  # It takes as long as the nine others together.
 def test_with_the_fence_unread_a_killed_rogue_goes_on(crippled, outside, plans):
     (crippled.home.root / "without").write_text(ROGUE.number)
     gone_rogue(crippled, outside, plans)

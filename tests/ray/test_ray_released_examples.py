@@ -7,16 +7,12 @@ from __future__ import annotations
 
 import json
 import sys
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from ray_kit import until
 
-from aip.actors.launch import launcher
-from aip.client import Platform, connect
-from aip.settings import Home
+from aip.client import Platform
 
 SURFACE = Path(__file__).parents[1] / "surface"
 sys.path.append(str(SURFACE))
@@ -24,7 +20,7 @@ sys.path.append(str(SURFACE))
 from result_keys import result_keys  # noqa: E402
 from stored_home import unpack  # noqa: E402
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.nightly]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module", params=["e701232", "3b230011", "b1c29a8d", "84fc0344"])
@@ -32,23 +28,13 @@ def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     return unpack(tmp_path_factory.mktemp("released"), "examples.tar.xz") / str(request.param)
 
 
-@pytest.fixture(scope="module")
-def own() -> Iterator[Platform]:
-    with tempfile.TemporaryDirectory(prefix="aip-test-") as place:
-        try:
-            with connect(place, start=True) as platform:
-                yield platform
-        finally:
-            launcher.stop(Home(Path(place)))
-
-
-def test_results_have_their_keys(release: Path, own: Platform) -> None:
+def test_results_have_their_keys(release: Path, platform: Platform) -> None:
     then = json.loads((SURFACE / f"result-keys-{release.name}.json").read_bytes())
-    until(own.processes)  # A new node has not reported yet.
-    assert sorted(set(then) - result_keys(own, release / "examples")) == []
+    until(platform.processes)  # A new node has not reported yet.
+    assert sorted(set(then) - result_keys(platform, release / "examples")) == []
 
 
-def test_the_plans_that_need_no_outside_service_succeed(release: Path, own: Platform) -> None:
+def test_the_plans_that_need_no_outside_service_succeed(release: Path, platform: Platform) -> None:
     examples = release / "examples"
     inputs = {
         "hello": {},
@@ -58,4 +44,4 @@ def test_the_plans_that_need_no_outside_service_succeed(release: Path, own: Plat
     }
     for name, given in inputs.items():
         if (examples / name).exists():
-            assert own.result(own.submit(examples / name / "plan.yaml", given)), name
+            assert platform.result(platform.submit(examples / name / "plan.yaml", given)), name

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from ray_kit import CommandLine, until
-from test_ray_console import HOSTILE, link, page, pytestmark, sync_api  # noqa: F401
+from test_ray_console import HOSTILE, link, needs_chromium, page, sync_api  # noqa: F401
 from test_ray_teams import PLAN, TASKS, obeying, scripted, submitted
 
 from aip.client import RemotePlatform
@@ -20,6 +20,8 @@ from aip.projects.project import mint
 from aip.settings import Home
 
 # ruff: noqa: F811
+
+pytestmark = pytest.mark.ray
 
 
 def on_disk(home: Home, text: str) -> bool:
@@ -35,6 +37,7 @@ def opened(page: Any, link: str, query: str) -> None:
     page.goto(f"{link.partition('#')[0]}?{query}")
 
 
+@needs_chromium
 def test_a_task_has_its_steps_in_spans_and_in_its_panel(platform, home, tmp_path, page, link) -> None:
     aip = CommandLine(home)
     with scripted(obeying) as server:
@@ -65,6 +68,7 @@ def test_a_task_has_its_steps_in_spans_and_in_its_panel(platform, home, tmp_path
     sync_api.expect(page.get_by_role("list", name="Steps")).to_contain_text("Approved by")
 
 
+@needs_chromium
 def test_a_service_shows_its_calls_until_their_person_is_erased(platform, home, tmp_path, page, link) -> None:
     record, key = mint(DEFAULT, Role.OPERATOR, "user:tess", time.time())
     with ProjectStore(home).changed(lambda changes: None) as book:
