@@ -76,13 +76,13 @@ def outside_world(ledger: list[str], *, declines_cards: bool = False) -> Iterato
 
 
 @contextmanager
-def notes_server(tokens: list[str]) -> Iterator[Accounts]:
+def notes_server(tokens: list[str], port: int = NOTES_PORT) -> Iterator[Accounts]:
     """An MCP server that needs a login, and knows these tokens. Enter it within `outside_world`, which waits for the ports."""
-    accounts = Accounts()
+    accounts, url = Accounts(), f"http://127.0.0.1:{port}/mcp"
     accounts.valid = {one: AccessToken(token=one, client_id="stored", scopes=["read"]) for one in tokens}
     settings = AuthSettings(
-        issuer_url=NOTES_URL.removesuffix("/mcp"),
-        resource_server_url=NOTES_URL,
+        issuer_url=url.removesuffix("/mcp"),
+        resource_server_url=url,
         required_scopes=["read"],
         validate_token_resource=False,
         client_registration_options=ClientRegistrationOptions(enabled=True),
@@ -90,9 +90,7 @@ def notes_server(tokens: list[str]) -> Iterator[Accounts]:
     notes = MCPServer("notes", auth_server_provider=accounts, auth=settings, log_level="WARNING")
     notes.add_tool(lambda: "Buy stamps.", "read")
     app = notes.streamable_http_app()
-    server = uvicorn.Server(
-        uvicorn.Config(app, port=NOTES_PORT, log_level="error", timeout_graceful_shutdown=1)
-    )
+    server = uvicorn.Server(uvicorn.Config(app, port=port, log_level="error", timeout_graceful_shutdown=1))
     thread = threading.Thread(target=server.run)
     thread.start()
     try:
@@ -103,10 +101,10 @@ def notes_server(tokens: list[str]) -> Iterator[Accounts]:
         thread.join()
 
 
-def deliver(gateway: Any, id: str) -> str:
+def deliver(gateway: Any, id: str, body: bytes = b"{}") -> str:
     """Send a signed event to the trigger `orders` of the service `office`. Returns its message."""
     at = int(time.time())
-    signature = signatures(HOOK_SECRET, id, at, b"{}")
+    signature = signatures(HOOK_SECRET, id, at, body)
     headers = {"webhook-id": id, "webhook-timestamp": str(at), "webhook-signature": signature}
-    answer = gateway.post("/hooks/office/orders", content=b"{}", headers=headers)
+    answer = gateway.post("/hooks/office/orders", content=body, headers=headers)
     return str(answer.raise_for_status().json()["message"])
