@@ -15,7 +15,7 @@ from aip import stores
 from aip.errors import AIPError
 from aip.settings import Home
 from aip.settings.retention import RetentionSettings, load
-from aip.stores.store import Copy, Encryption, Store
+from aip.stores.store import ITSELF, Copy, Encryption, Store
 
 DAY_S = 86_400.0
 RECENT_DAYS = 7.0
@@ -58,7 +58,7 @@ def measure(home: Home, now_s: float) -> tuple[Part, ...]:
 
 def _can_grow(store: Store) -> bool:
     """Whether it has a folder of its own, other than the reserve of a fixed size."""
-    return store.relative() not in ("", "state", stores.RESERVE.path)
+    return store.files[0].names != ITSELF and store.relative() not in ("state", stores.RESERVE.path)
 
 
 def _is_rewritten(store: Store) -> bool:
