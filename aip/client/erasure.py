@@ -135,10 +135,11 @@ class Erasure:
                     platform.broker.erase_messages(name, tenant, [*self.runs])
                 )
         store = ArtifactStore(home.artifacts)
-        for run, ended_s in self.runs.items():
+        for run in self.runs:
             with self._trying(f"run {run}"):
-                if store.held_by(run) | store.dropped_by(run):  # Younger artifacts would outlast their run.
-                    time.sleep(min(GRACE_S, max(0.0, ended_s + GRACE_S - time.time())))
+                # Younger artifacts would outlast their run.
+                touched_s = max(map(store.touched_s, store.held_by(run) | store.dropped_by(run)), default=0.0)
+                time.sleep(min(GRACE_S, max(0.0, touched_s + GRACE_S - time.time())))
                 self.erased["runs"] += len(platform.get(platform.orchestrator.remove_run(run, by)))
         for tenant, name in product(tenants, self._spellings):
             with self._trying("conversations"):  # It also compacts the journals in which the runs were.

@@ -194,6 +194,13 @@ class ArtifactStore:
         except FileNotFoundError:
             return []
 
+    def touched_s(self, sha256: str) -> float:
+        """When an object was last stored or encrypted; 0 if it is deleted."""
+        try:
+            return self._path(sha256).stat().st_mtime
+        except FileNotFoundError:
+            return 0.0
+
     def size_of(self, sha256: str) -> int:
         """The bytes of an object on disk; 0 if it is deleted."""
         try:

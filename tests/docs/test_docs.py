@@ -48,6 +48,7 @@ OTHER_PROGRAMS = {
     "docker",
     "echo",
     "export",
+    "sed",
     "git",
     "journalctl",
     "kill",

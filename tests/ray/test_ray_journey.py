@@ -115,7 +115,7 @@ OF_A_PERSON = {
 }
 IN_THE_AUDIT_LOG = {"note", "comment"}  # Its content is encrypted in any home.
 OF_THE_SHOP = {"secret", "handbook", "event", "schedule", "transfer"}
-ELSEWHERE = {  # Their own tests cover them; they need other machines, other releases, or a running gateway.
+ELSEWHERE = {  # Their own tests cover them; they need other machines, other releases, Ray Serve, or an edit of aip.yaml.
     *(
         stores.GROUP,
         stores.CLUSTER,
@@ -125,7 +125,7 @@ ELSEWHERE = {  # Their own tests cover them; they need other machines, other rel
         stores.RELEASES,
         stores.GATEWAY,
     ),
-    *(stores.FORMER_CALLS, stores.FORMER_PROXY),
+    *(stores.IN_FORCE, stores.FORMER_CALLS, stores.FORMER_PROXY),
 }
 
 
@@ -237,9 +237,7 @@ def use_as(name, home, client_of, plans):
     question, (login,) = waiting(platform, notes), logins_of(home, f"user:{name}")
     page = asyncio.run(login.begin("http://127.0.0.1/console/callback"))["url"]
     told = httpx2.URL(httpx2.get(page, trust_env=False).headers["location"]).params
-    asyncio.run(
-        login.finish(told["code"], told["state"], told.get("iss"), recorder(Session(home=home)))
-    )
+    asyncio.run(login.finish(told["code"], told["state"], told.get("iss"), recorder(Session(home=home))))
     platform.decide_approval(question, answer=DONE)
     assert has_ended(platform, notes) == "Buy stamps."
     link = platform.chat.upload(File("list.txt", f"{name}-said-file"))
@@ -260,7 +258,7 @@ def check_kept(person, home, platform):
     assert all(one in shown for one in (f"{name}-said-prompt", f"{name}-said-rating", "shop-said-handbook"))
     assert platform.chat.download(person.link).text() == f"{name}-said-file"
     assert platform.result(person.run) == {"copy": f"{name}-said-result" * 1_000}
-    assert f"{name}-said-memory" in aip("memory", "list", "office", "-o", "json")
+    assert f"{name}-said-memory" in aip("memory", "export", "office")
     entries = aip("audit", "query", "--limit", 10_000, "-o", "json")
     assert all(f"{name}-said-{one}" in entries for one in IN_THE_AUDIT_LOG)
     assert platform.call("office.clerk/" + name, "notes") == "Buy stamps."
@@ -288,6 +286,7 @@ def test_every_promise_reaches_every_store(tmp_path, monkeypatch):
             event = use_the_platform(platform, plans)
             ada = use_as("ada", old, client_of, plans)
             finish(ada, client_of(ada.key))
+        assert ada.run in CommandLine(old)("run", "list")
         wanted = {f"ada-said-{one}" for one in OF_A_PERSON} | {f"shop-said-{one}" for one in OF_THE_SHOP}
         assert markers(files_of(old)).keys() == wanted
         used = used_stores(old)
@@ -316,7 +315,9 @@ def test_every_promise_reaches_every_store(tmp_path, monkeypatch):
             # Erase Ada. A decrypted copy shows what the key would still open.
             aip("project", "key", "default", "--revoke", ada.key["id"])
             erased = aip.json("erase", "user:ada", "--yes", code=4)
-            assert [one["remedy"] for one in erased["kept"]] == ["revoke it there"]  # The MCP server cannot revoke.
+            assert [one["remedy"] for one in erased["kept"]] == [
+                "revoke it there"
+            ]  # The MCP server cannot revoke.
             assert any("data/" in one for one in erased["not_reached"])
             check_kept(bob, new, his)
             assert "ada-said" not in aip("audit", "query", "--limit", 10_000, "-o", "json")
@@ -344,7 +345,7 @@ def test_every_promise_reaches_every_store(tmp_path, monkeypatch):
             for read in (lambda: his.run(bob.run), lambda: his.chat.conversation(bob.conversation)):
                 with pytest.raises(NotFound):
                     read()
-            assert "bob-said-memory" in aip("memory", "list", "office", "-o", "json")
+            assert "bob-said-memory" in aip("memory", "export", "office")
             used |= used_stores(new)
     assert aip.json("audit", "verify")["ok"]
     assert [one.name for one in stores.ALL if one not in used | ELSEWHERE] == [], "use them in this journey"
