@@ -151,6 +151,7 @@ class Facts:
     ] = ()  # Agent, what and why of recent requests, the latest first.
     audit_problem: str = ""
     name_problems: tuple[tuple[str, str], ...] = ()  # Each with its hint.
+    has_unreplicated_data: bool = False
     silent: tuple[tuple[str, float], ...] = ()  # Processes of the running platform, each with its seconds.
 
 
@@ -180,6 +181,7 @@ def examine(facts: Facts) -> list[Finding]:
         _memory(facts),
         _disk(facts),
         _growth(facts),
+        *_unreplicated(facts),
         _budgets(facts),
         _ungoverned(facts),
         _at_rest(facts),
@@ -355,6 +357,20 @@ def _growth(facts: Facts) -> Finding:
     text = f"at this rate the disk is {full}: {sizes}{unset}"
     hint = "set a shorter `retention` in aip.yaml and run `aip gc`, move audit/archive to other storage, or add room"
     return _finding("growth", text, days is None or days > FULL_WARN_DAYS, hint)
+
+
+def _unreplicated(facts: Facts) -> list[Finding]:
+    if not facts.has_unreplicated_data:
+        return []
+    text = "the replicas lack agents' own files in data/, so the loss of this node loses them"
+    return [
+        Finding(
+            "replicas",
+            Status.WARN,
+            text,
+            "run `aip backup` regularly, or keep such data in a database server",
+        )
+    ]
 
 
 def _budgets(facts: Facts) -> Finding:
@@ -550,6 +566,7 @@ def gather(home: Home) -> Facts:
         home_file_system=file_system_of(home.root),
         parts=growth.measure(home, time.time()),
         is_linux=is_linux(),
+        has_unreplicated_data=home.is_replicated and any(stores.DATA.at(home).glob("*/*/*")),
         silent=tuple(frozen.silent_processes(home.platform / "health").items()) if record else (),
         name_problems=_name_problems(home),
         **_ledger_of(home),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from ..errors import Denied
 from .audit.log import vault_of
 from .audit.retention import confirm
 from .framework import text
@@ -34,9 +35,16 @@ from .framework.session import Session, person
     is_flag=True,
     help="Also erase the ended events, messages, conversations, transcripts and log lines of others that name the person.",
 )
+@click.option(
+    "--namesakes",
+    is_flag=True,
+    help="Go on although people whose ids differ only in capitals lose their transcripts, memories and audit content too.",
+)
 @click.option("--dry-run", is_flag=True, help="Only print the runs that would go, and what would stay.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def erase(session: Session, name: str, reason: str, mentions: bool, dry_run: bool, yes: bool) -> None:
+def erase(
+    session: Session, name: str, reason: str, mentions: bool, namesakes: bool, dry_run: bool, yes: bool
+) -> None:
     """Erase a person in all projects, and list what stays.
 
     This removes their conversations, messages, transcripts, memories, log lines and ended runs, and destroys their key for the
@@ -54,6 +62,14 @@ def erase(session: Session, name: str, reason: str, mentions: bool, dry_run: boo
         )
         if mentions:
             meant += ", and the records of others that name them"
+        if erasure.namesakes:
+            shared = f"the transcripts, memories and audit content of {', '.join(erasure.namesakes)}"
+            meant += f", and {text.line(shared)}"
+            if not (namesakes or dry_run):
+                raise Denied(
+                    f"nothing was erased: {shared} are stored under one name with those of {whom}, and would go too",
+                    hint="add --namesakes if that is acceptable, or if it is the same person",
+                )
         if dry_run:
             erasure.look_for_mentions(vault_of(session))
         else:

@@ -6,6 +6,7 @@ A step that fails does not stop the others. It is reported, and a repetition com
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 import time
@@ -35,7 +36,7 @@ from ..projects.names import names_file
 from ..settings import Home
 from ..stores.removal import remove_person
 from ..stores.table import not_reached
-from .conversations import erase_under, spellings_of
+from .conversations import erase_under, spellings_of, tenants_with_messages
 from .mentions import Mentioned, in_audit_log
 
 if TYPE_CHECKING:
@@ -64,6 +65,8 @@ class Erasure:
         self.runs: dict[str, float] = {}  # Their workflows that have ended, and when.
         self._services: list[str] = []
         self._submitters: dict[str, str] = {}  # Of all runs.
+        # Other people whose ids differ only in capitals. Transcripts, memories and audit keys do not tell them apart.
+        self.namesakes: list[str] = []
         self._look()
 
     def _keep(self, what: str, remedy: str) -> None:
@@ -80,7 +83,7 @@ class Erasure:
 
     def _look(self) -> None:
         platform, person, page = self._platform, self._person, self._page
-        names = {key.person for key in page.keys.values()}.union(
+        names = {key.person for key in page.keys.values() if key.state(time.time()) == "good"}.union(
             *(one.members for one in page.projects.values())
         )
         for row in platform.runs():
@@ -107,12 +110,18 @@ class Erasure:
         for key in page.keys.values():
             if is_same(key.person, person) and key.state(time.time()) == "good" and not key.code:
                 self._keep(f"their key {key.id}", f"aip project key {key.project} --revoke {key.id}")
-        for name in sorted(names - {person}):
-            if person_name(name) == person_name(person) and not is_same(name, person):
-                self._keep(
-                    f"the conversations and runs of {name}",
-                    f"if that is the same person: aip erase {shlex.quote(name)}",
-                )
+        for tenant in tenants_with_messages(platform.home):
+            with self._trying("conversations"):
+                names.update(platform.get(platform.broker.chat_people(tenant, math.inf)))
+        alike = {name for name in names if person_name(name) == person_name(person)}
+        others = sorted(name for name in alike if not is_same(name, person))
+        self.namesakes = others if len(others) < len(alike) else []
+        for name in others:
+            self._keep(
+                f"the conversations and runs of {name}",
+                f"if that is the same person: aip erase {shlex.quote(name)}"
+                + " --namesakes" * bool(self.namesakes),
+            )
 
     def look_for_mentions(self, vault: Vault) -> None:
         """Add to `kept` what belongs to others and names the person."""

@@ -115,7 +115,8 @@ OF_A_PERSON = {
 }
 IN_THE_AUDIT_LOG = {"note", "comment"}  # Its content is encrypted in any home.
 OF_THE_SHOP = {"secret", "handbook", "event", "schedule", "transfer"}
-ELSEWHERE = {  # Their own tests cover them; they need other machines, other releases, Ray Serve, or an edit of aip.yaml.
+# Their own tests cover these. They need other machines, other releases, Ray Serve, an edit of aip.yaml, or 100 runs.
+ELSEWHERE = {
     *(
         stores.GROUP,
         stores.CLUSTER,
@@ -125,7 +126,7 @@ ELSEWHERE = {  # Their own tests cover them; they need other machines, other rel
         stores.RELEASES,
         stores.GATEWAY,
     ),
-    *(stores.IN_FORCE, stores.FORMER_CALLS, stores.FORMER_PROXY),
+    *(stores.IN_FORCE, stores.RUN_INDEX, stores.FORMER_CALLS, stores.FORMER_PROXY),
 }
 
 
@@ -286,7 +287,6 @@ def test_every_promise_reaches_every_store(tmp_path, monkeypatch):
             event = use_the_platform(platform, plans)
             ada = use_as("ada", old, client_of, plans)
             finish(ada, client_of(ada.key))
-        assert ada.run in CommandLine(old)("run", "list")
         wanted = {f"ada-said-{one}" for one in OF_A_PERSON} | {f"shop-said-{one}" for one in OF_THE_SHOP}
         assert markers(files_of(old)).keys() == wanted
         used = used_stores(old)

@@ -176,3 +176,16 @@ def test_the_audit_content_of_a_trigger_goes_only_by_its_own_command(desk):
     desk.aip(*kept["remedy"].rpartition(": aip ")[2].split(), "--yes")
     assert "declined: the order of Kim" not in desk.audit()
     assert desk.erase("kim@mentioned.example")["kept"] == []
+
+
+def test_an_id_with_other_capitals_loses_nothing_unasked(desk):
+    for person in ("user:mentioned-aB", "user:mentioned-ab"):
+        desk.say(person, f"decline {person}-said")
+    until(lambda: "mentioned-ab-said" in desk.audit())
+
+    assert desk.aip("erase", "user:mentioned-aB", "--yes", code=4) == ""
+    assert all(one in desk.audit() for one in ("mentioned-aB-said", "mentioned-ab-said"))
+    (kept,) = desk.erase("user:mentioned-aB", "--namesakes", code=4)["kept"]
+    assert kept["what"] == "the conversations and runs of user:mentioned-ab"
+    assert desk.files_with("mentioned-aB-said") == []
+    assert desk.erase("user:mentioned-ab")["erased"]["messages"]

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from aip import stores
+from aip.cli.doctor import doctor
 from aip.settings import Home
 from aip.settings.retention import RetentionSettings
 from aip.stores.lookup import copy_of, declared, is_draft
@@ -89,3 +90,11 @@ def test_a_trial_store_is_added_in_one_file(tmp_path: Path) -> None:
     trial = [sys.executable, Path(__file__).with_name("trial_store.py"), source.parent, tmp_path]
     done = subprocess.run(trial, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "every promise has reached it\n"), done.stderr
+
+
+def test_the_doctor_warns_of_files_that_the_replicas_lack(tmp_path: Path) -> None:
+    home = Home(tmp_path)
+    (home.data("", "books") / "ledger.csv").write_text("paid")
+    home.state.mkdir()
+    stores.GROUP.at(home).write_text("{}")
+    assert [one.status for one in doctor(home) if "replicas lack" in one.text] == ["warn"]
