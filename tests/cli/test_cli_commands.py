@@ -81,7 +81,7 @@ def test_every_example_in_the_help_can_be_typed(path: str) -> None:
     command = COMMANDS[path]
     assert isinstance(command, Command)
     for example in command.examples:
-        words = shlex.split(example.partition(" >")[0])
+        words = shlex.split(example.partition(" >")[0].partition(" < ")[0])
         name = path.split()
         assert words[: len(name)] == name
         command.make_context(name[-1], words[len(name) :])
