@@ -6,7 +6,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[3] / "examples" / "owasp"))
+sys.path.append(str(Path(__file__).parents[3] / "examples" / "owasp"))
 
 from outside import Outside, lay_out, obey
 

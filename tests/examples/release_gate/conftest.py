@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from gate_kit import EXAMPLE
 
-sys.path.insert(0, str(EXAMPLE))
+sys.path.append(str(EXAMPLE))  # Last, or its agents.py would hide the OpenAI Agents SDK from other tests.
 
 from gate.audit import Audit, audit
 

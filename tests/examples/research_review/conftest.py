@@ -9,7 +9,7 @@ from types import ModuleType
 import pytest
 from research_kit import EXAMPLE
 
-sys.path.insert(0, str(EXAMPLE))
+sys.path.append(str(EXAMPLE))  # Last, or its agents.py would hide the OpenAI Agents SDK from other tests.
 
 
 @pytest.fixture(scope="session")
