@@ -4,7 +4,8 @@ The folders are read from the text of a bundle's plans and modules, since a bund
 for a plan that has no use for them. A folder whose name is computed follows when the classes are known.
 
 Code stays readable, because processes import it: modules, plans and skills within such a folder, and a whole folder that has the
-plan or that the code names for another use. That code would not find its files.
+plan or that the code names for another use, or may find by a search.
+That code would not find its files.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ def _parts(texts: Iterable[str]) -> Iterator[str]:
 
 
 def _paths_in(module: Path) -> tuple[list[Path], list[str]]:
-    """The folders that a module assigns to `knowledge`, and its other texts. Reading that attribute counts as its name."""
+    """The folders that a module assigns to `knowledge`, and its other texts: with that word if it may find any folder."""
     try:
         with warnings.catch_warnings(action="ignore"):
             nodes = list(ast.walk(ast.parse(module.read_bytes())))
@@ -126,8 +127,20 @@ def _paths_in(module: Path) -> tuple[list[Path], list[str]]:
                 if any(parts := [str(one.value) for one in texts]):
                     folders.append(Path(*parts))  # Also for `HERE / "docs" / "staff"`.
     others = [one.value for one in nodes if isinstance(one, ast.Constant) and one not in taken]
-    attributes = [one.attr for one in nodes if isinstance(one, ast.Attribute) and one.attr == SETTING]
-    return folders, [one for one in (*others, *attributes) if isinstance(one, str)]
+    may_read = [SETTING] if any(map(_may_find_any_folder, nodes)) else []
+    return folders, [one for one in (*others, *may_read) if isinstance(one, str)]
+
+
+def _may_find_any_folder(node: ast.AST) -> bool:
+    """Whether this reads the attribute `knowledge`, or searches through folders."""
+    match node:
+        case ast.Attribute(owner, "walk"):
+            return not (isinstance(owner, ast.Name) and owner.id == "ast")
+        case ast.Attribute(_, name):
+            return name in (SETTING, "rglob")
+        case ast.Constant(str(text)):
+            return (text.startswith("*/") and text != "*/*") or "**/" in text or "/*/" in text
+    return False
 
 
 def seal_documents(bundle: Path, named: Iterable[Path] = ()) -> Split:

@@ -172,6 +172,10 @@ def test_code_that_reads_its_documents_keeps_them_and_gets_a_warning(
     ("files", "is_sealed"),
     [
         ({"a.py": CLASS.format('"./handbook/"')}, True),
+        ({"a.py": CLASS.format('"handbook"'), "b.py": "HERE.rglob('*.md')"}, False),
+        ({"a.py": CLASS.format('"handbook"'), "b.py": "glob('**/*.md')"}, False),
+        ({"a.py": CLASS.format('"handbook"'), "b.py": "os.walk(HERE)"}, False),
+        ({"a.py": CLASS.format('"handbook"'), "b.py": "ast.walk(tree); accept = '*/*'"}, True),
         ({"src/a.py": CLASS.format('Path(__file__).parents[1] / "handbook"')}, True),
         ({"a.py": "def f(:", "plan.yaml": plan(), "b.yaml": "kind: Plan\n]"}, True),
         ({"plan.yaml": plan(), "a.py": '"Search the handbook", "https://example.org/handbook/"'}, True),
