@@ -114,10 +114,10 @@ async def test_effects_of_a_site_end_when_it_is_alone_for_too_long_and_go_on_whe
         return headquarters_status(folder, time.time())
 
     belongs(switch, hq, alone="1s")
-    await until(lambda: status() and not status()["problem"])
-    assert refused() is None
+    # In one look: on a busy machine a lease of a second can end between two renewals.
+    await until(lambda: status() and not status()["problem"] and refused() is None)
     hq.close()
-    await until(refused)
+    await until(lambda: refused() and "cannot be reached" in status()["problem"])
     assert isinstance(refused(), SiteAlone)
     assert refused().retryable
     assert check.enters(MESSAGE, time.time()) is None, "messages go on"
