@@ -3,7 +3,7 @@
 A mention is that of `aip/memory/persons.py`: an address, a telephone number, a code, or an id with its kind. The record around it
 may be about further people and may be needed, so `aip erase` only reports it, unless it is given `--mentions`.
 
-Nothing is indexed: each search reads all messages, conversations, transcripts, services' logs and the audit log.
+The search has no index: it reads all messages, conversations, transcripts, services' logs and the audit log.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 NAMED_MAX = 5  # Ids in one line of a report.
 _EVENT_KEY = re.compile(r"[/:](event-[0-9a-f]{24})\Z")  # Of the agent that a trigger makes for one event.
 
-Kept = tuple[str, str]  # What stays, and the remedy.
+Kept = tuple[str, str]  # The record that stays, and the remedy.
 
 
 class Mentioned:

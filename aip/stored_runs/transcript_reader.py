@@ -266,7 +266,7 @@ class TranscriptReader:
     def stored(self) -> Iterator[Log]:
         """All transcripts on the disk with their entries, also those that are no longer shown, whoever the viewer is."""
         for id in dict.fromkeys((*self._table.logs, *self._files.index.ids(ALL))):
-            with suppress(Corrupt, FileNotFoundError):  # Nothing can read it, or it has just gone.
+            with suppress(Corrupt, FileNotFoundError):  # The file is damaged, or has just gone.
                 if (log := self._log(id)) and not log.is_erased:
                     yield self._with_parts(log)
 

@@ -11,7 +11,7 @@ ITSELF = ""  # As `Files.names`: the store's path is its one file.
 
 
 class Copy(Enum):
-    """What replicas and backups have of a file."""
+    """The copies of a file in replicas and backups."""
 
     NONE = "none"  # Neither: locks, pages of shared memory, ties to processes, and what is computed again.
     WHOLE = "whole"  # Both. The file is only ever replaced.
@@ -24,7 +24,7 @@ class Copy(Enum):
 
 
 class Encryption(Enum):
-    """What `at_rest` in aip.yaml does with a file."""
+    """The encryption of a file under `at_rest` in aip.yaml."""
 
     NONE = "none"
     FIRST = "first"  # It is sealed before a platform starts, and its old bytes are overwritten.
@@ -40,7 +40,7 @@ class Files(NamedTuple):
     encryption: Encryption
 
 
-# The steps of `aip/client/erasure.py`. `folder` needs no code: it removes the store's folder `{person}`.
+# `folder` removes the store's folder `{person}`. The others only name the step that `aip/client/erasure.py` has for it.
 Step = Literal[
     "", "messages", "runs", "conversations", "memories", "transcripts", "logins", "audit", "name", "folder"
 ]
@@ -48,7 +48,7 @@ Step = Literal[
 
 class Erasure(NamedTuple):
     step: Step
-    leaves: str  # What stays of a person, as `aip erase` reports it.
+    leaves: str  # The data that stays of a person, as `aip erase` reports it.
 
 
 class Retention(NamedTuple):
@@ -78,7 +78,7 @@ class Store(NamedTuple):
     holds: str
     version: int  # Raise it whenever an earlier AIP would misread what is written.
     files: tuple[Files, ...]  # The first match holds.
-    readable: str  # What stays readable in an encrypted home, for `aip doctor`; empty if only ids, hashes and public keys do.
+    readable: str  # Its plaintext in an encrypted home, for `aip doctor`; empty if that is only ids, hashes and public keys.
     erasure: Erasure
     retention: Retention
     quota: Quota

@@ -21,12 +21,12 @@ _COLUMNS = (
 
 
 def readable() -> list[str]:
-    """What a thief of the disk can read in spite of `at_rest`."""
+    """The data that stays plaintext in spite of `at_rest`."""
     return [*dict.fromkeys(one.readable for one in ALL if one.readable)]
 
 
 def not_reached() -> list[str]:
-    """What an erasure leaves of any person."""
+    """The data that an erasure leaves of any person."""
     return [*dict.fromkeys(one.erasure.leaves for one in ALL if one.erasure.leaves)]
 
 
