@@ -106,7 +106,12 @@ async def test_a_turn_that_is_left_stops_unless_it_has_a_reader(
 async def test_no_tool_runs_before_the_log_has_its_call(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gather, call, arrived, made = live_turns.LiveTurns.gather, Desk._call, asyncio.Event(), []
+    gather, call, arrived, results = live_turns.LiveTurns.gather, Desk._call, asyncio.Event(), []
+
+    async def called(*given: Any) -> Any:
+        """The clean-up of a stopped turn comes here too, and is cancelled before the tool."""
+        results.append(await call(*given))
+        return results[-1]
 
     async def stalled(parts: Any) -> Any:
         async for part in parts:
@@ -118,12 +123,14 @@ async def test_no_tool_runs_before_the_log_has_its_call(
     monkeypatch.setattr(
         live_turns.LiveTurns, "gather", lambda self, id, parts: gather(self, id, stalled(parts))
     )
-    monkeypatch.setattr(Desk, "_call", lambda *given: made.append(1) or call(*given))
-    Model.script += [[("order", {"id": "A17"})], ["Here."]]
+    monkeypatch.setattr(Desk, "_call", called)
+    Model.script += [[("order", {"id": "A17"})]]
     turn = await scene.send("Where?")
     await arrived.wait()
+    await scene.talk("Meanwhile", "In another conversation.")
     await scene.chat.stop(turn["conversation"])
-    assert not made
+    await scene.talk("And?", "Well.", turn)
+    assert not results
 
 
 async def test_a_new_message_lets_an_effect_end_that_has_begun(
