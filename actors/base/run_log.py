@@ -87,18 +87,23 @@ def erase_lines(runs: Path, run: str, person: str) -> int:
 def remove_lines(
     runs: Path, run: str, is_meant: Callable[[dict[str, Any]], bool], *, dry_run: bool = False
 ) -> int:
-    """Remove lines from a run's log, and return their number. Writers go on in the new file."""
+    """Remove lines from a run's log, and return their number. Writers go on in the new file.
+
+    A last line that a crash has cut off is given to `is_meant` as its `text`.
+    """
     opened, count = line_opener(log_path(runs, run)), 0
 
     def stays(line: bytes) -> bool:
+        if not line.endswith(b"\n"):
+            return not is_meant({"text": line.decode(errors="replace")})
         return not is_meant(json.loads(opened(line)))
 
     for path in (log_path(runs, run), runs / run / OLD_LOG_FILE):
         with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-            lines = [line for line in file if line.endswith(b"\n")]
+            lines = list(file)
             count += len(lines) - len(kept := [*filter(stays, lines)])
             if len(kept) < len(lines) and not dry_run:
-                write_private(path, b"".join(kept), replace=True)
+                write_private(path, b"".join(line for line in kept if line.endswith(b"\n")), replace=True)
                 with path.open("ab", buffering=0) as new:  # The lines that came meanwhile.
                     new.write(b"".join(line for line in file if line.endswith(b"\n") and stays(line)))
     return count

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import click
 
-from ..errors import Denied
 from .audit.log import vault_of
 from .audit.retention import confirm
 from .framework import text
@@ -52,6 +51,7 @@ def erase(
     not ended, or if a record of others names them, such as a webhook's event. Starts the platform if none is running.
     """
     from ..client.erasure import NOT_REACHED, Erasure
+    from ..client.namesakes import refusal
     from ..projects.project import check_member
 
     whom = check_member(f"user:{name.removeprefix('user:')}")
@@ -66,10 +66,7 @@ def erase(
             shared = f"the transcripts, memories and audit content of {', '.join(erasure.namesakes)}"
             meant += f", and {text.line(shared)}"
             if not (namesakes or dry_run):
-                raise Denied(
-                    f"nothing was erased: {shared} are stored under one name with those of {whom}, and would go too",
-                    hint="add --namesakes if that is acceptable, or if it is the same person",
-                )
+                raise refusal(shared, whom)
         if dry_run:
             erasure.look_for_mentions(vault_of(session))
         else:

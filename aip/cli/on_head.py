@@ -139,7 +139,7 @@ def submit(session: Session, submission: dict[str, Any]) -> None:
     for difference in compare_versions(submission["versions"], versions_here()):
         session.say(f"note: {difference}")
     plan = Path(FOLDER, submission["plan"]).absolute()
-    with session.started_platform(options=LaunchOptions(AUTO)) as platform:
+    with session.started_platform(options=LaunchOptions(AUTO)) as platform, session.saying_warnings():
         run_id = platform.submit(
             plan,
             submission["inputs"],

@@ -172,7 +172,8 @@ def submit(
         if rehearsal:
             gate.admit(session, platform, rehearsal, plan)
         log = LogReader.from_end(log_path(session.home.audit))
-        run_id = platform.submit(plan.absolute(), values, **options)
+        with session.saying_warnings():
+            run_id = platform.submit(plan.absolute(), values, **options)
         if detach:
             show_run_id(session, run_id)
             return

@@ -6,7 +6,6 @@ A step that fails does not stop the others. It is reported, and a repetition com
 
 from __future__ import annotations
 
-import math
 import re
 import shlex
 import time
@@ -36,8 +35,9 @@ from ..projects.names import names_file
 from ..settings import Home
 from ..stores.removal import remove_person
 from ..stores.table import not_reached
-from .conversations import erase_under, spellings_of, tenants_with_messages
+from .conversations import erase_under, spellings_of
 from .mentions import Mentioned, in_audit_log
+from .namesakes import known_people, namesakes_of
 
 if TYPE_CHECKING:
     from .local import Platform
@@ -83,17 +83,16 @@ class Erasure:
 
     def _look(self) -> None:
         platform, person, page = self._platform, self._person, self._page
-        names = {key.person for key in page.keys.values() if key.state(time.time()) == "good"}.union(
-            *(one.members for one in page.projects.values())
-        )
         for row in platform.runs():
             run, is_over = row["run"], row["state"] in ENDED
-            names.add(row["submitted_by"])
             self._submitters[run] = row["submitted_by"]
             with self._trying(f"run {run}"):
                 if is_service := bool(ownership(platform.home, run).serves):
                     self._services.append(run)
-                if is_same(row["submitted_by"], person) and is_over and not is_service:
+                if row["state"] == "unreadable":
+                    if is_same(ownership(platform.home, run).submitted_by, person):
+                        self._keep(f"their run {run}, which is unreadable", "restore it from a backup")
+                elif is_same(row["submitted_by"], person) and is_over and not is_service:
                     self.runs[run] = row["finished_at_s"] or 0.0
                 elif is_same(row["submitted_by"], person):
                     what = f"their {'service' if is_service else 'run'} {run}, which is {row['state']}"
@@ -110,12 +109,14 @@ class Erasure:
         for key in page.keys.values():
             if is_same(key.person, person) and key.state(time.time()) == "good" and not key.code:
                 self._keep(f"their key {key.id}", f"aip project key {key.project} --revoke {key.id}")
-        for tenant in tenants_with_messages(platform.home):
-            with self._trying("conversations"):
-                names.update(platform.get(platform.broker.chat_people(tenant, math.inf)))
-        alike = {name for name in names if person_name(name) == person_name(person)}
-        others = sorted(name for name in alike if not is_same(name, person))
-        self.namesakes = others if len(others) < len(alike) else []
+        names = set[str]()
+        with self._trying("the search for namesakes"):
+            names.update(known_people(platform.home, platform))
+        with self._trying("the search for namesakes in transcripts"):
+            self.namesakes = namesakes_of(platform.home, person, names)
+        others = sorted(
+            one for one in names if person_name(one) == person_name(person) and not is_same(one, person)
+        )
         for name in others:
             self._keep(
                 f"the conversations and runs of {name}",

@@ -205,6 +205,8 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     ) -> str:
         """Check a plan, ship its code and start it. Returns the run's id.
 
+        The platform's warnings, such as of a `data:` folder that replicas lack, go to the logger `aip.submit`.
+
         Args:
             inputs: Values for the plan's `inputs`, by name.
             idempotency_key: A repeated submission with this key returns the first run.
@@ -222,6 +224,12 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def _submit(
         self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool
     ) -> str: ...
+
+    def _warn(self, warnings: Iterable[str]) -> None:
+        import logging
+
+        for warning in warnings:
+            logging.getLogger("aip.submit").warning("%s", warning)
 
     def rehearse(
         self,

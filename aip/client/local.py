@@ -410,8 +410,10 @@ class Platform(PlatformAPI):
 
     def _submit(self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool) -> str:
         from ..deployment.idempotency import first_run
+        from ..deployment.unreplicated_data import data_warnings
 
         spec = self._spec_of(plan_path, inputs, by, idempotency_key=key, rank_by=rank_by)
+        self._warn(data_warnings(self.home, spec))
         if update:
             return self.submit_spec(spec, update=True)
         return first_run(self.home, spec, self.submit_spec(spec))

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from aip.actors.base.run_log import remove_lines
 from aip.actors.clients.broker import Naming, Who
 
+from .. import stores
 from ..errors import NotFound
 from ..governance.audit.content import ANYBODY, CONTENT, holder_of
 from ..governance.audit.erasure import Vault
@@ -62,9 +63,10 @@ class Mentioned:
                 if not is_same(other, person):
                     found = platform.get(broker.conversations_naming(person, tenant, other))
                     self._chats += [(tenant, one) for one in found]
+        self._damaged: list[str] = []  # Transcripts that could not be searched.
         self._transcripts = [
             Naming(log.work.id, log.work.person, log.work.agent, self._is_open(log))
-            for log in TranscriptReader(platform.home.state).stored()
+            for log in TranscriptReader(platform.home.state).stored(self._damaged.append)
             if not lifetime.is_of_person(log.work, person, None)
             and log.work.run not in runs
             and self._mentions.are_in(log.entries)
@@ -94,14 +96,18 @@ class Mentioned:
         ):
             groups.setdefault((f"{kind} of {one.sender or 'the platform'}", one.is_open), []).append(one.id)
         for (what, is_open), ids in groups.items():
-            some = ", ".join(ids[:NAMED_MAX]) + (
-                f" and {len(ids) - NAMED_MAX} more" if ids[NAMED_MAX:] else ""
-            )
+            some = _some(ids)
             if is_open:
                 remedy = f"let that work end, or stop it (aip messages cancel, aip cancel); then {erase}"
                 yield f"unfinished {what} that name them: {some}", remedy
             else:
                 yield f"{what} that name them: {some}", erase
+        if self._damaged:
+            files = f"{stores.TRANSCRIPTS.at(self._platform.home)}/*/ID*"
+            yield (
+                f"damaged transcripts, which were not searched and may name them: {_some(self._damaged)}",
+                f"restore the files {files} from a backup, or delete them; then repeat this command",
+            )
         for run in self._services:
             if count := self._lines(run, dry_run=True):
                 yield f"lines of others in the log of {run} that name them ({count})", erase
@@ -137,6 +143,10 @@ class Mentioned:
         transcripts = get(shard.erase_transcripts(who.person, who.tenant, by, turns))
         get(broker.chat_delete(who, chat.id))
         return Counter(conversations=1, agents=agents, transcripts=transcripts)
+
+
+def _some(ids: list[str]) -> str:
+    return ", ".join(ids[:NAMED_MAX]) + (f" and {len(ids) - NAMED_MAX} more" if ids[NAMED_MAX:] else "")
 
 
 def _is_event(message: Naming) -> bool:

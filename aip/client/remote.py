@@ -386,7 +386,9 @@ class RemotePlatform(PlatformAPI):
         body = {**_with_folder(plan_path, inputs), "rank_by": rank_by, **({"update": True} if update else {})}
         key = key or ("" if update else secrets.token_hex(16))  # An update is safe to repeat.
         headers = {"Idempotency-Key": key} if key else {}
-        return str(self._post("/runs", body, again=True, timeout=SUBMIT, headers=headers)["run"])
+        answer = self._post("/runs", body, again=True, timeout=SUBMIT, headers=headers)
+        self._warn(answer.get("warnings", ()))
+        return str(answer["run"])
 
     def _rehearse(self, plan_path: Path, inputs: Json | None, options: Json) -> str:
         return str(

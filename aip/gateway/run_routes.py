@@ -14,6 +14,7 @@ from starlette.responses import Response
 from ..client import Platform
 from ..client.stored_task import stored_drawing, stored_values
 from ..client.view_patches import Patch, ViewPatches
+from ..deployment.unreplicated_data import data_warnings
 from ..errors import AIPError
 from ..projects import Role
 from ..projects.quota import USD
@@ -136,7 +137,9 @@ async def submit(request: Request) -> Response:
     spec = await service.prepared(
         caller, body.plan.encode(), body.file, body.inputs, body.bundle, key, body.rank_by
     )
-    return json_response({"run": await service.submit(caller, spec, update=body.update)}, 201)
+    run = await service.submit(caller, spec, update=body.update)
+    warnings = data_warnings(service.home, spec)
+    return json_response({"run": run, **({"warnings": warnings} if warnings else {})}, 201)
 
 
 async def runs(request: Request) -> Response:

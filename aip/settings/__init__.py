@@ -123,6 +123,15 @@ class Home:
     def data(self, project: str, name: str) -> Path:
         """Create and return the folder of the agents with `data: NAME`."""
         folder = stores.DATA.at(self, project, name)
+        if not folder.exists() and self.is_replicated:
+            import logging
+
+            logging.getLogger("aip.data").warning(
+                "the folder of `data: %s` begins empty on this head; if an earlier head had files in it, "
+                "copy them to %s from that node or from a backup",
+                name,
+                folder,
+            )
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         return folder
 

@@ -26,7 +26,7 @@ from ..runtime.journal.log import open_copy
 from ..runtime.journal.state_journal import replay
 from ..runtime.transcripts import lifetime
 from ..runtime.transcripts.files import WORK, TranscriptFiles
-from ..runtime.transcripts.index import ALL, Key, Row, agent_name, person_key, row_of, tag
+from ..runtime.transcripts.index import Key, Row, agent_name, person_key, row_of, tag
 from ..runtime.transcripts.step_log import FORM, Log, StepTable
 from ..runtime.transcripts.transcript import REHEARSAL, State, Transcript, Work, decode_entry, encode_entry
 from .transcript_search import has_words, preview, words_of
@@ -263,12 +263,26 @@ class TranscriptReader:
             return None
         return log if lifetime.is_shown(log, self._now) else None
 
-    def stored(self) -> Iterator[Log]:
-        """All transcripts on the disk with their entries, also those that are no longer shown, whoever the viewer is."""
-        for id in dict.fromkeys((*self._table.logs, *self._files.index.ids(ALL))):
-            with suppress(Corrupt, FileNotFoundError):  # The file is damaged, or has just gone.
+    def stored(self, on_damage: Callable[[str], object]) -> Iterator[Log]:
+        """All transcripts on the disk with their entries, also those that are no longer shown, whoever the viewer is.
+
+        `on_damage` gets the id of each one that cannot be read. The folders are listed, since the index may be damaged too.
+        """
+        for id in dict.fromkeys((*self._table.logs, *self._files.ids_on_disk())):
+            try:
                 if (log := self._log(id)) and not log.is_erased:
                     yield self._with_parts(log)
+            except Corrupt:
+                on_damage(id)
+
+    def people_like(self, person: str) -> set[str]:
+        """The ids of the people whose transcripts an erasure of this name in all projects would remove."""
+        works = [log.work for log in self._table.logs.values()]
+        for id in self._files.index.ids(person_key(person)):
+            with suppress(Corrupt):  # A damaged file names no person.
+                if log := self._files.read(id):
+                    works.append(log.work)
+        return {work.person for work in works if lifetime.is_of_person(work, person, None)}
 
     def knows(self, person: str) -> bool:
         """Whether the sums of spending have this person, or the index, as after an erasure that was cut off."""

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from aip.actors.audit.sealing import Sealer
-from aip.actors.base.run_log import RunLogs, erase_lines
+from aip.actors.base.run_log import RunLogs, erase_lines, remove_lines
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.governance.audit import AuditChain, Batch, Note, log_path
 from aip.governance.audit.content import ANYBODY, has_plain_content
@@ -112,3 +112,10 @@ def test_a_persons_lines_leave_a_log_whose_writer_goes_on(home):
     assert erase_lines(home.runs, "r-3", "user:ada") == 2
     logs.append("r-3", "till/any", "", "INFO", "later", [])
     assert [line["text"] for line in stored_logs(home, "r-3")] == ["user:bob", "later"]
+
+
+def test_a_log_line_that_was_cut_off_is_searched_too(tmp_path):
+    (tmp_path / "r-1").mkdir()
+    (path := tmp_path / "r-1" / "log.jsonl").write_text('{"text": "stays"}\n{"text": "ada@example.org lives')
+    assert remove_lines(tmp_path, "r-1", lambda line: "ada@" in line["text"]) == 1
+    assert path.read_text() == '{"text": "stays"}\n'

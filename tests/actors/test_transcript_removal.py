@@ -191,9 +191,15 @@ async def test_audit_erase_removes_transcripts_without_a_platform_and_a_dry_run_
     made = CliRunner().invoke(aip, ["project", "create", "acme"], obj=Session(shard.home))
     assert made.exit_code == 0, made.output
     before = {path: path.read_bytes() for path in shard.home.state.rglob("*") if path.is_file()}
-    assert typed("Ada", "--dry-run") == {"key": None, "transcripts": 6, "entries": 0, "erased": False}
+    assert typed("Ada", "--dry-run") == {
+        "key": None,
+        "transcripts": 6,
+        "entries": 0,
+        "erased": False,
+        "namesakes": ["user:ada"],
+    }
     assert {path: path.read_bytes() for path in shard.home.state.rglob("*") if path.is_file()} == before
-    assert (await asyncio.to_thread(typed, "Ada", "--yes"))["transcripts"] == 6
+    assert (await asyncio.to_thread(typed, "Ada", "--namesakes", "--yes"))["transcripts"] == 6
     assert [shard.on_disk(text) for text in ("Elm", "Ash", "Oak")] == [False, False, True]
     (noted,) = (one for one in read(log_path(shard.home.audit)) if one["kind"] == "transcripts.erased")
     assert noted["detail"].keys() == {"transcripts", "by"}

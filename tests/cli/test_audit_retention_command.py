@@ -143,6 +143,33 @@ def test_a_person_is_erased_under_every_spelling_and_nobody_else(
 
 
 @pytest.mark.usefixtures("down")
+def test_two_people_under_one_name_are_erased_only_with_namesakes(
+    home: Home, log: Path, vault: Vault, typed: Type
+) -> None:
+    writer = writer_of(home)
+    writer.append(
+        Batch("cell-2#1", [vault.sealed(Note(0, T0, "effect.done", "mail/1", personal("user:ab", {})))])
+    )
+    writer.sync()
+    writer.close()
+    told(typed("project", "key", "default", "--role", "viewer", "--for", "user:ab", "-o", "json"))
+    assert "namesakes" not in told(typed("audit", "erase", "AB", "--dry-run", "-o", "json"))
+    told(typed("project", "key", "default", "--role", "viewer", "--for", "user:aB", "-o", "json"))
+
+    refused = typed("audit", "erase", "user:aB", "--yes")
+    assert (refused.exit_code, "user:ab" in refused.stderr, "--namesakes" in refused.stderr) == (
+        4,
+        True,
+        True,
+    )
+    assert vault.key_id("user:ab")
+    assert told(typed("audit", "erase", "user:aB", "--namesakes", "--yes", "-o", "json"))["namesakes"] == [
+        "user:ab"
+    ]
+    assert vault.key_id("user:ab") is None
+
+
+@pytest.mark.usefixtures("down")
 def test_a_dry_run_of_erase_changes_nothing(log: Path, vault: Vault, typed: Type) -> None:
     answer = told(typed("audit", "erase", ADA, "--dry-run", "-o", "json"))
     assert answer == {"key": vault.key_id(ADA), "entries": 6, "erased": False}

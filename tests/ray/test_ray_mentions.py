@@ -8,7 +8,9 @@ import pytest
 from ray_kit import CommandLine, contents, until
 from test_ray_teams import Say, scripted
 
+from aip.client.namesakes import known_people
 from aip.client.remote import Place, RemotePlatform
+from aip.runtime.transcripts.files import TranscriptFiles
 
 pytestmark = pytest.mark.ray
 
@@ -184,8 +186,37 @@ def test_an_id_with_other_capitals_loses_nothing_unasked(desk):
     until(lambda: "mentioned-ab-said" in desk.audit())
 
     assert desk.aip("erase", "user:mentioned-aB", "--yes", code=4) == ""
+    for name in ("user:mentioned-aB", "MENTIONED-AB"):
+        assert desk.aip("audit", "erase", name, "--yes", code=4) == ""
+    assert desk.aip.json("audit", "erase", "mentioned-aB", "--dry-run")["namesakes"] == ["user:mentioned-ab"]
+    assert {"user:mentioned-aB", "user:mentioned-ab"} <= set(known_people(desk.platform.home, None))
     assert all(one in desk.audit() for one in ("mentioned-aB-said", "mentioned-ab-said"))
     (kept,) = desk.erase("user:mentioned-aB", "--namesakes", code=4)["kept"]
     assert kept["what"] == "the conversations and runs of user:mentioned-ab"
     assert desk.files_with("mentioned-aB-said") == []
     assert desk.erase("user:mentioned-ab")["erased"]["messages"]
+
+
+def test_conversations_are_erased_by_the_exact_id(desk):
+    people = "user:mentioned-xY", "user:mentioned-xy", "user:mentioned-Xy"
+    *_, turn = (desk.say(person, f"{person}-said") for person in people)
+
+    erased = desk.aip.json("agents", "erase", people[0])
+    assert (erased["messages"], erased["transcripts"]) == (1, 1)
+    with desk.of(people[1]) as own:
+        assert own._request("DELETE", f"/conversations/{people[1]}")["transcripts"] == 1
+    assert [bool(desk.files_with(f"{person}-said")) for person in people] == [False, False, True]
+    assert desk.platform.message(turn)["state"] == "done"
+    assert len(desk.platform.transcripts(message=turn)["transcripts"]) == 1
+
+
+def test_a_damaged_transcript_is_listed_as_not_searched(desk):
+    path = TranscriptFiles(desk.platform.home.state).path("w-" + "d" * 32)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(b"\xc1 una@mentioned.example")
+    try:
+        (kept,) = desk.erase("una@mentioned.example", "--mentions", code=4)["kept"]
+    finally:
+        path.unlink()
+    assert kept["what"] == f"damaged transcripts, which were not searched and may name them: {path.name}"
+    assert str(path.parent.parent) in kept["remedy"]

@@ -98,3 +98,15 @@ def test_the_doctor_warns_of_files_that_the_replicas_lack(tmp_path: Path) -> Non
     home.state.mkdir()
     stores.GROUP.at(home).write_text("{}")
     assert [one.status for one in doctor(home) if "replicas lack" in one.text] == ["warn"]
+
+
+def test_a_replicated_head_says_once_that_it_lacks_a_data_folder(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    home = Home(tmp_path)
+    home.data("", "before")
+    home.state.mkdir()
+    stores.GROUP.at(home).write_text("{}")
+    for name in ("before", "books", "books"):
+        home.data("", name)
+    assert ["`data: books` begins empty" in one for one in caplog.messages] == [True]

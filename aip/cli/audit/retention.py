@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...errors import NotFound, UsageError
+from ...errors import Corrupt, NotFound, UsageError
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value
@@ -36,9 +36,14 @@ if TYPE_CHECKING:
     metavar="TEXT",
     help="The reason, which stays in the log: do not name the person.",
 )
+@click.option(
+    "--namesakes",
+    is_flag=True,
+    help="Go on although people whose ids differ only in capitals lose their transcripts and audit content too.",
+)
 @click.option("--dry-run", is_flag=True, help="Only print what would be erased.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) -> None:
+def erase(session: Session, name: str, reason: str, namesakes: bool, dry_run: bool, yes: bool) -> None:
     """Erase a person's values in the log by destroying their key, and remove their transcripts.
 
     PERSON is the name that agents gave with the values, or that the person has at the gateway, in any case and with or without
@@ -47,6 +52,7 @@ def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) ->
     """
     from aip.actors.records.stored_ledger import erase_spender, stored_ledger
 
+    from ...client.namesakes import known_people, namesakes_of, refusal
     from ...governance.audit.log_writer import count_sealed_with
     from ...governance.audit.segments import lines
     from ...stored_runs.transcript_reader import TranscriptReader
@@ -64,8 +70,22 @@ def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) ->
             hint="use the name that agents gave with the values",
         )
     entries = sum(count_sealed_with(lines(log), key) for key in keys.values())
+    with session.platform_if_any() as platform:
+        try:
+            alike = namesakes_of(session.home, name, known_people(session.home, platform))
+        except Corrupt as error:
+            if not namesakes:
+                raise Corrupt(
+                    f"nothing was erased, since the search for namesakes failed: {error.message}",
+                    hint="see `aip doctor`, or add --namesakes to erase the name in all capitals",
+                ) from error
+            alike = []
+    shared = text.line(f"the transcripts and audit content of {', '.join(alike)}")
+    if alike and not (namesakes or dry_run):
+        raise refusal(shared, name)
     if not dry_run:
         also = f", and {text.count(transcripts, 'transcript')}" if has_transcripts else ""
+        also += f", with {shared}" if alike else ""
         confirm(session, yes, f"Erase one person's values in {text.count(entries, 'record')}{also}?")
         with session.platform_if_any() as platform:
             if platform is not None:
@@ -88,11 +108,15 @@ def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) ->
             session.write(f"{text.count(entries, 'record')} {done} erased: key {', '.join(keys.values())}")
         if has_transcripts:
             session.write(f"{text.count(transcripts, 'transcript')} {done} erased")
+        if alike:
+            session.write(f"this includes {shared}" + ", and so needs --namesakes" * (not namesakes))
 
     first, *others = keys.values() or [None]
     more: dict[str, Any] = {"other_keys": others} if others else {}
     if has_transcripts:
         more["transcripts"] = transcripts
+    if alike:
+        more["namesakes"] = alike
     show_value(session, {"key": first, **more, "entries": entries, "erased": not dry_run}, render)
 
 

@@ -129,6 +129,24 @@ class Session:
         """Print a line of data on stdout, unchanged."""
         click.echo(line)
 
+    @contextmanager
+    def saying_warnings(self) -> Iterator[None]:
+        """Print the warnings that `PlatformAPI.submit` logs as messages."""
+        import logging
+
+        say = self.say
+
+        class Handler(logging.Handler):
+            def emit(self, record: logging.LogRecord) -> None:
+                say(f"warning: {record.getMessage()}")
+
+        logger, handler = logging.getLogger("aip.submit"), Handler()
+        logger.addHandler(handler)
+        try:
+            yield
+        finally:
+            logger.removeHandler(handler)
+
     # Platforms ------------------------------------------------------------------------------------------------------
 
     @cached_property

@@ -105,6 +105,10 @@ class TranscriptFiles:
         """The digests of the parts of a work whose log cannot be read. This lists a whole folder."""
         return [path.name.split(".")[1] for path in self.path(id).parent.glob(f"{id}.{'?' * 32}*")]
 
+    def ids_on_disk(self) -> list[str]:
+        """The ids of all logs. This lists every folder."""
+        return sorted(path.name for path in self.folder.glob("??/w-*") if WORK.match(path.name))
+
     def remove(self, ids: Sequence[str]) -> None:
         """Remove logs durably, after their parts: a repeat finds what is left."""
         for id in ids:

@@ -1,0 +1,61 @@
+"""Finds people whose ids differ only in capitals, such as `user:app/shop/aB` and `user:app/shop/ab`.
+
+An erasure in all projects does not tell their transcripts, memories and audit keys apart, so it asks first. An erasure in one
+project (`conversations.py`) matches the exact id, and needs no such check.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from ..errors import Denied
+from ..ids import name_of_key, person_name
+from ..messaging import messages
+from ..principals import folded
+from ..projects import ProjectStore
+from ..runtime.journal.log import open_copy
+from ..runtime.journal.state_journal import replay
+from ..settings import Home
+from ..stored_runs.index import RunIndex
+from ..stored_runs.transcript_reader import TranscriptReader
+from .conversations import tenants_with_messages
+
+if TYPE_CHECKING:
+    from .local import Platform
+
+
+def known_people(home: Home, platform: Platform | None) -> Iterator[str]:
+    """The people with a valid key, a role, a run or a conversation. Without a platform, the broker's journals are read."""
+    page = ProjectStore(home).page()
+    yield from (key.person for key in page.keys.values() if key.state(time.time()) == "good")
+    for project in page.projects.values():
+        yield from project.members
+    yield from (row["submitted_by"] for row in RunIndex(home).rows())
+    for tenant in tenants_with_messages(home):
+        if platform is not None:
+            yield from platform.get(platform.broker.chat_people(tenant, math.inf))
+        else:
+            replay(open_copy(messages.folder(home, tenant), messages.FORM), stored := messages.Messages())
+            yield from (name_of_key(one.removeprefix("client/")) for one in stored.chats.senders(math.inf))
+
+
+def namesakes_of(home: Home, person: str, known: Iterable[str]) -> list[str]:
+    """The other people that an erasure of `person` would reach. Empty if the name fits one person only, in whatever capitals."""
+    names = {*known, *TranscriptReader(home.state).people_like(person)}
+    alike = {_id(name) for name in names if person_name(name) == person_name(person)}
+    return sorted(alike - {_id(person)}) if len(alike) > 1 else []
+
+
+def refusal(shared: str, person: str) -> Denied:
+    """The error for an erasure that would also take `shared`, the data of namesakes."""
+    return Denied(
+        f"nothing was erased: {shared} are stored under one name with those of {person}, and would go too",
+        hint="add --namesakes if that is acceptable, or if it is the same person",
+    )
+
+
+def _id(name: str) -> str:
+    return folded(f"user:{name.removeprefix('user:')}")
