@@ -46,6 +46,7 @@ from aip.compute.sandbox import (
     probe,
     remove_leftovers,
 )
+from aip.compute.working_copy import working_copy
 from aip.errors import DeadlineExceeded, Unavailable, UnknownCapability
 from aip.runtime.terms import PLAIN, Approval, Terms
 
@@ -117,7 +118,8 @@ def host_features() -> HostFeatures:
 
 def inspect_confined(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]]:
     """The manifests of trusted code for a rehearsal."""
-    return inspect_for_playback(folder, entries, host_features(), random.Random(os.urandom(16)))
+    with working_copy(folder) as whole:
+        return inspect_for_playback(whole, entries, host_features(), random.Random(os.urandom(16)))
 
 
 @cache

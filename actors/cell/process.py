@@ -17,6 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from aip.compute.working_copy import kept_copy
 from aip.errors import AIPError
 from aip.ids import is_well_known, project_of_pool
 from aip.model_routing.model_calls import ModelCalls
@@ -44,7 +45,7 @@ from ..clients.cell import CellClient, PeerTransport
 from ..clients.checkpoints import NodeCellCheckpoints, ShardCheckpoints
 from ..clients.effects import StampedEffects
 from ..clients.ledger import LedgerClient
-from ..clients.node import NodeClient
+from ..clients.node import ControlClient, NodeClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.quota import AgentQuota
 from ..clients.registry import RegistryClient
@@ -100,6 +101,7 @@ class CellProcess(Process):
         super().__init__(site, name, generation)
         self.pool = pool
         self._joined = asyncio.Event()
+        self._folders: dict[str, str] = {}  # Of code, by its digest.
 
     async def opened(self) -> None:
         # For `Home.find` in agents. Neither an external Ray nor another node has it, and ~/.aip may be another platform's.
@@ -296,14 +298,19 @@ class CellProcess(Process):
         return self._confinement.copy_of(folder) if self.pool.rehearses else folder
 
     async def _here(self, code_root: str) -> str:
-        """The folder on this node of code that is stored on the control node."""
+        """The folder on this node of code that is stored on the control node, with its documents."""
         if not code_root:
             return ""
-        if self.site.is_control:
-            # The home may lie elsewhere since the pool was stored.
-            copied = self.site.home.code / Path(code_root).name
-            return str(copied) if copied.is_dir() else code_root
-        return await NodeClient(self.peers, self.site.node).code(Path(code_root).name)
+        if (digest := Path(code_root).name) not in self._folders:
+            if self.site.is_control:
+                # The home may lie elsewhere since the pool was stored.
+                copied, documents = self.site.home.code / digest, None
+                bundle = copied if copied.is_dir() else Path(code_root)
+            else:
+                bundle = Path(await NodeClient(self.peers, self.site.node).code(digest))
+                documents = await ControlClient(self.peers).documents(digest)
+            self._folders[digest] = str(await asyncio.to_thread(kept_copy, bundle, documents))
+        return self._folders[digest]
 
     @handles(CellClient.release_run)
     async def _release_run(self, run: str) -> None:

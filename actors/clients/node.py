@@ -87,5 +87,9 @@ class ControlClient(Client):
         """A code bundle as a tar file. Raises `NotFound`."""
 
     @idempotent
+    async def documents(self, digest: str) -> dict[str, bytes]:
+        """The sealed documents of a bundle, which a node keeps only in memory. Raises `NotFound`."""
+
+    @idempotent
     async def secret(self, name: str, public: bytes) -> Encoded:
         """A secret, encrypted for this key of a cell. Raises `Denied` for other processes, and `NotFound`."""

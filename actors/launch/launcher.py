@@ -230,10 +230,12 @@ def _sign_audit_log(home: Home) -> str:
 
 
 def _forget_key(home: Home) -> None:
-    """Remove the key that the nodes gave from memory."""
+    """Remove the key that the nodes gave from memory, and the documents that were opened for code."""
     from aip.at_rest import memory  # Imported late: every command imports this module.
+    from aip.compute.working_copy import remove_unused_copies
 
     memory.forget(home)
+    remove_unused_copies()
 
 
 def _forget_processes(home: Home) -> None:

@@ -33,6 +33,7 @@ import msgspec
 from aip import stores
 from aip.at_rest.lines import LineWriter
 from aip.compute.bundle import make_readable
+from aip.compute.working_copy import documents_of
 from aip.errors import AIPError, NotFound, UsageError
 from aip.governance.policy import rollout
 from aip.governance.policy.rollout import VERSIONS
@@ -64,6 +65,10 @@ class NodeSyncServer:
     async def _code(self, digest: str) -> bytes:
         return await asyncio.to_thread(self.code, digest)
 
+    @handles(ControlClient.documents)
+    async def _documents(self, digest: str) -> dict[str, bytes]:
+        return await asyncio.to_thread(documents_of, self._bundle(digest))
+
     def answer(self, request: SyncRequest) -> SyncResponse:
         for piece in request.spawns:
             put(lineage_of(self._home) / _name(f"{request.node}.{piece.name}"), piece)
@@ -76,11 +81,14 @@ class NodeSyncServer:
             tuple(self._new_spawns(request.node, request.known)),
         )
 
-    def code(self, digest: str) -> bytes:
+    def _bundle(self, digest: str) -> Path:
         place = self._home.code / digest
         if not digest.isalnum() or not place.is_dir():
             raise NotFound(f"there is no code {digest[:80]!r} on the control node")
-        packed = io.BytesIO()
+        return place
+
+    def code(self, digest: str) -> bytes:
+        place, packed = self._bundle(digest), io.BytesIO()
         with tarfile.open(fileobj=packed, mode="w") as archive:
             archive.add(place, arcname=".")
         return packed.getvalue()

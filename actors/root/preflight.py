@@ -16,6 +16,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from aip.agent import Context, Turn
+from aip.compute.working_copy import kept_copy
 from aip.errors import AIPError, ErrorRecord, PlanInvalid, from_record, to_record
 from aip.ids import project_of_pool
 from aip.runtime.agent_error import agent_error, own_line
@@ -89,13 +90,14 @@ def try_agents(pool: PoolSpec, timeout_s: float) -> None:
         except* _NeedsPlatform:
             pass
 
-    sys.path.insert(0, pool.code_root)
+    root = str(kept_copy(Path(pool.code_root)))
+    sys.path.insert(0, root)
     for name, entry in pool.types.items():
-        kind = AgentType(name, entry, pool.code_root, config=pool.configs.get(name, {}))
+        kind = AgentType(name, entry, root, config=pool.configs.get(name, {}))
         try:
             kind.load()
             asyncio.run(start(kind))
         except (Exception, SystemExit) as error:  # noqa: BLE001 - any exception of the user's code is the result
-            where, cause = own_line(error, pool.code_root) or entry, agent_error(error, pool.code_root)
+            where, cause = own_line(error, root) or entry, agent_error(error, root)
             message = f"the new version does not start, so nothing was changed: {where}: {cause.message}"
             raise PlanInvalid(message, hint=cause.hint or "correct it, and submit again") from None

@@ -10,7 +10,7 @@ from pathlib import Path
 from ..errors import Unavailable
 from ..settings import Home
 from ..system import SHARED_MEMORY
-from ..system.private_file import write_private
+from ..system.private_file import is_own, write_private
 
 
 def keep(home: Home, key: str) -> None:
@@ -18,7 +18,7 @@ def keep(home: Home, key: str) -> None:
     folder = _folder(home)
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
-        if not _is_own(folder):
+        if not is_own(folder):
             raise Unavailable(f"{folder} is not this user's alone", hint="remove it")
         write_private(folder / "key", key, replace=True, sync=False)
     except OSError as error:
@@ -32,22 +32,16 @@ def read(home: Home) -> str:
     """Empty without a key."""
     folder = _folder(home)
     try:
-        return (folder / "key").read_text() if _is_own(folder) else ""
+        return (folder / "key").read_text() if is_own(folder) else ""
     except FileNotFoundError:
         return ""
 
 
 def forget(home: Home) -> None:
-    if (folder := _folder(home)).exists() and _is_own(folder):
+    if (folder := _folder(home)).exists() and is_own(folder):
         shutil.rmtree(folder)
 
 
 def _folder(home: Home) -> Path:
     path = os.fsencode(os.path.realpath(home.root))
     return SHARED_MEMORY / f"aip-{os.geteuid()}-{hashlib.sha256(path).hexdigest()[:32]}"
-
-
-def _is_own(folder: Path) -> bool:
-    """Any account can create names in shared memory. A symbolic link has all permissions."""
-    found = folder.lstat()
-    return found.st_uid == os.geteuid() and not found.st_mode & 0o077

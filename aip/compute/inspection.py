@@ -25,6 +25,7 @@ from ..system.private_file import write_private
 FILES_MAX = 1_000  # Files in which `find_entries` looks for agents.
 # Of manifests. The same code has other ones after a change of `aip.agent.manifest`, so caches of earlier versions are not used.
 VERSION = 2
+_DIGEST_CHARS = 64
 TIMEOUT_S = 60.0  # Importing a large framework takes ten seconds on a slow disk; this is a hang.
 # Runs `main` with these arguments in a child of `inspection_server.py`, which starts sooner than an interpreter.
 SERVER: ContextVar[Callable[[Sequence[str]], None] | None] = ContextVar("aip_inspection_server", default=None)
@@ -77,7 +78,13 @@ def _is_capability(member: ast.stmt) -> bool:
 
 
 def _inspected(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]]:
-    found = _run(folder, entries)
+    if len(folder.name) == _DIGEST_CHARS:
+        from .working_copy import working_copy  # Only for a bundle: `aip plan check` stays quick.
+
+        with working_copy(folder) as whole:
+            found = _run(whole, entries)
+    else:
+        found = _run(folder, entries)
     broken = {entry: answer["error"] for entry, answer in found.items() if "error" in answer}
     if broken:
         said = {entry: error["message"] for entry, error in sorted(broken.items())}

@@ -3,9 +3,8 @@
 The folders are read from the text of a bundle's plans and modules, since a bundle is stored before its code is imported, and also
 for a plan that has no use for them. A folder whose name is computed follows when the classes are known.
 
-Code stays readable, because processes import it: modules, plans and skills within such a folder, and a whole folder that has the
-plan or that the code names for another use, or may find by a search.
-That code would not find its files.
+Code stays readable: modules, plans and skills within such a folder, and a whole folder that has a plan. Running code finds the
+documents in its working copy (`working_copy.py`).
 """
 
 from __future__ import annotations
@@ -43,19 +42,15 @@ def split(root: Path, files: list[Path], named: Iterable[Path] = ()) -> Split:
     """The documents among the files of a bundle. `named` are further folders, relative as the files are."""
     plans = {one: plan for one in files if one.suffix in (".yaml", ".yml") and (plan := _plan(root / one))}
     modules = [one for one in files if one.suffix == ".py"]
-    folders, used = set(named), dict[str, Path]()  # The parts of all other paths, and a file that has each.
+    folders = set(named)
     places = {Path(), *(one.parent for one in plans)}
     for file, plan in plans.items():
         configs = [one.get("config") for one in _values(plan.get("agents")) if isinstance(one, dict)]
         for config in (one for one in configs if isinstance(one, dict)):
-            if isinstance(folder := config.pop(SETTING, None), str) and folder:
+            if isinstance(folder := config.get(SETTING), str) and folder:
                 folders.add(file.parent / folder)
-        used |= dict.fromkeys(_parts(_texts([configs, plan.get("tools")])), file)
     for file in modules:
-        own, others = _paths_in(root / file)
-        folders.update(place / one for one in own for place in (*places, file.parent))
-        if not (file.name.startswith(("test_", "conftest")) or "tests" in file.parts):
-            used |= dict.fromkeys(_parts(others), file)
+        folders.update(place / one for one in _folders_in(root / file) for place in (*places, file.parent))
     skills = {one.parent for one in files if one.name.lower() == "skill.md"}
     code, documents, plain = {*plans, *modules}, set[Path](), []
     for folder in sorted({Path(os.path.normpath(one)) for one in folders}):
@@ -67,13 +62,12 @@ def split(root: Path, files: list[Path], named: Iterable[Path] = ()) -> Split:
         if not below:
             continue
         if any(place.is_relative_to(folder) for place in places):
-            why = "it has a plan\n  move the documents into a folder of their own"
-        elif reader := used.get(folder.name) or used.get(SETTING):
-            why = f"{reader} seems to read it\n  name the folder only as `{SETTING}`, and search it with `search_knowledge`"
+            plain.append(
+                f"warning: the knowledge folder {str(folder)!r} is stored unencrypted, as code: it has a plan\n"
+                "  move the documents into a folder of their own"
+            )
         else:
             documents.update(below)
-            continue
-        plain.append(f"warning: the knowledge folder {str(folder)!r} is stored unencrypted, as code: {why}")
     return Split(sorted(documents), plain)
 
 
@@ -89,31 +83,16 @@ def _values(value: object) -> list[Any]:
     return [*value.values()] if isinstance(value, dict) else value if isinstance(value, list) else []
 
 
-def _texts(value: object) -> Iterator[str]:
-    left, seen = [value], set[int]()
-    while left:
-        if isinstance(one := left.pop(), str):
-            yield one
-        elif id(one) not in seen:  # An alias of YAML.
-            seen.add(id(one))
-            left += _values(one)
-
-
-def _parts(texts: Iterable[str]) -> Iterator[str]:
-    """The parts of the texts that may be paths: neither URLs nor sentences."""
-    for text in texts:
-        if "://" not in text and "\n" not in text:
-            yield from text.rpartition("=")[2].split("/")  # As in `--root=./handbook`.
-
-
-def _paths_in(module: Path) -> tuple[list[Path], list[str]]:
-    """The folders that a module assigns to `knowledge`, and its other texts: with that word if it may find any folder."""
+def _folders_in(module: Path) -> list[Path]:
+    """The folders that a module assigns to `knowledge`."""
+    if SETTING.encode() not in (source := module.read_bytes()):
+        return []
     try:
         with warnings.catch_warnings(action="ignore"):
-            nodes = list(ast.walk(ast.parse(module.read_bytes())))
+            nodes = list(ast.walk(ast.parse(source)))
     except (SyntaxError, ValueError, RecursionError, MemoryError):
-        return [], []
-    folders, taken = [], set[ast.AST]()
+        return []
+    folders = []
     for node in nodes:
         match node:
             case (
@@ -121,26 +100,12 @@ def _paths_in(module: Path) -> tuple[list[Path], list[str]]:
                 | ast.AnnAssign(ast.Name(name), _, ast.expr() as value)
                 | ast.keyword(str(name), ast.expr() as value)
             ) if name == SETTING:
-                taken.update(inner := list(ast.walk(value)))
+                inner = ast.walk(value)
                 texts = [one for one in inner if isinstance(one, ast.Constant) and isinstance(one.value, str)]
                 texts.sort(key=lambda one: (one.lineno, one.col_offset))
                 if any(parts := [str(one.value) for one in texts]):
                     folders.append(Path(*parts))  # Also for `HERE / "docs" / "staff"`.
-    others = [one.value for one in nodes if isinstance(one, ast.Constant) and one not in taken]
-    may_read = [SETTING] if any(map(_may_find_any_folder, nodes)) else []
-    return folders, [one for one in (*others, *may_read) if isinstance(one, str)]
-
-
-def _may_find_any_folder(node: ast.AST) -> bool:
-    """Whether this reads the attribute `knowledge`, or searches through folders."""
-    match node:
-        case ast.Attribute(owner, "walk"):
-            return not (isinstance(owner, ast.Name) and owner.id == "ast")
-        case ast.Attribute(_, name):
-            return name in (SETTING, "rglob")
-        case ast.Constant(str(text)):
-            return (text.startswith("*/") and text != "*/*") or "**/" in text or "/*/" in text
-    return False
+    return folders
 
 
 def seal_documents(bundle: Path, named: Iterable[Path] = ()) -> Split:
@@ -176,11 +141,16 @@ def _keeping_age(bundle: Path) -> Iterator[None]:
 def seal_all_documents(home: Home) -> Split:
     """Seal those of the bundles from before a home was encrypted, and of earlier versions."""
     bundles = (one for one in sorted(home.code.glob("*")) if BUNDLE.match(one.name))
-    done = [seal_documents(one, _of_classes(one)) for one in bundles]
+    done = [seal_known_documents(one) for one in bundles]
     return Split(
         [file for one in done for file in one.documents],
         sorted({text for one in done for text in one.warnings}),
     )
+
+
+def seal_known_documents(bundle: Path) -> Split:
+    """`seal_documents`, also for the folders of the classes that were inspected."""
+    return seal_documents(bundle, _of_classes(bundle))
 
 
 def _of_classes(bundle: Path) -> Iterator[Path]:

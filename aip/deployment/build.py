@@ -157,9 +157,11 @@ def _in_sandboxes(folder: Path, entries: Sequence[str], image: str) -> dict[str,
     from aip.actors.sandboxed import host_features
 
     from ..compute.sandbox import Demand, inspect_sandboxed
+    from ..compute.working_copy import working_copy
 
     rng = random.Random(os.urandom(16))
-    return inspect_sandboxed(folder, entries, host_features(), Demand(), rng, image)
+    with working_copy(folder) as whole:
+        return inspect_sandboxed(whole, entries, host_features(), Demand(), rng, image)
 
 
 @contextmanager

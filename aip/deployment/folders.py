@@ -60,7 +60,8 @@ def _named(plan: Plan, manifests: Mapping[str, Mapping[str, Any]]) -> Iterator[t
 def _config(setting: str, path: Path, bundle: Path, source: Path | None) -> dict[str, Any]:
     try:
         bundle = bundle.resolve()
-        packed = Path(os.path.normpath(bundle / path))
+        # An attribute such as `HERE / "handbook"` names the place from which its class was imported.
+        packed = Path(os.path.normpath(bundle / str(path).rpartition(f"/{bundle.name}/")[2]))
         if packed.is_relative_to(bundle) and (packed.is_dir() or documents_below(packed)):
             if (
                 setting == SETTING and packed.is_dir()

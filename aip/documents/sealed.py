@@ -5,7 +5,7 @@
 
 The bundle keeps its digest and a folder its path, so no specification changes when a home is encrypted or decrypted. The file is
 written before the plain copies are removed, and removed after they are back: a reader finds each document in one of the two.
-`aip/compute/knowledge.py` chooses the documents. Other nodes and sandboxes get the bundle alone.
+`aip/compute/knowledge.py` chooses the documents. Running code finds them in a copy in memory (`aip/compute/working_copy.py`).
 """
 
 from __future__ import annotations

@@ -152,3 +152,9 @@ def sync_folder(folder: Path) -> None:
         sync_file(descriptor)
     finally:
         os.close(descriptor)
+
+
+def is_own(folder: Path) -> bool:
+    """Whether only this user may use it: any account can create names in shared memory. A link has all permissions."""
+    found = folder.lstat()
+    return found.st_uid == os.geteuid() and not found.st_mode & 0o077

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -15,10 +17,13 @@ from aip.at_rest import record_path
 from aip.at_rest.conversion import seal_home
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
-from aip.compute.bundle import digest_of, files_of, pack, warn_once
+from aip.compute.bundle import digest_of, files_of, pack
 from aip.compute.knowledge import seal_all_documents, split
+from aip.compute.working_copy import remove_unused_copies, working_copy
 from aip.deployment.build import prepare
 from aip.documents.folder import documents_in, version_of
+from aip.errors import Unavailable
+from aip.protocols.mcp.config import ServerConfig
 from aip.settings import Home
 from tests.memory.test_knowledge import indexed, write
 
@@ -149,47 +154,90 @@ def test_a_bundle_has_no_plain_documents_whichever_plan_it_is_for(home: Home, tm
     assert version_of(bundle / "desk/handbook") == version_of(tmp_path / "app/desk/handbook")
 
 
-def test_code_that_reads_its_documents_keeps_them_and_gets_a_warning(
-    home: Home, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    code = (
-        CLASS.format('"handbook"')
-        + '    instructions = open(os.path.dirname(__file__) + "/handbook/marker-2.txt").read()'
-    )
+READER = """
+from pathlib import Path
+HERE = Path(__file__).resolve().parent
+FOUND = [file.read_text() for one in HERE.iterdir() if one.is_dir() for file in one.glob("*.txt")]
+assert FOUND == ["Trains"] and len(list(HERE.rglob("*.md"))) == 1
+"""
+
+
+@pytest.fixture(autouse=True)
+def memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    (made := tmp_path / "memory").mkdir()
+    monkeypatch.setattr("aip.compute.working_copy.SHARED_MEMORY", made)
+    return made
+
+
+@pytest.mark.parametrize("folder", ['"handbook"', 'HERE / "handbook"'])
+def test_code_finds_its_sealed_documents(home: Home, tmp_path: Path, memory: Path, folder: str) -> None:
     encrypt(home)
-    warn_once.cache_clear()
-    config = submitted(
-        home, write(tmp_path / "app", {**DOCUMENTS, "plan.yaml": plan("desk:Clerk"), "desk.py": code})
+    code = {"plan.yaml": plan("desk:Clerk"), "desk.py": READER + CLASS.format(folder)}
+    config = submitted(home, write(tmp_path / "app", {**DOCUMENTS, **code}))
+    assert (hit(home, config), marked(home), list(memory.glob("*/*"))) == (HIT, [], [])
+
+
+@pytest.fixture
+def bundle(home: Home, tmp_path: Path) -> Path:
+    """Its documents still wait for their sealing."""
+    _, made = pack(write(tmp_path / "app", {**DOCUMENTS, "plan.yaml": plan()}), home.code)
+    encrypt(home)
+    return made
+
+
+def test_a_working_copy_lasts_while_it_is_used_and_loses_no_written_file(home: Home, bundle: Path) -> None:
+    with working_copy(bundle) as copy:
+        with working_copy(bundle) as same:
+            assert same == copy
+        assert digest_of(copy, files_of(copy)) == bundle.name
+        (copy / "count").write_text("1")
+    assert (copy.exists(), marked(home), (bundle / "count").read_text()) == (False, [], "1")
+
+
+def test_a_tool_server_whose_folder_is_gone_finds_the_documents(bundle: Path, tmp_path: Path) -> None:
+    folder = ServerConfig(
+        command=["serve"], folder=tmp_path / "gone", packed=Path(bundle.name)
+    ).working_folder
+    assert folder
+    assert (folder / "handbook/marker-2.txt").read_text() == "Trains"
+
+
+def test_the_working_copy_of_a_killed_process_is_removed(bundle: Path, memory: Path) -> None:
+    program = (
+        "import os, pathlib, sys; from aip.compute import working_copy as it\n"
+        "it.SHARED_MEMORY, bundle = map(pathlib.Path, sys.argv[1:])\n"
+        "it.kept_copy(bundle); os.kill(os.getpid(), 9)"
     )
-    assert hit(home, config) == HIT
-    assert (
-        "the knowledge folder 'handbook' is stored unencrypted, as code: desk.py seems to read it"
-        in caplog.text
-    )
+    subprocess.run([sys.executable, "-c", program, memory, bundle], check=False)
+    assert list(memory.rglob("marker-name.md"))
+    remove_unused_copies()
+    assert list(memory.glob("*/*")) == []
+
+
+def test_without_shared_memory_a_working_copy_is_a_temporary_folder(
+    bundle: Path, memory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    memory.rmdir()
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    with working_copy(bundle) as copy:
+        assert (copy.parents[2], copy.parents[1].stat().st_mode & 0o777) == (tmp_path, 0o700)
+        assert (copy / "handbook/marker-2.txt").read_text() == "Trains"
+    copy.parents[1].chmod(0o755)
+    with pytest.raises(Unavailable, match="not this user's alone"), working_copy(bundle):
+        pass
 
 
 @pytest.mark.parametrize(
     ("files", "is_sealed"),
     [
         ({"a.py": CLASS.format('"./handbook/"')}, True),
-        ({"a.py": CLASS.format('"handbook"'), "b.py": "HERE.rglob('*.md')"}, False),
-        ({"a.py": CLASS.format('"handbook"'), "b.py": "glob('**/*.md')"}, False),
-        ({"a.py": CLASS.format('"handbook"'), "b.py": "os.walk(HERE)"}, False),
-        ({"a.py": CLASS.format('"handbook"'), "b.py": "ast.walk(tree); accept = '*/*'"}, True),
         ({"src/a.py": CLASS.format('Path(__file__).parents[1] / "handbook"')}, True),
         ({"a.py": "def f(:", "plan.yaml": plan(), "b.yaml": "kind: Plan\n]"}, True),
-        ({"plan.yaml": plan(), "a.py": '"Search the handbook", "https://example.org/handbook/"'}, True),
-        ({"plan.yaml": plan(), "test_a.py": 'open("handbook/a.md")'}, True),
         ({"plan.yaml": plan(), "handbook/a.py": "", "handbook/b/SKILL.md": "", "handbook/b/c.md": ""}, True),
-        ({"plan.yaml": plan(), "a.py": 'HERE / "handbook"'}, False),
-        ({"plan.yaml": plan(), "a.py": "os.listdir(self.knowledge)"}, False),
-        ({"plan.yaml": plan(tools={"files": {"command": ["serve", "--root=./handbook"]}})}, False),
         ({"plan.yaml": plan().replace("./handbook", ".")}, False),
     ],
 )
-def test_only_documents_that_no_code_needs_leave_a_bundle(
-    tmp_path: Path, files: dict[str, str], is_sealed: bool
-) -> None:
+def test_only_documents_leave_a_bundle(tmp_path: Path, files: dict[str, str], is_sealed: bool) -> None:
     found = split(write(tmp_path, {**DOCUMENTS, **files}), files_of(tmp_path))
     assert (found.documents, len(found.warnings)) == (
         (sorted(map(Path, DOCUMENTS)), 0) if is_sealed else ([], 1)

@@ -41,8 +41,12 @@ pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 AGENTS = """
 import sqlite3
+from pathlib import Path
 
 import aip
+
+# Each process that imports this finds the documents: inspections, cells and sandboxes.
+assert [file.read_text() for one in Path(__file__).parent.iterdir() for file in one.glob("*.md")]
 
 
 class Support(aip.LLMAgent):

@@ -165,7 +165,10 @@ class ServerConfig(BaseModel):
         if folder is None:
             return cwd
         if self.packed is not None and not folder.is_dir():
-            folder = Home.find().code / self.packed
+            from ...compute.working_copy import kept_copy
+
+            digest, *below = self.packed.parts
+            folder = kept_copy(Home.find().code / digest).joinpath(*below)
         return folder / (cwd or "")
 
     @property

@@ -32,6 +32,7 @@ from aip.actors.records.run_spec import Addresses
 
 from .... import testing
 from ....agent import Agent, Context
+from ....compute.working_copy import kept_copy
 from ....errors import (
     AIPError,
     Corrupt,
@@ -205,7 +206,7 @@ def _able(stored: StoredRun, capability: str) -> str:
 def entries(stored: StoredRun) -> dict[str, tuple[str, Path]]:
     """The entry of each type, and the folder of its code. The folder is relative to the home, which may have moved."""
     return {
-        kind: (entry, stored.home.code / Path(use.spec.code_root).name)
+        kind: (entry, kept_copy(stored.home.code / Path(use.spec.code_root).name))
         for use in stored.spec.pools
         for kind, entry in use.spec.types.items()
     }
