@@ -23,6 +23,7 @@ Kind = Literal["person", "trigger", "agent", ""]
 TRIGGERS = ("webhook", "cron")
 APP = "app"
 RESERVED = (*TRIGGERS, APP)  # No issuer has these names.
+AS_SENT = "aip.id_as_sent"  # An attribute: the id in the credential, where its capitals are not those that are stored.
 ISSUER_CHARS_MAX = 40
 ISSUER = rf"[a-z0-9.-]{{0,{ISSUER_CHARS_MAX}}}"
 

@@ -65,6 +65,7 @@ from aip.governance.policy.input import (
 )
 from aip.governance.policy.load_gate import Prepared, Trial, prepare
 from aip.governance.policy.own_calls import PolicyWithOwnCalls
+from aip.governance.policy.spellings import ask_for_person
 from aip.governance.session_labels import LABELS_MAX, SessionLabels
 from aip.ids import base_type, owner_of_memory, person_name
 from aip.principals import spelled_in
@@ -480,7 +481,7 @@ class LocalPolicy:
                     ruled.clear()
                 ruled[facts] = ruling
             return ruling
-        other = await self._elsewhere(input)
+        other = await ask_for_person(input, credential.claims.person, self._elsewhere)
         return replace(
             ruling,
             allow=other.allow,

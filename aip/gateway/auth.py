@@ -50,7 +50,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from aip.actors.records.run_spec import Submitter
 
 from ..errors import AIPError, Denied, PlatformUnavailable, UsageError
-from ..principals import person_of_issuer
+from ..principals import AS_SENT, person_of_issuer
 from ..projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
 from ..projects.project import MEMBER, id_of, is_key, proven, user_of
 from . import end_users
@@ -257,7 +257,9 @@ class AuthMiddleware:
         """
         caller = await self._proven(headers, certified)
         person = await self._tokens.spelled(caller.person)
-        return caller if person == caller.person else replace(caller, person=person)
+        if person == caller.person:
+            return caller
+        return replace(caller, person=person, attributes={**caller.attributes, AS_SENT: caller.person})
 
     async def _proven(self, headers: Headers, certified: str) -> Caller:
         credential = bearer_of(headers)

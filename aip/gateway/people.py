@@ -65,7 +65,7 @@ class People:
                 f"the name of the issuer {url} is no longer recorded",
                 hint="aip gateway down, then aip gateway up",
             )
-        if names.is_presumable(url, subject):
+        if names.changes_presumption(url, subject):
             await asyncio.to_thread(presume)
             names = self._file.current()
         return names.person(url, subject)

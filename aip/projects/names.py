@@ -13,7 +13,8 @@ agents see the issuer's spelling. Addresses in lower case are recorded too, or l
 those of conversations on first need, the others when the gateway starts. With several issuers, a name goes to the only one that
 can have admitted its person (`earlier_names.py`). Otherwise it is undecided until gateway.yaml lists it (`earlier_people`).
 Meanwhile a member goes on working, from the first issuer for staff that sends the name. All other tokens of such a name are
-refused, so a wrong presumption shows, and an issuer for end users never gets a member's roles or chats.
+refused, so an issuer for end users never gets a member's roles or chats. If a second issuer for staff sends the name, the
+presumption may be wrong, and ends for both. That of an e-mail address stays, since one mailbox has one owner at any issuer.
 """
 
 from __future__ import annotations
@@ -182,18 +183,20 @@ class Names(msgspec.Struct):
         if self.is_full and self.spellings:  # Otherwise no issuer has sent capitals.
             yield (
                 f"limit of {ADDRESSES_MAX:,} recorded e-mail addresses reached, so new ones are written in lower case",
-                "make a central OPA server and the code of agents compare addresses in lower case",
+                "make the code of agents compare addresses in lower case",
             )
 
-    def is_presumable(self, url: str, subject: str) -> bool:
-        """Whether this is the first token for staff with the undecided name of a member."""
-        plain = person_of_issuer("", subject)
-        is_free = self.presumed.get(folded(plain)) == UNDECIDED == self.holder(plain)
-        return is_free and self.issuers[url] in self.staff
+    def changes_presumption(self, url: str, subject: str) -> bool:
+        """Whether this token for staff is the first with the undecided name of a member, or contests the first."""
+        plain, issuer = person_of_issuer("", subject), self.issuers[url]
+        first = self.presumed.get(folded(plain), issuer)
+        is_open = first == UNDECIDED or (first != issuer and not is_address(plain))
+        return is_open and issuer in self.staff and self.holder(plain) == UNDECIDED
 
     def presume(self, url: str, subject: str) -> None:
-        if self.is_presumable(url, subject):
-            self.presumed[folded(person_of_issuer("", subject))] = self.issuers[url]
+        name = folded(person_of_issuer("", subject))
+        if self.changes_presumption(url, subject) and self.presumed.pop(name) == UNDECIDED:
+            self.presumed[name] = self.issuers[url]
 
     def person(self, url: str, subject: str) -> str:
         """The name of an issuer's subject, not yet `spelled`; "" if it may be an earlier name that is undecided."""

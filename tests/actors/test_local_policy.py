@@ -26,6 +26,7 @@ from aip.governance.policy.decision import Decision
 from aip.governance.policy.enforcement import PolicyDenied
 from aip.governance.policy.input import Level
 from aip.ids import key_of, well_known
+from aip.principals import AS_SENT
 from aip.projects import Role
 from aip.runtime import codec
 from aip.runtime.delivery.placement import Membership, Placement
@@ -287,6 +288,22 @@ async def test_who_else_decides_is_asked_about_every_effect_that_is_allowed_here
     assert len(told) == 3, "what is denied here is asked nobody else"
     policy.ask_also(None)
     assert (await policy.rule(effect(1))).allow
+
+
+@pytest.mark.parametrize("named", ["user:ADA@example.org", "user:Ada@example.org"])
+@pytest.mark.parametrize("is_granted", [False, True])
+async def test_a_central_rule_applies_in_the_stored_and_in_the_sent_spelling_of_an_address(
+    policy: LocalPolicy, home: Home, named: str, is_granted: bool
+) -> None:
+    async def other(input: Any) -> Decision:
+        return Decision((input.principal.id == named) == is_granted, (), (), "theirs", "d")
+
+    await serving(policy, home, YES)
+    policy.ask_also(other)
+    sent = attributes_of({AS_SENT: "user:Ada@example.org"})
+    for person, allow in (("user:ADA@example.org", is_granted), ("user:bob@example.org", not is_granted)):
+        credential = policy.credentials.issue(Claims(person, (), sent, expires_at=2e10))
+        assert (await policy.rule(effect(1, credential=credential))).allow == allow
 
 
 async def test_an_effect_that_obliges_to_a_label_is_decided_and_labelled_every_time(

@@ -17,12 +17,15 @@ import jwt
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ed25519
+from starlette.datastructures import Headers
 
 from aip.actors.runs.people import roles_of
 from aip.agent.context import Principal
 from aip.cli.doctor import doctor
 from aip.errors import Denied, UsageError
 from aip.gateway.app import application
+from aip.gateway.auth import AuthMiddleware, Refusals
+from aip.gateway.settings import Limits
 from aip.governance.audit import log_path
 from aip.messaging.messages import folder
 from aip.orchestration.platform_ledger import (
@@ -33,7 +36,7 @@ from aip.orchestration.platform_ledger import (
     plan_account,
     pseudonym,
 )
-from aip.principals import is_same
+from aip.principals import AS_SENT, is_same
 from aip.projects import DEFAULT, Project, ProjectStore, Role, names
 from aip.projects.names import names_file
 from aip.projects.project import check_member, mint
@@ -207,8 +210,9 @@ async def test_a_member_goes_on_from_one_issuer_until_the_owner_has_decided(home
     gateway = Gateway(home, STAFF, PARTNERS)
     assert await gateway.of(PARTNERS, "1") == "user:1 admin"
     gateway = Gateway(home, STAFF, PARTNERS)
-    assert UNDECIDED in await gateway.of(STAFF, "1")
     assert await gateway.of(PARTNERS, "1") == "user:1 admin"
+    for issuer in (STAFF, PARTNERS, STAFF):  # Two people have the name, so the first may be the wrong one.
+        assert UNDECIDED in await gateway.of(issuer, "1")
     assert "user:1, user:2" in names_file(home).current().undecided()
     gateway = Gateway(home, {**STAFF, "earlier_people": ["*"]}, {**PARTNERS, "earlier_people": ["2"]})
     assert [await gateway.of(STAFF, "1"), await gateway.of(PARTNERS, "2")] == [
@@ -218,6 +222,25 @@ async def test_a_member_goes_on_from_one_issuer_until_the_owner_has_decided(home
     assert "not a member" in await gateway.of(STAFF, "2")
     assert "not a member" in await gateway.of(PARTNERS, "1")
     assert not names_file(home).current().undecided()
+
+
+async def test_an_address_at_a_second_issuer_does_not_lock_its_member_out(home: Home) -> None:
+    grant(home, {"user:ada@example.org": Role.ADMIN}, is_earlier=True)
+    gateway = Gateway(home, STAFF, PARTNERS)
+    for _ in range(2):
+        assert await gateway.of(STAFF, "ada@example.org") == "user:ada@example.org admin"
+        assert UNDECIDED in await gateway.of(PARTNERS, "ada@example.org")
+
+
+async def test_a_caller_with_other_capitals_than_the_first_has_them_as_an_attribute(home: Home) -> None:
+    async def spelled(person: str) -> str:
+        return "user:ADA@example.org"
+
+    auth = AuthMiddleware(None, ProjectStore(home), SimpleNamespace(spelled=spelled), Limits(), Refusals())
+    for sent, attributes in (("ADA", {}), ("Ada", {AS_SENT: "user:Ada@example.org"})):
+        headers = Headers({"authorization": f"Bearer {key(home, f'user:{sent}@example.org')}"})
+        caller = await auth.authenticate(headers)
+        assert (caller.person, caller.attributes) == ("user:ADA@example.org", attributes)
 
 
 async def test_an_issuer_that_is_added_after_the_upgrade_gets_no_earlier_name(home: Home) -> None:

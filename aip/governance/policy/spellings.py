@@ -10,22 +10,23 @@ A spelling counts if its decision differs from that for a name which no rule has
 the obligations of all are owed. So a grant of `get_sum` allows `get-sum`, although nothing grants that text, and a rule against
 `get-sum` denies `get_sum`, although nothing forbids that text. Most capabilities have one spelling, and cost one decision.
 A person's address is decided alike, in each spelling that the bundle has for it or for a part of it (`decide_person`).
+The texts of a central server are not known, so it is asked in each spelling that the person has come with (`ask_for_person`).
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any
 
 import msgspec
 
 from ...formats.spelling import identity, normal_name
-from ...principals import address_parts, is_address, spellings_by, unlisted_spelling
+from ...principals import AS_SENT, address_parts, is_address, is_same, spellings_by, unlisted_spelling
 from ...runtime.envelope import OWN
 from .bundle import Bundle
-from .decision import Decision
+from .decision import Decision, is_fault
 from .input import Input
 from .lexer import strings
 
@@ -49,16 +50,25 @@ def decide_tool(bundle: Bundle, input: Any, decide: Callable[[Any], Decision]) -
 
 def decide_person(bundle: Bundle, input: Input, decide: Callable[[Input], Decision]) -> Decision:
     """The decision on an input, whatever capitals it and the bundle have in the address of its person."""
-
-    def decide_for(id: str) -> Decision:
-        return decide(
-            msgspec.structs.replace(input, principal=msgspec.structs.replace(input.principal, id=id))
-        )
-
     ids = spellings_of_person(bundle, input.principal.id)
     if len(ids) == 1:
         return decide(input)
-    return _strictest([decide_for(id) for id in ids], decide_for(unlisted_spelling(ids)))
+    *decisions, unnamed = (decide(_as_of(input, id)) for id in (*ids, unlisted_spelling(ids)))
+    return _strictest(decisions, unnamed)
+
+
+async def ask_for_person(input: Input, stored: str, ask: Callable[[Input], Awaitable[Decision]]) -> Decision:
+    """A server's decision on an input, whose person is `stored` in this spelling."""
+    known = input.principal.id, stored, str(input.principal.attributes.get(AS_SENT, ""))
+    ids = [id for id in dict.fromkeys(known) if is_same(id, known[0])]
+    if len(ids) == 1:
+        return await ask(input)
+    *decisions, unnamed = asked = [await ask(_as_of(input, id)) for id in (*ids, unlisted_spelling(ids))]
+    return next(filter(is_fault, asked), None) or _strictest(decisions, unnamed)
+
+
+def _as_of(input: Input, id: str) -> Input:
+    return msgspec.structs.replace(input, principal=msgspec.structs.replace(input.principal, id=id))
 
 
 @lru_cache(PEOPLE_KEPT)
