@@ -1,14 +1,15 @@
 """The text of files: PDF, Word, Excel, PowerPoint and plain text.
 
     document = read(data, "invoice.pdf")    # or raises `Unreadable`, which names the cause
-    document.pages[0], document.text
+    document.pages[0], document.left_out, document.text
 
 The content decides a file's type. Plain text is decoded here. Every other type goes to a parser (the extra `documents`) in a
 process with limits on time and memory and an empty environment, so a file that hangs or crashes its parser fails alone.
 That process is no sandbox. No file leaves the machine, and there is no OCR.
 """
 
+from aip.documents.document import Document, LeftOut
 from aip.documents.mime import mime_of
-from aip.documents.reader import FILE_BYTES_MAX, Document, Reader, Unreadable, read
+from aip.documents.reader import FILE_BYTES_MAX, Reader, Unreadable, read
 
-__all__ = ["FILE_BYTES_MAX", "Document", "Reader", "Unreadable", "mime_of", "read"]
+__all__ = ["FILE_BYTES_MAX", "Document", "LeftOut", "Reader", "Unreadable", "mime_of", "read"]

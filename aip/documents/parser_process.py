@@ -1,6 +1,7 @@
-"""The program in which parsers run. It imports nothing of AIP, and ends with its input.
+"""The program in which parsers run. It ends with its input.
 
-A request is the line `MIME SIZE` and the file's bytes. Its answer is a line of JSON: the pages, or the cause of a failure.
+A request is the line `MIME SIZE` and the file's bytes. Its answer is a line of JSON: the pages and what was left out, or the
+cause of a failure.
 """
 
 from __future__ import annotations
@@ -8,57 +9,42 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import os
 import resource
 import signal
 import sys
+import zipfile
+from importlib import import_module
 
 
-def pdf_pages(data: bytes) -> list[str] | str:
-    import pypdfium2
+def answer(data: bytes, mime: str, unpacked_bytes_max: int, text_chars_max: int) -> object:
+    from aip.documents.document import Refusal
+    from aip.documents.formats import parse
 
     try:
-        pdf = pypdfium2.PdfDocument(data)
-    except pypdfium2.PdfiumError as error:
-        locked = error.err_code in (pypdfium2.raw.FPDF_ERR_PASSWORD, pypdfium2.raw.FPDF_ERR_SECURITY)
-        return "encrypted" if locked else "damaged"
-    pages = []
-    with contextlib.closing(pdf):
-        pdf.init_forms()
-        for number in range(len(pdf)):
-            if (
-                pdf.formenv
-            ):  # The values in a form are no text of the page until it is flattened and loaded again.
-                with contextlib.closing(pdf[number]) as page:
-                    pypdfium2.raw.FPDFPage_Flatten(page, pypdfium2.raw.FLAT_NORMALDISPLAY)
-            with contextlib.closing(pdf[number]) as page:
-                text = page.get_textpage().get_text_range()
-            # U+FFFE stands for the hyphen of a word that continues on the next line.
-            pages.append(text.replace("\r\n", "\n").replace("\ufffe", "").replace("\0", "").strip())
-    return pages
-
-
-def office_pages(data: bytes, unpacked_bytes_max: int) -> list[str] | str:
-    import zipfile
-
-    import anydoc
-
-    if data.startswith(b"PK"):
-        with zipfile.ZipFile(io.BytesIO(data)) as archive:
-            if sum(entry.file_size for entry in archive.infolist()) > unpacked_bytes_max:
-                return "bomb"
-    try:
-        # A file with a password hides its format, and any of the parsers reports the encryption.
-        kind = anydoc.format_from_bytes(data) or "docx"
-        return [anydoc.to_markdown_bytes(data, kind, ocr="reject").strip()]  # "hosted" would upload it.
-    except anydoc.EncryptedError:
-        return "encrypted"
-    except anydoc.ResourceLimitError:
-        return "bomb"
+        if data.startswith(b"PK\x03\x04"):
+            with zipfile.ZipFile(io.BytesIO(data)) as archive:
+                if sum(entry.file_size for entry in archive.infolist()) > unpacked_bytes_max:
+                    return "bomb"
+        document = parse(data, mime)
+    except Refusal as refusal:
+        return str(refusal)
+    except ModuleNotFoundError:
+        return "extra"
+    except MemoryError:
+        return "memory"
+    except Exception:  # noqa: BLE001  Parsers raise errors of many classes at broken input.
+        return "damaged"
+    if sum(map(len, document.pages)) > text_chars_max:
+        return "long"
+    return [document.pages, [(one.what, one.page) for one in document.left_out]]
 
 
 def main() -> None:
     paths, parse_s_max, memory_bytes_max, unpacked_bytes_max, text_chars_max = json.loads(sys.argv[1])
-    sys.path += paths
+    sys.path.insert(0, os.path.abspath(f"{__file__}/../../.."))  # This AIP, even if another is installed.
+    import_module("aip")
+    sys.path = sys.path[1:] + paths
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     with contextlib.suppress(ValueError):  # A lower limit holds already, or this is macOS.
         resource.setrlimit(resource.RLIMIT_AS, (memory_bytes_max, memory_bytes_max))
@@ -68,17 +54,9 @@ def main() -> None:
     while request := sys.stdin.buffer.readline():
         mime, size = request.split()
         signal.setitimer(signal.ITIMER_REAL, parse_s_max)
-        try:
-            data = sys.stdin.buffer.read(int(size))
-            answer = pdf_pages(data) if mime == b"application/pdf" else office_pages(data, unpacked_bytes_max)
-        except ModuleNotFoundError:
-            answer = "extra"
-        except MemoryError:
-            answer = "memory"
-        except Exception:  # noqa: BLE001  Parsers raise errors of many classes at broken input.
-            answer = "damaged"
+        reply = answer(sys.stdin.buffer.read(int(size)), mime.decode(), unpacked_bytes_max, text_chars_max)
         signal.setitimer(signal.ITIMER_REAL, 0)
-        print(json.dumps("long" if sum(map(len, answer)) > text_chars_max else answer), flush=True)
+        print(json.dumps(reply), flush=True)
 
 
 if __name__ == "__main__":

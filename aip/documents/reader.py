@@ -7,9 +7,10 @@ import json
 import os
 import signal
 import sys
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
+from aip.documents.document import Document as Document
+from aip.documents.document import LeftOut
 from aip.documents.mime import PDF, UNKNOWN, decode, mime_of
 from aip.errors import InvalidPayload
 from aip.system.extras import install_command
@@ -55,24 +56,6 @@ class Unreadable(InvalidPayload):
         return cls(f"cannot read {name or 'the file'}: {reason}", hint=hint, file=name, cause=cause)
 
 
-@dataclass(frozen=True, slots=True)
-class Document:
-    """The text of a file. Only a PDF has more than one page."""
-
-    mime: str
-    pages: tuple[str, ...]
-
-    @property
-    def text(self) -> str:
-        """All pages, each under its number if there are several."""
-        if len(self.pages) == 1:
-            return self.pages[0]
-        return "\n\n".join(
-            f"[page {number}]\n{page or '[no text on this page: it is blank, a picture or a scan]'}"
-            for number, page in enumerate(self.pages, 1)
-        )
-
-
 def read(data: bytes, name: str) -> Document:
     """Read one file, or raise `Unreadable`. It blocks, and any number of threads may call it."""
     with contextlib.closing(Reader()) as reader:
@@ -96,14 +79,14 @@ class Reader:
             raise Unreadable.of(name, "damaged" if promised else "unknown")
         if mime.startswith("text/"):
             text, is_known = decode(data)
-            pages: list[str] | str = [text.replace("\0", "")] if is_known else "encoding"
+            document = Document(mime, (text.replace("\0", ""),)) if is_known else "encoding"
         else:
-            pages = self._parse(data, mime)
-        if isinstance(pages, str):
-            raise Unreadable.of(name, pages)
-        if not any(page.strip() for page in pages):
+            document = self._parse(data, mime)
+        if isinstance(document, str):
+            raise Unreadable.of(name, document)
+        if not any(page.strip() for page in document.pages):
             raise Unreadable.of(name, "scan" if mime == PDF else "empty")
-        return Document(mime, tuple(pages))
+        return document
 
     def close(self) -> None:
         if process := self._process:
@@ -111,8 +94,8 @@ class Reader:
             with contextlib.suppress(BrokenPipeError), process:  # Closing flushes what it has not read.
                 process.kill()
 
-    def _parse(self, data: bytes, mime: str) -> list[str] | str:
-        """The pages, or the cause of a failure."""
+    def _parse(self, data: bytes, mime: str) -> Document | str:
+        """The document, or the cause of a failure."""
         from subprocess import DEVNULL, PIPE, Popen
 
         if self._process is None:
@@ -130,9 +113,11 @@ class Reader:
             requests.writelines([f"{mime} {len(data)}\n".encode(), data])
             requests.flush()
         line = answers.readline()
-        answer: list[str] | str = (
+        answer = (
             json.loads(line) if line.endswith(b"\n") else _CAUSE_BY_STATUS.get(self._process.wait(), "crash")
         )
         if isinstance(answer, str):
             self.close()
-        return answer
+            return answer
+        pages, left_out = answer
+        return Document(mime, tuple(pages), tuple(LeftOut(*one) for one in left_out))

@@ -20,9 +20,8 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from typing import TypeVar
 
-from aip.documents import Document
+from aip.documents.formats import parse
 from aip.documents.mime import PDF
-from aip.documents.parser_process import pdf_pages
 from aip.documents.passages import Passage, passages
 from aip.memory.embedding import embedding_model
 from aip.memory.items import Item
@@ -70,7 +69,7 @@ def _bare(folder: Path) -> float:
     began_s = time.perf_counter()
     model = embedding_model(Home.find())
     for path in folder.iterdir():
-        document = Document(PDF, tuple(pdf_pages(path.read_bytes())))
+        document = parse(path.read_bytes(), PDF)
         if model:
             model.embed([one.text for one in passages(path.name, document)])
     return time.perf_counter() - began_s
