@@ -45,6 +45,10 @@ CACHED_MAX = 4_096  # At some 1 KB each.
 MODEL = "model-agent"
 OUTSIDE = frozenset({"tool-server", "remote-agent", "offer"})
 KNOWLEDGE, SEARCH = "knowledge", "search_knowledge"  # It brings outside text, and writes nothing.
+LIKE_SEARCH = (
+    "list_documents",
+    "open_page",
+)  # They read the same documents, so its rules and its trust hold for them.
 READ = "conversation has read untrusted text"
 
 
@@ -114,6 +118,12 @@ class CallRules:
         is_unknown = is_outside or callee.is_function
         is_source = is_unknown or (envelope.capability == SEARCH and names[1].partition("-")[0] == KNOWLEDGE)
         concern = self.book.concern(names, envelope.capability, is_source, is_unknown or callee.writes)
+        if envelope.capability in LIKE_SEARCH and not is_unknown and names[1].partition("-")[0] == KNOWLEDGE:
+            search = self.book.concern(names, SEARCH, True, False)
+            concern = self.book.concern(names, envelope.capability, search.is_source, callee.writes)
+            concern = concern._replace(
+                rules=(*concern.rules, *(one for one in search.rules if one not in concern.rules))
+            )
         if callee.has_passed_rules:
             concern = concern._replace(rules=())
         findings = self.findings(envelope, concern, callee)

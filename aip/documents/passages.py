@@ -11,7 +11,8 @@ import msgspec
 from aip.documents.mime import PDF
 from aip.documents.reader import Document
 
-SEARCH = "search_knowledge"
+SEARCH, LIST, OPEN = "search_knowledge", "list_documents", "open_page"
+PART_CHARS = 12_000  # A longer page is opened in parts, each of which fits into the result of a tool.
 PASSAGE_CHARS_MAX = 1_000  # Embedding models read about as many.
 OVERLAP_CHARS = 150  # So that a sentence at a cut is whole in one passage.
 TITLE_CHARS_MAX = 300  # Of a heading or a table's header, which their passages repeat.

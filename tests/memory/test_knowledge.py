@@ -7,6 +7,8 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +21,7 @@ from aip.agent import manifest
 from aip.deployment.folders import with_folder_agents
 from aip.documents import Document, read
 from aip.documents.passages import PASSAGE_CHARS_MAX, SEARCH, citations, passages
+from aip.errors import Denied, NotFound
 from aip.memory import knowledge
 from aip.memory.knowledge import FolderIndex
 from aip.memory.skills import skills_in
@@ -98,6 +101,53 @@ async def test_hits_are_untrusted_unless_the_policy_trusts_them(
     (_, second, payment), _ = await results(Clerk, *searches, tool_call("pay"), policy=rules)
     assert HOTELS in second
     assert payment.startswith(then)
+
+
+async def test_documents_are_listed_opened_and_searched_one_by_one(handbook: Path) -> None:
+    async with platform(configured(aip.LLMAgent, "clerk", model="writer", knowledge=str(handbook))) as p:
+        ask = partial(p.call, "knowledge-handbook/a")
+        assert await ask("list_documents") == {
+            "documents": [{"file": "leave.docx", "pages": 1}, {"file": "rules/travel.pdf", "pages": 2}],
+            "total": 2,
+        }
+        page = await ask("open_page", file="rules/travel.pdf", page=2)
+        assert page == {"file": "rules/travel.pdf", "page": 2, "pages": 2, "text": HOTELS}
+        hits = await ask(SEARCH, query="hotel days", file="leave.docx")
+        assert [one["file"] for one in hits] == ["leave.docx"]
+        for file, number in (("../leave.docx", 1), ("leave.docx", 2)):
+            with pytest.raises(NotFound):
+                await ask("open_page", file=file, page=number)
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_paid"),
+    [
+        ("untrusted: {then: deny}", False),
+        (f"untrusted: {{then: deny, trusted: [knowledge-handbook.{SEARCH}]}}", True),
+        (f"rules: [{{name: closed, capability: knowledge-handbook.{SEARCH}, then: deny}}]", False),
+    ],
+)
+async def test_the_rules_and_the_trust_of_a_search_hold_for_an_opened_page(
+    handbook: Path, rules: str, is_paid: bool
+) -> None:
+    class Clerk(aip.LLMAgent):
+        model, knowledge = "writer", handbook
+
+        @aip.capability
+        async def work(self, ctx: aip.Context) -> str:
+            await ctx.call("knowledge-handbook/a", "open_page", {"file": "leave.docx"})
+            return str(await ctx.call("bank/a", "pay"))
+
+    class Bank(aip.Agent):
+        @aip.capability(effect=True)
+        async def pay(self) -> str:
+            return "paid"
+
+    async with platform(
+        Clerk, Bank, policy=write(handbook.parent, {"rules.yaml": rules}) / "rules.yaml"
+    ) as p:
+        with nullcontext() if is_paid else pytest.raises(Denied):
+            assert await p.call("clerk/a", "work") == "paid"
 
 
 async def test_an_authors_own_attributes_and_fields_of_these_names_stay_theirs() -> None:

@@ -132,7 +132,8 @@ class Confinement:
             )
             self.policy.activate(engine)
         self._live: dict[str, tuple[str, ...]] = dict.fromkeys(
-            map(type_of, version.folders().values()), ("search_knowledge", "load_skill")
+            map(type_of, version.folders().values()),
+            ("search_knowledge", "list_documents", "open_page", "load_skill"),
         )
         for model in () if self.rules_only else agents.models_of(self.plan.agents.values()):
             self._live[version.types[model.name]] = MODEL_CAPABILITIES
