@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from aip.compute.working_copy import kept_copy
-from aip.errors import AIPError
+from aip.errors import AIPError, NotFound
 from aip.ids import is_well_known, project_of_pool
 from aip.model_routing.model_calls import ModelCalls
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers, BreakerState
@@ -61,6 +61,7 @@ from ..records.pool import PoolSpec, is_sandboxed, node_of_cell
 from .outcomes import CellOutcomes
 from .watchdog import Watchdog
 
+TOOL_SERVER = "aip.protocols.mcp.tool_server:ToolServer"  # A cell does not import the parser of plans.
 REPORT_EVERY_S = 1.0
 REPORTED_WITHIN_S = 2.0  # The last report of a trial. The supervisor leaves a cell 15 s to end.
 # For the last answers and hand-overs: a first frame to another node can take more than a second.
@@ -282,6 +283,8 @@ class CellProcess(Process):
                 config["config"] = {**config.get("config", {}), **marks}
             else:
                 config |= marks
+            if entry == TOOL_SERVER and not self.site.is_control:
+                await self._fetch_server_folder(config)
             made[name] = AgentType(
                 name,
                 entry,
@@ -292,6 +295,12 @@ class CellProcess(Process):
                 repeated_tools=self.pool.tools_to_repeat,
             )
         return made
+
+    async def _fetch_server_folder(self, config: Mapping[str, Any]) -> None:
+        """A tool server runs from the bundle where this node lacks its plan's folder (`ServerConfig.working_folder`)."""
+        if config.get("packed") and not await asyncio.to_thread(os.path.isdir, config["folder"]):
+            with contextlib.suppress(NotFound):  # Its start then names the missing folder.
+                await self._here(Path(config["packed"]).parts[0])
 
     def _data_dir(self) -> Path:
         folder = self.site.home.data(project_of_pool(self.pool.pool), self.pool.data or "")

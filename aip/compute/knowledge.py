@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import fcntl
 import json
 import os
 import warnings
@@ -23,9 +24,13 @@ import yaml
 from ..at_rest import cipher_at, held
 from ..documents.sealed import BUNDLE, SUFFIX, file_of, read_documents, write_documents
 from ..settings import DEFAULT_LIMITS, Home
-from ..system.private_file import write_private
+from ..system.private_file import try_lock, write_private
 
 SETTING = "knowledge"
+IN_USE = (
+    "warning: documents of `knowledge` stay unencrypted for now: another plan runs from the same code, and may read them\n"
+    "  run `aip keys seal` after `aip down`; to avoid this, write the folder's name in the plan"
+)
 
 
 class Split(NamedTuple):
@@ -108,6 +113,25 @@ def _folders_in(module: Path) -> list[Path]:
     return folders
 
 
+@contextlib.contextmanager
+def running_in_place(bundle: Path) -> Iterator[None]:
+    """Keep all files in a bundle while code runs from the bundle itself. The lock is on `DIGEST.use`."""
+    with contextlib.ExitStack() as stack:
+        with held(bundle):
+            fcntl.flock(stack.enter_context(_use_file(bundle).open("ab")), fcntl.LOCK_SH)
+        yield
+
+
+def _use_file(bundle: Path) -> Path:
+    return bundle.with_name(f"{bundle.name}.use")
+
+
+def _runs_in_place(bundle: Path) -> bool:
+    with contextlib.suppress(FileNotFoundError), _use_file(bundle).open("r+b") as file:
+        return not try_lock(file)
+    return False
+
+
 def seal_documents(bundle: Path, named: Iterable[Path] = ()) -> Split:
     """Move the plain documents of a stored bundle into its sealed file. A repetition completes it."""
     if not is_sealing(bundle):
@@ -116,6 +140,8 @@ def seal_documents(bundle: Path, named: Iterable[Path] = ()) -> Split:
         found = (Path(inside, name) for inside, _, names in os.walk(bundle) for name in names)
         files = [one.relative_to(bundle) for one in found if "__pycache__" not in one.parts]
         if (chosen := split(bundle, files, named)).documents:
+            if _runs_in_place(bundle):
+                return Split([], [*chosen.warnings, IN_USE])
             more = {one.as_posix(): (bundle / one).read_bytes() for one in chosen.documents}
             write_documents(bundle, read_documents(bundle) | more)
             with _keeping_age(bundle):

@@ -1,9 +1,12 @@
 """Gives running code the sealed documents of its bundle: it is imported from a working copy that has both, in memory.
 
-    /dev/shm/aip-UID-code/     only for this user; among the temporary files on a system without shared memory
+    /dev/shm/aip-UID-code/     only for this user
         HASH/                  of the bundle's path; each process that uses the copy has a shared lock on it
             DIGEST/            code and documents as plain files
             bundle             a link to the bundle, made last; its time is that of all files that were not written since
+
+The same folder among the temporary files takes a copy if there is no shared memory, if that is full, or if it is mounted `noexec`
+and the bundle has a library or a program. Docker's defaults lead to both.
 
 A copy without a lock is removed when a process ends its use of any copy or makes one, and when a platform starts or ends. So
 `kill -9` leaves one only until then. Files that the code has written there go into the bundle, as in an open home.
@@ -15,6 +18,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import errno
 import fcntl
 import hashlib
 import os
@@ -30,6 +34,7 @@ from ..system import SHARED_MEMORY
 from ..system.private_file import is_own
 
 _LINK = "bundle"
+_EXECUTABLE = b"\x7fELF", b"#!"
 _EARLIER_S = 2  # Than any later write, however coarse the times of files are.
 
 _kept: dict[Path, Path] = {}
@@ -39,7 +44,7 @@ atexit.register(_until_exit.close)
 
 def documents_of(bundle: Path) -> dict[str, bytes]:
     """The documents that a bundle lacks. Any that wait for their sealing are sealed now, and not under running code."""
-    if sealed_home_of(bundle) is None or not bundle.is_dir():
+    if not _is_sealed(bundle):
         return {}
     from ..documents.sealed import read_documents  # Most homes are open.
     from .knowledge import seal_known_documents
@@ -54,48 +59,91 @@ def working_copy(bundle: Path, documents: Mapping[str, bytes] | None = None) -> 
 
     `documents` are those from the control node, for a bundle on another node.
     """
-    if not (documents := documents_of(bundle) if documents is None else documents):
-        yield bundle
-        return
-    root, bundle = _root(), bundle.resolve()
-    place = root / hashlib.sha256(os.fsencode(bundle)).hexdigest()[:32]
     with contextlib.ExitStack() as stack:
+        if documents is None and not (documents := documents_of(bundle)) and _is_sealed(bundle):
+            from .knowledge import running_in_place
+
+            with contextlib.ExitStack() as in_place:
+                in_place.enter_context(running_in_place(bundle))
+                if not (documents := documents_of(bundle)):  # Another plan may have come in between.
+                    stack.push(in_place.pop_all())
+        if not documents:
+            yield bundle
+            return
         stack.callback(remove_unused_copies)
+        yield _open_copy(bundle.resolve(), documents, stack)
+
+
+def _open_copy(bundle: Path, documents: Mapping[str, bytes], stack: contextlib.ExitStack) -> Path:
+    from .bundle import warn_once
+
+    name, roots = hashlib.sha256(os.fsencode(bundle)).hexdigest()[:32], _roots()
+    first, why = roots[0], "is mounted noexec"
+    if filled := [one for one in roots if (one / name / _LINK).is_symlink()]:
+        roots = list(dict.fromkeys(filled + roots))
+    elif _is_noexec(first.parent) and not _is_noexec(roots[-1].parent) and _has_programs(bundle):
+        roots = roots[1:]
+    for root in roots:
         try:
             root.mkdir(mode=0o700, exist_ok=True)
             if not is_own(root):
                 raise Unavailable(f"{root} is not this user's alone", hint="remove it")
             with held(root):
                 _remove_unused(root)
-                if not (place / _LINK).is_symlink():
-                    _fill(place, bundle, documents)
-                stack.enter_context(_locked(place, fcntl.LOCK_SH))
+                if is_new := not (root / name / _LINK).is_symlink():
+                    _fill(root / name, bundle, documents)
+                stack.enter_context(_locked(root / name, fcntl.LOCK_SH))
         except OSError as error:
-            raise Unavailable(
-                f"the encrypted documents of `knowledge` cannot be opened for the code beside them: {error}",
-                hint=f"make room in {root.parent} (docker run --shm-size)",
-            ) from None
-        yield place / bundle.name
+            why = f"cannot be written ({error.strerror or os.strerror(errno.ENOSPC)})"
+            remove_unused_copies()
+            continue
+        if is_new and root != first:
+            warn_once(
+                f"warning: {first.parent} {why}, so running code has its documents unencrypted in {root}\n"
+                f"  to keep them in memory: docker run --tmpfs {first.parent}:exec,size=1g"
+            )
+        return root / name / bundle.name
+    raise Unavailable(
+        f"the encrypted documents of `knowledge` cannot be opened for the code beside them: {roots[-1].parent} {why}",
+        hint=f"make room in {first.parent} (docker run --shm-size)",
+    )
 
 
 def kept_copy(bundle: Path, documents: Mapping[str, bytes] | None = None) -> Path:
     """`working_copy`, until this process ends."""
+    if documents is None and bundle not in _kept and not _is_sealed(bundle):
+        return bundle
     if bundle not in _kept:
-        if (found := _until_exit.enter_context(working_copy(bundle, documents))) == bundle:
-            return bundle
-        _kept[bundle] = found
+        _kept[bundle] = _until_exit.enter_context(working_copy(bundle, documents))
     return _kept[bundle]
 
 
 def remove_unused_copies() -> None:
-    if (root := _root()).exists() and is_own(root):
-        with held(root):
-            _remove_unused(root)
+    for root in _roots():
+        if root.exists() and is_own(root):
+            with held(root):
+                _remove_unused(root)
 
 
-def _root() -> Path:
-    memory = SHARED_MEMORY if os.access(SHARED_MEMORY, os.W_OK) else Path(tempfile.gettempdir())
-    return memory / f"aip-{os.geteuid()}-code"
+def _is_sealed(bundle: Path) -> bool:
+    return sealed_home_of(bundle) is not None and bundle.is_dir()
+
+
+def _roots() -> list[Path]:
+    memory = [SHARED_MEMORY] if os.access(SHARED_MEMORY, os.W_OK) else []
+    return [one / f"aip-{os.geteuid()}-code" for one in dict.fromkeys([*memory, Path(tempfile.gettempdir())])]
+
+
+def _is_noexec(folder: Path) -> bool:
+    return bool(os.statvfs(folder).f_flag & getattr(os, "ST_NOEXEC", 0))
+
+
+def _has_programs(bundle: Path) -> bool:
+    for path in _files(bundle):
+        with contextlib.suppress(OSError), path.open("rb") as file:
+            if file.read(4).startswith(_EXECUTABLE):
+                return True
+    return False
 
 
 @contextlib.contextmanager

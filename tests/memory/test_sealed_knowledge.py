@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from click.testing import CliRunner
 
 from aip import stores
+from aip.actors.cell import process
+from aip.actors.records.pool import PoolSpec
 from aip.actors.retention.background_sealing import seal_earlier_files
 from aip.at_rest import record_path
 from aip.at_rest.conversion import seal_home
@@ -19,10 +25,11 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.compute.bundle import digest_of, files_of, pack
 from aip.compute.knowledge import seal_all_documents, split
-from aip.compute.working_copy import remove_unused_copies, working_copy
+from aip.compute.working_copy import documents_of, remove_unused_copies, working_copy
 from aip.deployment.build import prepare
 from aip.documents.folder import documents_in, version_of
 from aip.errors import Unavailable
+from aip.orchestration.parse.agents import TOOL_SERVER
 from aip.protocols.mcp.config import ServerConfig
 from aip.settings import Home
 from tests.memory.test_knowledge import indexed, write
@@ -200,6 +207,66 @@ def test_a_tool_server_whose_folder_is_gone_finds_the_documents(bundle: Path, tm
     ).working_folder
     assert folder
     assert (folder / "handbook/marker-2.txt").read_text() == "Trains"
+
+
+async def test_a_tool_server_on_a_worker_gets_the_documents(
+    bundle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    documents, worker = documents_of(bundle), Home(tmp_path / "worker")
+    there = shutil.copytree(bundle, worker.code / bundle.name)
+    monkeypatch.setenv("AIP_HOME", str(worker.root))
+    monkeypatch.setattr(process.NodeClient, "code", AsyncMock(return_value=str(there)))
+    monkeypatch.setattr(process.ControlClient, "documents", AsyncMock(return_value=documents))
+    cell = object.__new__(process.CellProcess)
+    pool, site = PoolSpec("", {}, ""), SimpleNamespace(is_control=False, node="worker")
+    vars(cell).update(pool=pool, site=site, peers=Mock(), _folders={}, _code_root="")
+    config = {"command": ["serve"], "folder": str(tmp_path / "gone"), "packed": bundle.name}
+
+    await cell._made({"tools.files": TOOL_SERVER}, {"tools.files": config})
+
+    assert (ServerConfig(**config).working_folder / "handbook/marker-2.txt").read_text() == "Trains"
+
+
+def test_code_that_runs_from_its_bundle_keeps_a_folder_that_another_plan_seals(
+    home: Home, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    encrypt(home)
+    code = {"plan.yaml": plan("desk:Clerk"), "desk.py": CLASS.format('"hand" + "book"')}
+    _, bundle = pack(folder := write(tmp_path / "app", {**DOCUMENTS, **code}), home.code)
+    with working_copy(bundle) as running:
+        config = submitted(home, folder)
+        assert (running / "handbook/marker-2.txt").read_text() == "Trains"
+    assert "stay unencrypted for now" in caplog.text
+    keys(home, "seal")
+    assert (hit(home, config), marked(home)) == (HIT, [])
+
+
+@pytest.mark.parametrize(
+    ("fault", "head", "is_in_memory"),
+    [("noexec", "\x7fELF", False), ("noexec", "#!/bin/sh", False), ("noexec", "", True), ("full", "", False)],
+)
+def test_a_copy_that_shared_memory_cannot_hold_or_run_is_a_temporary_folder(
+    bundle: Path,
+    memory: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    fault: str,
+    head: str,
+    is_in_memory: bool,
+) -> None:
+    def write_bytes(path: Path, data: bytes, real: Any = Path.write_bytes) -> None:
+        if fault == "full" and memory in path.parents:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        real(path, data)
+
+    write(bundle, {"tool": head})
+    monkeypatch.setattr("tempfile.tempdir", str(memory.parent))
+    monkeypatch.setattr("aip.compute.working_copy._is_noexec", lambda at: (fault, at) == ("noexec", memory))
+    monkeypatch.setattr(Path, "write_bytes", write_bytes)
+    with working_copy(bundle) as copy, working_copy(bundle) as same:
+        assert (same, (copy / "handbook/marker-2.txt").read_text()) == (copy, "Trains")
+        assert bool(list(memory.glob("*/*"))) == is_in_memory != ("unencrypted in" in caplog.text)
+    assert not copy.exists()
 
 
 def test_the_working_copy_of_a_killed_process_is_removed(bundle: Path, memory: Path) -> None:
