@@ -33,7 +33,7 @@ from multiprocessing.util import Finalize, register_after_fork
 from pathlib import Path
 from typing import Any, TextIO
 
-from aip.at_rest.lines import LineWriter, line_opener
+from aip.at_rest.lines import LineWriter, has_sealed, line_opener
 from aip.results.runs import LogLine
 from aip.runtime.guard.conversations import conversation_owner, owner_name
 from aip.runtime.ports import Clock
@@ -79,9 +79,11 @@ def begin_new_log(path: Path) -> None:
 
 
 def erase_lines(runs: Path, run: str, person: str) -> int:
-    """Remove the lines that were written for a person, and return their number."""
+    """Remove the lines that were written for a person, and return their number. A cut-off line may be theirs, and goes too."""
     owner = owner_name(person)
-    return remove_lines(runs, run, lambda told: told.get("owner") == owner or told.get("person") == person)
+    return remove_lines(
+        runs, run, lambda told: "cut" in told or told.get("owner") == owner or told.get("person") == person
+    )
 
 
 def remove_lines(
@@ -89,13 +91,14 @@ def remove_lines(
 ) -> int:
     """Remove lines from a run's log, and return their number. Writers go on in the new file.
 
-    A last line that a crash has cut off is given to `is_meant` as its `text`.
+    A last line that a crash has cut off is given to `is_meant` as its `text`, with `cut`. A sealed one cannot be searched,
+    though the key reveals its text, so it is always removed.
     """
     opened, count = line_opener(log_path(runs, run)), 0
 
     def stays(line: bytes) -> bool:
         if not line.endswith(b"\n"):
-            return not is_meant({"text": line.decode(errors="replace")})
+            return not (has_sealed(line) or is_meant({"text": line.decode(errors="replace"), "cut": True}))
         return not is_meant(json.loads(opened(line)))
 
     for path in (log_path(runs, run), runs / run / OLD_LOG_FILE):

@@ -117,7 +117,12 @@ class ShardClient(Client):
 
     @idempotent
     async def erase_transcripts(
-        self, person: str, tenant: str | None, by: str, messages: list[str] | None = ...
+        self,
+        person: str,
+        tenant: str | None,
+        by: str,
+        messages: list[str] | None = ...,
+        unindexed: Sequence[str] = ...,
     ) -> int:
         """Remove a person's transcripts from the disk, in one project or in all. Returns their number."""
 

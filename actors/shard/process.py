@@ -212,10 +212,17 @@ class CheckpointShard(Process):
 
     @handles(ShardClient.erase_transcripts)
     async def _erase_transcripts(
-        self, person: str, tenant: str | None, by: str, messages: list[str] | None = None
+        self,
+        person: str,
+        tenant: str | None,
+        by: str,
+        messages: list[str] | None = None,
+        unindexed: Sequence[str] = (),
     ) -> int:
         _only("the transcripts of a person", VISITOR.name)
-        count = await self._steps.erase(person, tenant, None if messages is None else set(messages))
+        count = await self._steps.erase(
+            person, tenant, None if messages is None else set(messages), unindexed
+        )
         if count:
             project = "all" if tenant is None else tenant or "default"
             self.feed.note("transcripts.erased", project, {"transcripts": count, "by": by})

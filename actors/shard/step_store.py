@@ -432,10 +432,12 @@ class StepStore:
             if not any(log.work.run == run for log in self.table.logs.values()):
                 self._runs.discard(run)
 
-    async def erase(self, person: str, tenant: str | None, messages: set[str] | None = None) -> int:
+    async def erase(
+        self, person: str, tenant: str | None, messages: set[str] | None = None, unindexed: Sequence[str] = ()
+    ) -> int:
         """Remove a person's transcripts from files and journal, in one project or in all. Returns their number.
 
-        With `messages`, only those of the work for these.
+        With `messages`, only those of the work for these. `unindexed` are further ones, which the index lacks.
         """
         if self._journal is None:
             return 0
@@ -459,7 +461,7 @@ class StepStore:
             logs = self.table.logs
             at_hand = {id for id, log in logs.items() if is_meant(log)}
             with _needing_room("the marks of erased work"):
-                await self._change([*filed, *at_hand], after)
+                await self._change([*filed, *at_hand, *filter(WORK.match, unindexed)], after)
                 if messages is None and self.table.spending.knows(person, tenant):
                     self._keep([UnnamedRecord(person, tenant)])
                 await self._compact()
@@ -564,7 +566,7 @@ def _read_plan_labels(home: Home, run: str) -> Mapping[str, str]:
     return {name: value for name, value in labels.items() if name == lifetime.LABEL}
 
 
-def erase_offline(home: Home, person: str, clock: Clock) -> int:
+def erase_offline(home: Home, person: str, clock: Clock, unindexed: Sequence[str] = ()) -> int:
     """Erase a person's transcripts in all projects while no platform runs. Raises `JournalHeld` if one does."""
 
     async def erase() -> int:
@@ -572,7 +574,7 @@ def erase_offline(home: Home, person: str, clock: Clock) -> int:
             home, "aip audit erase", clock, lambda _: None, asyncio.ensure_future, lambda *_: None
         )
         try:
-            return await store.erase(person, None)
+            return await store.erase(person, None, None, unindexed)
         finally:
             await store.close()
 

@@ -33,6 +33,7 @@ from ..principals import is_same
 from ..projects import ProjectStore
 from ..projects.names import names_file
 from ..settings import Home
+from ..stored_runs.transcript_reader import TranscriptReader
 from ..stores.removal import remove_person
 from ..stores.table import not_reached
 from .conversations import erase_under, spellings_of
@@ -160,7 +161,10 @@ class Erasure:
                 self._erase_memories(tenant)
         for name in self._spellings:
             with self._trying("transcripts and spending"):
-                self.erased["transcripts"] += platform.get(platform.shard.erase_transcripts(name, None, by))
+                lost = TranscriptReader(home.state).unindexed(name)
+                self.erased["transcripts"] += platform.get(
+                    platform.shard.erase_transcripts(name, None, by, None, lost)
+                )
                 platform.get(platform.orchestrator.erase_spender(name, None))
             with self._trying("logins"):
                 self._erase_logins(name)

@@ -8,6 +8,7 @@ The search has no index: it reads all messages, conversations, transcripts, serv
 
 from __future__ import annotations
 
+import json
 import math
 import re
 import shlex
@@ -23,7 +24,7 @@ from .. import stores
 from ..errors import NotFound
 from ..governance.audit.content import ANYBODY, CONTENT, holder_of
 from ..governance.audit.erasure import Vault
-from ..governance.audit.segments import entries
+from ..governance.audit.segments import lines, log_path
 from ..ids import EVENTS, person_name
 from ..memory.persons import Mentions
 from ..messaging.states import ENDED
@@ -163,9 +164,14 @@ def in_audit_log(
         by = submitters.get(run, "")
         return submitter(by.removeprefix("run/")) if by.startswith("run/") else by
 
-    anybody = vault.key_id(ANYBODY)
-    for entry in entries(platform.home.audit):
-        detail = entry["detail"]
+    anybody, log, following = vault.key_id(ANYBODY), log_path(platform.home.audit), 0
+    cut: list[tuple[int, bytes]] = []
+    for line in lines(log):
+        if not line.endswith(b"\n"):
+            cut.append((following, line))
+            continue
+        entry = json.loads(line)
+        detail, following = entry["detail"], entry["index"] + 1
         if mentions.are_in(vault.opened(entry, CONTENT)):
             is_unknown = detail[CONTENT]["key"] == anybody
             counts[
@@ -173,6 +179,12 @@ def in_audit_log(
             ] += 1
         if (told := vault.opened(entry, PERSONAL)) and mentions.are_in(told["values"]):
             counts[told["of"]] += 1
+    for index, line in cut:
+        if line in lines(log, max(0, index - 1)):  # Otherwise it was just being written.
+            yield (
+                f"the audit entry {index}, which is cut off, was not searched and may name them",
+                "aip audit verify; restore its file from a backup, or run aip audit retain once it is old enough",
+            )
     for holder, count in sorted(counts.items()):
         if person_name(holder) != person_name(person):
             whose = "of no known person" if holder == ANYBODY else f"of {holder}"

@@ -275,6 +275,15 @@ class TranscriptReader:
             except Corrupt:
                 on_damage(id)
 
+    def unindexed(self, person: str) -> list[str]:
+        """The person's transcripts that a damaged index lacks, and that an erasure has to be told of. This reads every file."""
+        known, found = {*self._files.index.ids(person_key(person)), *self._table.logs}, []
+        for id in (one for one in self._files.ids_on_disk() if one not in known):
+            with suppress(Corrupt):  # The search for mentions reports it.
+                if (log := self._files.read(id)) and lifetime.is_of_person(log.work, person, None):
+                    found.append(id)
+        return found
+
     def people_like(self, person: str) -> set[str]:
         """The ids of the people whose transcripts an erasure of this name in all projects would remove."""
         works = [log.work for log in self._table.logs.values()]

@@ -3,12 +3,14 @@
 import hashlib
 import json
 import os
+from types import SimpleNamespace
 
 import pytest
 
 from aip.actors.audit.sealing import Sealer
 from aip.actors.base.run_log import RunLogs, erase_lines, remove_lines
 from aip.actors.records.run_spec import RunSpec, write_spec
+from aip.client.mentions import in_audit_log
 from aip.governance.audit import AuditChain, Batch, Note, log_path
 from aip.governance.audit.content import ANYBODY, has_plain_content
 from aip.governance.audit.erasure import Disclosure, PersonKeyFolder, Vault
@@ -119,3 +121,20 @@ def test_a_log_line_that_was_cut_off_is_searched_too(tmp_path):
     (path := tmp_path / "r-1" / "log.jsonl").write_text('{"text": "stays"}\n{"text": "ada@example.org lives')
     assert remove_lines(tmp_path, "r-1", lambda line: "ada@" in line["text"]) == 1
     assert path.read_text() == '{"text": "stays"}\n'
+
+
+@pytest.mark.parametrize("cut", ['{"text": "Elm Street", "pers', "+GUxtIFN0cmVldA"])
+def test_a_cut_off_line_that_may_be_the_persons_goes_whether_plain_or_sealed(tmp_path, cut):
+    (tmp_path / "r-1").mkdir()
+    (path := tmp_path / "r-1" / "log.jsonl").write_text('{"text": "stays"}\n' + cut)
+    assert remove_lines(tmp_path, "r-1", lambda line: False, dry_run=True) == cut.startswith("+")
+    assert (erase_lines(tmp_path, "r-1", "user:ada"), path.read_text()) == (1, '{"text": "stays"}\n')
+
+
+def test_a_cut_off_audit_entry_is_reported_as_not_searched(home):
+    whole = AuditChain().lines(Batch("test", [Note(1, 0.0, "platform.up", "aip", {})]))
+    home.audit.mkdir(exist_ok=True)
+    log_path(home.audit).write_bytes(whole + whole[:-9])
+    vault = Vault(PersonKeyFolder(home), os.urandom)
+    ((what, _),) = in_audit_log(SimpleNamespace(home=home), vault, "ada@example.org", {})
+    assert what == "the audit entry 1, which is cut off, was not searched and may name them"

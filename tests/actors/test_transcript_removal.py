@@ -157,6 +157,14 @@ async def test_an_erasure_leaves_no_byte_of_a_person_and_stops_their_unfinished_
     assert shard.files() == []
 
 
+async def test_an_erasure_reaches_the_transcripts_that_a_damaged_index_lacks(shard: Shard) -> None:
+    await some_of_ada(shard)
+    shard.store.files.index.keep_only(transcript_index.person_key("ada"), ())
+    lost = shard.reader().unindexed("user:ada")
+    assert await shard.store.erase("user:ada", None, None, [*lost, work("bob").id]) == 6
+    assert [shard.on_disk(text) for text in ("Elm", "Ash", "Oak")] == [False, False, True]
+
+
 @pytest.mark.parametrize("cut", ["remove", "write", "_leave", "_compact", "keep_only"])
 async def test_a_repetition_completes_an_erasure_that_was_cut_off(shard: Shard, cut: str) -> None:
     await some_of_ada(shard)

@@ -60,7 +60,8 @@ def erase(session: Session, name: str, reason: str, namesakes: bool, dry_run: bo
     log = log_of(session, None)
     keys = vault_of(session).spellings(name, lines(log))
     stored = TranscriptReader(session.home.state)
-    transcripts = stored.count_of(name, None)
+    lost = stored.unindexed(name)
+    transcripts = stored.count_of(name, None) + len(lost)
     has_transcripts = (
         transcripts or stored.knows(name) or stored_ledger(session.home).spending.knows(name, None)
     )
@@ -92,14 +93,16 @@ def erase(session: Session, name: str, reason: str, namesakes: bool, dry_run: bo
                 for spelling in keys:
                     platform.get(platform.audit.erase(spelling, person(), reason))
                 if has_transcripts:
-                    transcripts = platform.get(platform.shard.erase_transcripts(name, None, person()))
+                    transcripts = platform.get(
+                        platform.shard.erase_transcripts(name, None, person(), None, lost)
+                    )
                     platform.get(platform.orchestrator.erase_spender(name, None))
             else:
                 with offline_log(session) as writer:
                     for spelling in keys:
                         writer.erase(spelling, person(), reason, session.clock())
                     if has_transcripts:
-                        transcripts = _erase_transcripts(session, writer, name)
+                        transcripts = _erase_transcripts(session, writer, name, lost)
                         erase_spender(session.home, name)
 
     def render() -> None:
@@ -120,13 +123,13 @@ def erase(session: Session, name: str, reason: str, namesakes: bool, dry_run: bo
     show_value(session, {"key": first, **more, "entries": entries, "erased": not dry_run}, render)
 
 
-def _erase_transcripts(session: Session, log: OfflineLog, name: str) -> int:
+def _erase_transcripts(session: Session, log: OfflineLog, name: str, unindexed: list[str]) -> int:
     """Erase a person's transcripts while no platform runs."""
     from aip.actors.shard.step_store import erase_offline
 
     from ...governance.audit.entry import batch_by
 
-    count = erase_offline(session.home, name, session.clock)
+    count = erase_offline(session.home, name, session.clock, unindexed)
     if count:
         log.enter(
             batch_by(person(), [("transcripts.erased", "all", {"transcripts": count})], session.clock())
