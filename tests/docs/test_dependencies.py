@@ -30,7 +30,7 @@ SYSTEMS = [("Linux", "x86_64"), ("Linux", "aarch64"), ("Darwin", "arm64")]
 USERS = {
     "azure": ("aip/models/cloud.py",),
     "bedrock": ("aip/models/cloud.py",),
-    "documents": ("aip/documents/parser_process.py",),
+    "documents": ("aip/documents/formats/",),
     "embed": ("aip/memory/transformer.py",),
     "langgraph": ("aip/adapters/langgraph", "aip/adapters/langchain"),
     "openai": ("aip/adapters/chat_completions.py",),
