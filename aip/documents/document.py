@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+SCAN = "It is a picture or a scan, whose content is not read."  # Of a page. A model that can see is shown it.
+
 
 @dataclass(frozen=True, slots=True)
 class LeftOut:

@@ -1,0 +1,284 @@
+"""The words of a PDF as Markdown: columns of text in their order, then tables, headings and paragraphs. Pure.
+
+A PDF has only the places of its characters, so all of this is inference. In doubt, text that stands side by side becomes a table:
+that keeps each line together, while a table that is read as columns of text would part amounts from their rows.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import groupby, pairwise
+from statistics import median
+
+from aip.documents.formats.pdf_lines import RIGHT_TO_LEFT, Cell, Line, Rules, Word, lines_of, with_scripts
+from aip.documents.formats.pdf_tables import HEADER_LINES_MAX, Table, is_value, pipe_table, table_of
+
+SPLITS_MAX = 6  # Of a page into columns, within each other.
+GUTTERS_MAX = 8  # That are tried.
+PROSE_WIDTH_MIN = 9  # In sizes of the font, as the next two.
+PARAGRAPH_PITCH = 1.6
+TABLE_PITCH = 2.6
+LOOSE_LINES_MAX = 6  # Lines of one cell between the rows of a table.
+HEADING_CHARS_MAX = 150
+HEADING_SIZE_MIN = 1.15  # Times that of the body.
+HEADING_LEVELS_MAX = 4
+
+_BROKEN_WORD = re.compile(r"(?<=[^\W\d_]{2})-\n(?=([^\W\d_]))")
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """A paragraph with the size of its font, or without one a text that is finished."""
+
+    text: str
+    size: float = 0.0
+    is_bold: bool = False
+
+
+def markdown(pages: list[list[Block]]) -> tuple[str, ...]:
+    """A short paragraph is a heading if it is larger than most text of the document, or bold where that is not."""
+    styles = Counter[tuple[float, bool]]()
+    for block in (block for page in pages for block in page if block.size):
+        styles[block.size, block.is_bold] += len(block.text)
+    body, is_body_bold = max(styles, key=styles.__getitem__, default=(0.0, False))
+
+    def rank(block: Block) -> int:
+        text = block.text
+        if (
+            not block.size
+            or len(text) > HEADING_CHARS_MAX
+            or text.count("\n") > 2
+            or not any(map(str.isalpha, text))
+        ):
+            return 0
+        if block.size >= HEADING_SIZE_MIN * body:
+            return round(block.size)
+        return int(block.is_bold and not is_body_bold and block.size >= 0.95 * body and text[-1] not in ".,;")
+
+    ranks = sorted({rank(block) for page in pages for block in page}, reverse=True)
+
+    def written(block: Block) -> str:
+        if own := rank(block):
+            return (
+                f"{'#' * min(ranks.index(own) + 1, HEADING_LEVELS_MAX)} {' '.join(block.text.splitlines())}"
+            )
+        return block.text
+
+    return tuple("\n\n".join(map(written, page)) for page in pages)
+
+
+class Layout:
+    """Arranges the pages of one document in their order: a table may continue that of the page before."""
+
+    def __init__(self) -> None:
+        self._table: Table | None = None
+
+    def blocks(self, words: list[Word], rules: Rules) -> list[Block]:
+        blocks: list[Block] = []
+        before = self._table
+        for column in _columns(lines_of(with_scripts(words), rules), rules, SPLITS_MAX):
+            text: list[Line] = []
+            for lines in _runs(column):
+                if table := table_of(lines, rules, self._table):
+                    blocks += [*_paragraphs(text), Block(pipe_table([table.header, *table.rows]))]
+                    text = []
+                    if any(table.header):
+                        self._table = table
+                else:
+                    text += lines
+            blocks += _paragraphs(text)
+        if self._table is before:
+            self._table = None
+        return blocks
+
+
+# Columns of text --------------------------------------------------------------------------------------------------------
+
+
+def _columns(lines: list[Line], rules: Rules, splits: int) -> Iterator[list[Line]]:
+    """The parts of a page in the order of reading."""
+    starts = Counter(round(cell.x0) for line in lines for cell in line.cells if _is_prose(cell))
+    left = min((line.cells[0].x0 for line in lines), default=0)
+    gutters = sorted(x - 2 for x, count in starts.most_common(GUTTERS_MAX) if count > 1 and x > left + 50)
+    for x in gutters if splits else ():
+        start = 0
+        for is_open, group in groupby(lines, lambda line: not any(one.x0 < x < one.x1 for one in line.cells)):  # noqa: B023
+            run = list(group)
+            first, last = _side_by_side(run, x) if is_open else (0, 0)
+            if last:
+                words = [word for line in run[first:last] for cell in line.cells for word in cell.words]
+                sides = [[word for word in words if (word.x0 > x) is is_right] for is_right in (False, True)]
+                if 2 * sum(bool(RIGHT_TO_LEFT.match(word.text)) for word in words) > len(words):
+                    sides.reverse()
+                parts = (
+                    lines[: start + first],
+                    *(lines_of(side, rules) for side in sides),
+                    lines[start + last :],
+                )
+                for part in parts:
+                    yield from _columns(part, rules, splits - 1)
+                return
+            start += len(run)
+    yield lines
+
+
+def _is_prose(cell: Cell) -> bool:
+    is_wide = cell.x1 - cell.x0 > PROSE_WIDTH_MIN * cell.words[0].size
+    return is_wide and (len(cell.words) > 2 or cell.text[-1] >= "\u3000")
+
+
+def _flowing(cells: list[Cell]) -> int:
+    """The lines that fill their column, and whose sentence goes on in the next."""
+    prose = [cell for cell in cells if _is_prose(cell)]
+    width = median(cell.x1 - cell.x0 for cell in prose) if prose else 0
+    return sum(
+        one.x1 - one.x0 > 0.85 * width
+        and _is_prose(one)
+        and after.words[0].y - one.words[0].y < 2.2 * one.words[0].size
+        and (after.text[0].islower() or (after.text[0].isalpha() and not after.text[0].isupper()))
+        for one, after in pairwise(cells)
+    )
+
+
+def _side_by_side(lines: list[Line], x: float) -> tuple[int, int]:
+    """The range of these lines that has a column of text on each side of `x`; it is empty for a table."""
+    prose = [at for at, line in enumerate(lines) if not line.is_ruled and any(map(_is_prose, line.cells))]
+    if len(prose) < 3:
+        return 0, 0
+    first, last = 0, len(lines)
+    for at in range(1, len(lines)):  # Headers and footers stand apart.
+        if lines[at].y - lines[at - 1].y > TABLE_PITCH * lines[at].size:
+            first = at if at <= max(1, prose[0]) else first
+            last = min(last, at) if at >= min(len(lines) - 1, prose[-1] + 1) else last
+    lines = lines[first:last]
+    lefts = [found for line in lines if (found := [cell for cell in line.cells if cell.x0 < x])]
+    rights = [found for line in lines if (found := [cell for cell in line.cells if cell.x0 > x])]
+    if (
+        len(lefts) < 2
+        or len(rights) < 2
+        or 2 * sum(line.is_ruled and len(line.rules) > 3 for line in lines) > len(lines)
+    ):
+        return 0, 0
+    for side in (lefts, rights):  # Text with amounts or dates beside it is in the rows of a table.
+        rows = [cells for cells in side if any(map(_is_prose, cells))]
+        if 4 * sum(
+            any(not _is_prose(one) and any(map(str.isdigit, one.text)) for one in cells) for cells in rows
+        ) > len(rows):
+            return 0, 0
+    left, right = [cells[-1] for cells in lefts if len(cells) == 1], [cells[0] for cells in rights]
+    in_file = sorted((cell.words[0].order, cell.x0 > x) for cells in lefts + rights for cell in cells)
+    is_written_apart = sum(one[1] != after[1] for one, after in pairwise(in_file)) <= 1 + len(lines) // 10
+    flowing = _flowing(left), _flowing(right)
+    if is_written_apart:
+        is_text = min(flowing) >= 1 or (
+            max(flowing) >= 4 and min(sum(map(_is_prose, one)) for one in (left, right)) >= 2
+        )
+    else:
+        is_text = all(
+            count >= max(3, len(side) / 3) for count, side in zip(flowing, (left, right), strict=True)
+        )
+    return (first, last) if is_text else (0, 0)
+
+
+# Tables and paragraphs --------------------------------------------------------------------------------------------------
+
+
+def _runs(lines: list[Line]) -> Iterator[list[Line]]:
+    """All lines, in groups that may each be a table."""
+    start = 0
+    while start < len(lines):
+        end = start + 1
+        if len(lines[start].cells) > 1 or _is_in_cell(lines[start]):
+            end = _end_of_table(lines, start)
+        yield lines[start:end]
+        start = end
+
+
+def _is_in_cell(line: Line) -> bool:
+    return line.is_ruled and len(line.rules) > 3
+
+
+def _end_of_table(lines: list[Line], start: int) -> int:
+    end, pitch = start + 1, 0.0
+    for at in range(start + 1, len(lines)):
+        above, line, last = lines[at - 1], lines[at], lines[end - 1]
+        rise = line.y - above.y
+        if last.is_ruled and line.rules[:1] == last.rules[:1] and line.rules[-1:] == last.rules[-1:]:
+            end = at + 1 if line.is_ruled else end
+            continue
+        is_far = rise > (
+            max(TABLE_PITCH * line.size, 1.5 * pitch) if pitch else 1.5 * TABLE_PITCH * line.size
+        )
+        if is_far or line.is_ruled or last.is_ruled:  # A header may stand apart, or be ruled unlike its body.
+            is_header = len(last.cells) > 2 and not any(
+                is_value(cell.text) for one in lines[start:end] for cell in one.cells
+            )
+            is_body = len(line.cells) > len(last.cells) / 2 and any(
+                is_value(cell.text) for cell in line.cells
+            )
+            if not (
+                is_header
+                and is_body
+                and end - start < HEADER_LINES_MAX
+                and rise < 3 * TABLE_PITCH * line.size
+            ):
+                break
+        if len(line.cells) > 1:
+            if _is_new_header(lines, start, at):
+                break
+            end, pitch = at + 1, max(pitch, rise)
+            continue
+        cell = line.cells[0]
+        covered = [one for one in last.cells if one.x0 < cell.x1 and cell.x0 < one.x1]
+        is_larger = line.size > HEADING_SIZE_MIN * last.size
+        if at - end >= LOOSE_LINES_MAX or is_larger or (len(covered) > 1 and cell.x1 > last.cells[-1].x0):
+            break
+        is_under = len(covered) == 1 and (covered[0] is not last.cells[0] or rise < 0.85 * pitch)
+        if at == end and rise < PARAGRAPH_PITCH * line.size and (is_under or is_value(cell.text)):
+            end = at + 1 if len(last.cells) > 1 or is_under or cell.x0 == last.cells[0].x0 else end
+        elif at == end and len(last.cells) == 1 and cell.x0 == last.cells[0].x0 and rise < 1.3 * line.size:
+            end = at + 1
+    return end
+
+
+def _has_facts(line: Line) -> bool:
+    return any(is_value(cell.text) or ":" in cell.text for cell in line.cells)
+
+
+def _is_new_header(lines: list[Line], start: int, at: int) -> bool:
+    """Whether a line of names follows the rows of another table, such as the address and the number of an invoice."""
+    line, earlier = lines[at], lines[start:at]
+    if _has_facts(line) or not any(map(_has_facts, lines[at + 1 : at + 3])):
+        return False
+    is_set_off = line.y - earlier[-1].y > 1.2 * (lines[at + 1].y - line.y)
+    if not (is_set_off or len(line.cells) > len(earlier[-1].cells)):
+        return False
+    if len(line.cells) > max(len(one.cells) for one in earlier):
+        return any(map(_has_facts, earlier)) or line.y - earlier[-1].y > 1.5 * (lines[at + 1].y - line.y)
+    values = [cell for one in earlier[-3:] for cell in one.cells[1:] if is_value(cell.text)]
+    return is_set_off and any(cell.x0 < one.x1 and one.x0 < cell.x1 for cell in line.cells for one in values)
+
+
+def _paragraphs(lines: list[Line]) -> Iterator[Block]:
+    pitches = [line.y - above.y for above, line in pairwise(lines)]
+    usual = median(pitches) if len(pitches) > 4 else 0
+    texts, style, y = list[str](), (0.0, False), 0.0
+    for line in lines:
+        own = line.size, all(word.is_bold for cell in line.cells for word in cell.words)
+        if texts and (
+            own != style
+            or line.y - y > max(PARAGRAPH_PITCH * line.size, min(1.2 * usual, TABLE_PITCH * line.size))
+        ):
+            yield _paragraph(texts, style)
+            texts = []
+        texts.append(line.text)
+        style, y = own, line.y
+    if texts:
+        yield _paragraph(texts, style)
+
+
+def _paragraph(texts: list[str], style: tuple[float, bool]) -> Block:
+    return Block(_BROKEN_WORD.sub(lambda found: "" if found[1].islower() else "-", "\n".join(texts)), *style)

@@ -1,0 +1,301 @@
+"""Lines of a PDF as a table. Pure.
+
+Cells that overlap horizontally form a column, and a cell between vertical rules is as wide as they allow. So ruled and unruled
+tables take the same way. Two values never share a cell unless they are the lines of one wrapped text.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from aip.documents.formats.pdf_lines import Cell, Line, Rules, is_amount
+
+HEADER_LINES_MAX = 8
+_YEAR = re.compile(r"(?:19|20)\d\d[⁰¹²³⁴-⁹⁽⁾*]*")
+_DECIMAL = re.compile(r"\W*\d+[.,]\d+(?![\d.])")
+_DATE = re.compile(r"\d{1,4}[-./]\d{1,2}[-./]\d{1,4}")
+_GROUPED = re.compile(
+    r"\W*\d{1,3}(?: \d{3})+(?:[.,]\d+)?\D{0,5}"
+)  # One number, with spaces between its thousands.
+
+Span = tuple[float, float]
+Row = list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    columns: list[Span]
+    header: Row
+    rows: list[Row]
+
+
+def pipe_table(rows: Sequence[Row]) -> str:
+    lines = ["| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in rows]
+    return "\n".join([lines[0], "|" + " --- |" * len(rows[0]), *lines[1:]])
+
+
+def is_value(text: str) -> bool:
+    """An amount that is no year: years head columns."""
+    return is_amount(text) and not _YEAR.fullmatch(text)
+
+
+def table_of(lines: list[Line], rules: Rules, before: Table | None) -> Table | None:
+    """None if the cells do not line up. Lines without a header that fit the table `before` continue it."""
+    if before and any(before.header) and (continued := _continued(lines, rules, before)):
+        return continued
+    if sum(len(line.cells) > 1 for line in lines) < 2:
+        return None
+    columns = _columns(lines)
+    for line in lines:
+        line.cells = [part for cell in line.cells for part in _parted(cell, line, columns)]
+    rows = [_row(line, columns) for line in lines]
+    filled = [sum(bool(row[at]) for row in rows) for at in range(len(columns))]
+    if len(columns) < 2 or (sum(count > 1 for count in filled) < 2 and not _has_values(lines[-1])):
+        return None
+    count = _header_lines(lines, rows, rules, columns)
+    if count > 1:  # A name that stands between the columns that it spans has founded one of its own.
+        named = [row for row in rows[: count - 1] if 2 * sum(map(bool, row)) > len(columns)] + rows[
+            count - 1 :
+        ]
+        columns = [one for at, one in enumerate(columns) if any(row[at] for row in named)]
+        rows = [_row(line, columns) for line in lines]
+    heads = [_row(line, columns, repeats=place < count - 1) for place, line in enumerate(lines[:count])]
+    header = _merged(heads) if heads else [""] * len(columns)
+    return _paired(Table(columns, header, _rows(lines[count:], rows[count:], rules, columns)), lines)
+
+
+def _has_values(line: Line) -> bool:
+    return any(is_value(cell.text) for cell in line.cells)
+
+
+def _continued(lines: list[Line], rules: Rules, before: Table) -> Table | None:
+    columns = before.columns
+    full = [line for line in lines if len(line.cells) > 1]
+    if not full or not _has_values(full[0]) or 2 * max(len(line.cells) for line in full) <= len(columns):
+        return None
+    for line in full:
+        hits = [_overlapped(span, columns) for span in _spans(line)]
+        if any(len(one) != 1 for one in hits) or len({one[0] for one in hits}) < len(hits):
+            return None
+    rows = [_row(line, columns) for line in lines]
+    last = before.rows[-3:]
+    if any(row[at] and not is_amount(row[at]) for at in _amount_columns(rows) for row in last):
+        return None
+    return Table(columns, before.header, _rows(lines, rows, rules, columns))
+
+
+def _spans(line: Line) -> list[Span]:
+    """The extent of each cell: from rule to rule where it is alone between them."""
+    spans = [(cell.x0, cell.x1) for cell in line.cells]
+    if len(line.rules) < 3:
+        return spans
+    slots = [bisect(line.rules, (x0 + x1) / 2) for x0, x1 in spans]
+    return [
+        (line.rules[slot - 1] + 1.5, line.rules[slot] - 1.5)
+        if 0 < slot < len(line.rules) and slots.count(slot) == 1
+        else span
+        for span, slot in zip(spans, slots, strict=True)
+    ]
+
+
+def _overlapped(span: Span, columns: list[Span]) -> list[int]:
+    return [at for at, (x0, x1) in enumerate(columns) if x0 < span[1] and span[0] < x1]
+
+
+def _columns(lines: list[Line]) -> list[Span]:
+    """Narrow cells found the columns, and wider ones widen them unless they span several."""
+    spans = {span for line in lines if len(line.cells) > 1 or line.is_ruled for span in _spans(line)}
+    gaps = {(one[1], after[0]) for line in lines for one, after in pairwise(_spans(line))}
+    amounts = {
+        span
+        for line in lines
+        for cell, span in zip(line.cells, _spans(line), strict=True)
+        if is_value(cell.text)
+    }
+    columns: list[Span] = []
+    for span in sorted(spans, key=lambda one: (one[1] - one[0], one)):
+        if not (hits := _overlapped(span, columns)):
+            columns.insert(bisect(columns, span), span)
+            continue
+        met = columns[hits[0] : hits[-1] + 1]
+        left, right = min(met[0][0], span[0]), max(met[-1][1], span[1])
+        if len(met) > 1:
+            # No row has both debit and credit, and yet they are two. Nor does a long text join the amounts beside it.
+            with_amounts = [one for one in met if any(one[0] <= x0 and x1 <= one[1] for x0, x1 in amounts)]
+            if any(left < x0 and x1 < right for x0, x1 in gaps) or len(with_amounts) > (span in amounts):
+                continue
+        columns[hits[0] : hits[-1] + 1] = [(left, right)]
+    return columns
+
+
+def _parted(cell: Cell, line: Line, columns: list[Span]) -> list[Cell]:
+    """Part a cell that spans columns before an amount that ends where its column does, or whose words all fit."""
+    if len(cell.words) < 2 or len(line.cells) < 2 or len(_overlapped((cell.x0, cell.x1), columns)) < 2:
+        return [cell]
+    if _GROUPED.fullmatch(cell.text):
+        return [cell]
+    for place in range(1, len(cell.words)):
+        head, tail = Cell(cell.words[:place]), Cell(cell.words[place:])
+        left, right = _overlapped((head.x0, head.x1), columns), _overlapped((tail.x0, tail.x1), columns)
+        if len(left) == 1 and right and left[0] < right[0] and tail.x0 - head.x1 > line.size / 10:
+            x0, x1 = columns[right[0]]
+            if abs(tail.x0 - x0) < 1 or (is_value(cell.words[place].text) and cell.words[place].x1 <= x1 + 1):
+                return [head, *_parted(tail, line, columns)]
+    return [cell]
+
+
+def _row(line: Line, columns: list[Span], repeats: bool = False) -> Row:
+    """With `repeats`, a cell above several columns names each of them."""
+    row = [""] * len(columns)
+    for cell, span in zip(line.cells, _spans(line), strict=True):
+        hits = _overlapped(span, columns)
+        if not hits:
+            away = [max(x0 - span[1], span[0] - x1) for x0, x1 in columns]
+            hits = sorted(
+                sorted(range(len(columns)), key=away.__getitem__)[
+                    : 2 if repeats and span[0] > columns[0][1] else 1
+                ]
+            )
+        elif len(hits) > 1 and not repeats and is_value(cell.text):
+            hits = [max(hits, key=lambda at: min(cell.x1, columns[at][1]) - max(cell.x0, columns[at][0]))]
+        elif len(hits) > 2 and hits[0] == 0 and cell.x0 > columns[0][0] + line.size and repeats:
+            del hits[0]  # The column of the labels.
+        for at in hits if repeats else hits[:1]:
+            row[at] = f"{row[at]} {cell.text}".lstrip()
+    return row
+
+
+def _amount_columns(rows: list[Row]) -> set[int]:
+    cells = ([text for text in column if text] for column in zip(*rows, strict=True))
+    return {at for at, texts in enumerate(cells) if texts and 2 * sum(map(is_value, texts)) >= len(texts)}
+
+
+def _is_data(row: Row) -> bool:
+    return any(is_value(text) or _DECIMAL.match(text) for text in row) or bool(_DATE.match(row[0]))
+
+
+def _header_lines(lines: list[Line], rows: list[Row], rules: Rules, columns: list[Span]) -> int:
+    first = next((place for place, row in enumerate(rows) if _is_data(row)), len(rows))
+    if first == 0 or any(text.endswith(":") for text in rows[0]):
+        return 0
+    amounts = _amount_columns(rows[first:]) - {0}
+    named = [place for place, row in enumerate(rows[:first]) if any(row[at] for at in amounts)]
+    if named and named[-1] < HEADER_LINES_MAX:
+        if len(columns) == 2 and len(named) > 1 and all(rows[place][0] for place in named):
+            return 0  # Labels with their values.
+        count = named[-1] + 1
+    else:
+        count = 1
+    if lines[0].is_ruled:
+        ends = (
+            place
+            for place in range(count, min(first + 1, len(lines)))
+            if _is_ruled_off(lines, place, rules, columns)
+        )
+        count = end if (end := next(ends, count)) <= HEADER_LINES_MAX else count
+    return min(count, len(lines) - 1)
+
+
+def _is_ruled_off(lines: list[Line], place: int, rules: Rules, columns: list[Span]) -> bool:
+    """Whether a rule parts this line from the one before. An underline does not."""
+    above, line = lines[place - 1], lines[place]
+    width = sum(x1 - x0 for x0, x1 in rules.between(above.y - above.size / 4, line.y - line.size / 4))
+    return width > (columns[-1][1] - columns[0][0]) / 3
+
+
+def _merged(rows: Sequence[Row]) -> Row:
+    return [" ".join(filter(None, column)) for column in zip(*rows, strict=True)]
+
+
+def _rows(lines: list[Line], rows: list[Row], rules: Rules, columns: list[Span]) -> list[Row]:
+    """Join the lines of wrapped cells."""
+    starts = [place for place in range(1, len(lines)) if _is_ruled_off(lines, place, rules, columns)]
+    joined: list[Row] = []
+    tops: list[int] = []  # The first line of each.
+    for start, end in pairwise([0, *starts, len(lines)]):
+        band = rows[start:end]
+        counts = [(sum(map(bool, column)), sum(map(is_amount, column))) for column in zip(*band, strict=True)]
+        is_one = any(filled == 1 for filled, _ in counts) or (lines[start].is_ruled and len(starts) > 1)
+        has_one_value = all(amounts == 0 or filled == 1 for filled, amounts in counts)
+        value_lines = sum(any(map(is_amount, row)) for row in band)
+        is_form = any(text.endswith(":") for row in band[1:] for text in row) and not lines[start].is_ruled
+        if starts and is_one and not is_form and has_one_value and (value_lines < 2 or counts[0][0] < 2):
+            joined.append(_merged(band))
+            tops.append(start)
+            continue
+        for place in range(start, end):
+            if place > start and _is_wrapped(lines, place, rows[place], joined[-1]):
+                joined[-1] = _merged([joined[-1], rows[place]])
+            else:
+                joined.append(rows[place])
+                tops.append(place)
+    if len(tops) > 1 and all(line.is_ruled for line in lines):
+        borders = [
+            rules.between(lines[top - 1].y - lines[top].size / 4, lines[top].y - lines[top].size / 4)
+            for top in tops[1:]
+        ]
+        _fill_tall_cells(joined, borders, columns)
+    return joined
+
+
+def _fill_tall_cells(rows: list[Row], borders: list[list[Span]], columns: list[Span]) -> None:
+    """Repeat the text of a ruled cell in each row that it spans. An amount stays single: it would be summed twice."""
+    for at, (left, right) in enumerate(columns):
+        ends = [
+            place
+            for place, rules in enumerate(borders, 1)
+            if any(x0 < (left + right) / 2 < x1 for x0, x1 in rules)
+        ]
+        for start, end in pairwise([0, *ends, len(rows)]) if ends else ():
+            texts = [row[at] for row in rows[start:end] if row[at]]
+            if (
+                len(texts) == 1
+                and not is_amount(texts[0])
+                and 2 * sum(map(bool, borders[start : end - 1])) >= end - start
+            ):
+                for row in rows[start:end]:
+                    row[at] = texts[0]
+
+
+def _is_wrapped(lines: list[Line], place: int, row: Row, above: Row) -> bool:
+    line = lines[place]
+    rise = line.y - lines[place - 1].y
+    fall = lines[place + 1].y - line.y if place + 1 < len(lines) else 2 * line.size
+    if any(
+        text and (is_amount(text) or not over or is_amount(over))
+        for text, over in zip(row, above, strict=True)
+    ):
+        return False
+    is_closer = rise < fall - line.size / 10 and sum(map(bool, row)) < sum(map(bool, above))
+    goes_on = all(cell.text[0].islower() for cell in line.cells) and any(is_value(one) for one in above)
+    is_inner = not row[0] and len(line.cells) == 1
+    return rise < 1.5 * line.size and (
+        is_closer or (rise < fall + 0.5 and (is_inner or (goes_on and len(line.cells) > 1)))
+    )
+
+
+def _paired(table: Table, lines: list[Line]) -> Table:
+    """Join a column that has only a name with its neighbour that has only values: they are aligned differently."""
+    columns, rows = list(table.columns), [table.header, *table.rows]
+
+    def kind(at: int) -> str:
+        return "n" * bool(rows[0][at]) + "v" * any(row[at] for row in rows[1:])
+
+    for wanted in ("n v", "v n"):
+        for at in reversed(range(len(columns) - 1)):
+            if at + 1 < len(columns) and f"{kind(at)} {kind(at + 1)}" == wanted:
+                is_labels = wanted[0] == "v" and at == 0 and len(columns) == 2
+                middle = (columns[at][1] + columns[at + 1][0]) / 2
+                is_ruled = any(
+                    abs(x - middle) <= middle - columns[at][1] for line in lines for x in line.rules
+                )
+                if not is_labels and not is_ruled:
+                    columns[at : at + 2] = [(columns[at][0], columns[at + 1][1])]
+                    rows = [[*row[:at], row[at] + row[at + 1], *row[at + 2 :]] for row in rows]
+    kept = [at for at in range(len(columns)) if kind(at)]
+    header, *body = ([row[at] for at in kept] for row in rows)
+    return Table([columns[at] for at in kept], header, body)

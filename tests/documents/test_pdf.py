@@ -1,0 +1,224 @@
+"""A PDF's values keep their sign, row and column, and what is not read is named."""
+
+import os
+import random
+import sys
+import textwrap
+from itertools import accumulate
+from pathlib import Path
+
+import pytest
+
+sys.path.append(str(Path(__file__).parents[1]))
+from pdf_pages import SCANNED, at, box, rule, width, written
+
+from aip.documents import LeftOut
+from aip.documents.document import SCAN
+from aip.documents.formats import pdf
+
+SEEDS = int(os.environ.get("AIP_PDF_SEEDS", "200"))
+HEADER = ["Date", "Text", "Debit", "Credit", "Balance"]
+PAYEES = ["Rent", "Alder Ltd", "Interest", "Card 4411 shop", "Fee for order 17", "Tax on wages"]
+PROSE = "the tenant pays the rent on the first day of each month and keeps the rooms in good order until the lease ends "
+
+
+def read(*pages, **how):
+    return pdf.parse(written(*pages, **how), "application/pdf")
+
+
+def rows_in(page):
+    lines = (line for line in page.splitlines() if line.startswith("|") and not line.startswith("| ---"))
+    return [[cell.strip() for cell in line[1:-1].split("|")] for line in lines]
+
+
+def statement(rng):
+    """The pages of a statement in a random layout, and the rows of each."""
+    size, font = rng.choice([7, 8, 9, 10]), rng.choice(["plain", "plain", "typewriter"])
+    rules = rng.choice(["", "", "across", "down", "across down", "header"])
+    heads, values = rng.choice([(1, 1), (1, 1), (0, 0), (0, 1), (0.5, 1), (0.5, 0.5)])
+    marks = rng.choice([",.", ".,", " ,", "'."])
+    negative, unit = (
+        rng.choice(["-{}", "({})", "{}-", "–{}", "{} DR"]),
+        rng.choice(["{}", "{}", "${}", "{} €"]),
+    )
+    pitch, is_filled, wraps = size * rng.choice([1.25, 1.5, 2]), rng.random() < 0.5, rng.random() < 0.4
+    edges = list(accumulate([20, 7.5 * size, 11 * size, *[rng.uniform(10.5, 12) * size] * 3]))
+
+    def amount():
+        digits = f"{rng.randrange(1, 10 ** rng.randint(2, 7)) / 100:,.2f}".translate(
+            str.maketrans(",.", marks)
+        )
+        return rng.choice([negative, "{}"]).format(unit.format(digits))
+
+    def row():
+        sides = rng.sample([amount(), ""], 2)
+        return [
+            f"{rng.randint(1, 28):02}/03/2026",
+            rng.choice(PAYEES),
+            *sides,
+            rng.choice([amount(), amount(), ""]),
+        ]
+
+    def page(rows, has_header):
+        texts, lines, y = [], [], 100.0
+        for cells in [HEADER] * has_header + rows:
+            if "across" in rules or (rules == "header" and y < 101 + pitch * has_header):
+                lines.append(rule(edges[0], y, edges[-1], y, is_filled))
+            for column, text in enumerate(cells):
+                free = edges[column + 1] - edges[column] - 6 - width(text, size, font)
+                x = edges[column] + 3 + free * (0 if column < 2 else heads if cells is HEADER else values)
+                texts.append((column, at(x, y + pitch / 2 + size / 3, text, size, font)))
+            if wraps and cells is not HEADER and rng.random() < 0.4:
+                texts.append((1, at(edges[1] + 3, y + pitch / 2 + size * 1.48, "ref AB-77", size, font)))
+                cells[1] += " ref AB-77"
+                y += 1.15 * size
+            y += pitch
+        lines += [rule(x, 100, x, y, is_filled) for x in edges if "down" in rules]
+        order = rng.choice([texts, sorted(texts), rng.sample(texts, len(texts))])
+        around = at(20, 50, "Statement for March", 16, "bold") + at(
+            20, y + 40, "Please check it within a month.", size
+        )
+        return around + "".join(text for _, text in order) + "".join(lines)
+
+    first, second = [row() for _ in range(rng.randint(1, 12))], [row() for _ in range(rng.randint(1, 4))]
+    repeats = (
+        rng.random() < 0.5 or len({bool(one[2]) for one in first}) < 2 or not any(one[4] for one in first)
+    )
+    return [page(first, True), page(second, repeats)], [first, second]
+
+
+def test_each_value_of_a_statement_keeps_its_sign_row_and_column():
+    wrong = {}
+    for seed in range(SEEDS):
+        pages, rows = statement(rng := random.Random(seed))
+        document = read(*pages, is_turned=rng.random() < 0.2)
+        if [rows_in(page) for page in document.pages] != [
+            [HEADER, *own] for own in rows
+        ] or document.left_out:
+            wrong[seed] = document.text
+    assert not wrong, f"seeds {list(wrong)}:\n{next(iter(wrong.values()))}"
+
+
+def test_an_invoices_facts_items_and_totals_are_told_apart():
+    def line(y, *cells):
+        return "".join(at(x - (x > 300) * width(text, 10), y, text) for x, text in cells)
+
+    page = line(100, (50, "Invoice no:"), (150, "2026-17")) + line(114, (50, "Due:"), (150, "30 March"))
+    page += line(140, (50, "Item"), (350, "Qty"), (440, "Price"), (540, "Amount"))
+    page += line(154, (50, "Lamp"), (350, "2"), (440, "40.00"), (470, "$"), (540, "80.00"))
+    page += line(168, (50, "Discount"), (470, "$"), (540, "(8.00)")) + line(
+        186, (440, "Total"), (540, "72.00")
+    )
+    assert rows_in(read(page).text) == [
+        ["", ""],
+        ["Invoice no:", "2026-17"],
+        ["Due:", "30 March"],
+        ["Item", "Qty", "Price", "Amount"],
+        ["Lamp", "2", "40.00", "$ 80.00"],
+        ["Discount", "", "", "$ (8.00)"],
+        ["", "", "Total", "72.00"],
+    ]
+
+
+def test_a_header_of_two_lines_names_each_column_that_it_spans():
+    page = at(238, 100, "First half of the year") + at(398, 100, "Second half of the year")
+    for y, cells in ((114, ["", *["2025", "2026"] * 2]), (128, ["Sales", "1.5", "2.5", "3.5", "4.5"])):
+        page += "".join(at(x, y, text) for x, text in zip((50, 235, 315, 395, 475), cells, strict=True))
+    halves = [f"{half} half of the year {year}" for half in ("First", "Second") for year in (2025, 2026)]
+    assert rows_in(read(page).text) == [["", *halves], ["Sales", "1.5", "2.5", "3.5", "4.5"]]
+
+
+@pytest.mark.parametrize(
+    ("base", "script", "rise", "expected"),
+    [
+        ("10", "6", 4, "10⁶"),
+        ("10", "-3", 4, "10⁻³"),
+        ("1,200", "1", 3, "1,200¹"),
+        ("7", "a", 4, "7^a"),
+        ("10", "2", -2, "10₂"),
+    ],
+)
+@pytest.mark.parametrize("is_drawn_last", [False, True])
+def test_a_raised_or_lowered_sign_does_not_join_its_number(base, script, rise, expected, is_drawn_last):
+    parts = [
+        at(50, 100, base),
+        at(50 + width(base, 10), 100 - rise, script, 7),
+        at(50, 112, "The next line."),
+    ]
+    assert (
+        read("".join(parts[place] for place in ((0, 2, 1) if is_drawn_last else (0, 1, 2)))).text.split()[0]
+        == expected
+    )
+
+
+def test_a_hyphen_at_the_end_of_a_line_stays_in_a_number():
+    lines = ["Pay within 10-", "15 days of in-", "voice INV-", "2026."]
+    page = "".join(at(50, 100 + 12 * place, line) for place, line in enumerate(lines))
+    assert read(page).text == "Pay within 10-\n15 days of invoice INV-\n2026."
+
+
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize(("is_by_rows", "offset"), [(False, 0), (True, 0), (False, 5)])
+def test_columns_are_read_one_after_another(count, is_by_rows, offset):
+    columns = [textwrap.wrap(f"Part {number}: {PROSE * 4}", 100 // count) for number in range(count)]
+    texts = [
+        (row, at(40 + 530 / count * number, 100 + 12 * row + offset * number, line))
+        for number, lines in enumerate(columns)
+        for row, line in enumerate(lines)
+    ]
+    body = "".join(text for _, text in (sorted(texts, key=lambda one: one[0]) if is_by_rows else texts))
+    text = read(at(40, 60, "Lease", 18) + at(500, 800, "Page 1") + body).text
+    assert text.split() == f"# Lease {' '.join(line for lines in columns for line in lines)} Page 1".split()
+
+
+def test_two_columns_of_wrapped_text_beside_amounts_stay_a_table():
+    page, text = at(40, 100, "Duty") + at(240, 100, "Note") + at(480, 100, "Fee"), textwrap.wrap(PROSE, 36)
+    for row in range(3):
+        page += at(480, 120 + 60 * row, f"{row}.50")
+        page += "".join(
+            at(x, 120 + 60 * row + 12 * place, line) for x in (40, 240) for place, line in enumerate(text)
+        )
+    assert rows_in(read(page).text)[1:] == [[PROSE.strip(), PROSE.strip(), f"{row}.50"] for row in range(3)]
+
+
+def test_headings_have_levels_by_their_size():
+    page = (
+        at(50, 60, "Rules", 20)
+        + at(50, 100, "Travel", 14)
+        + at(50, 130, "Hotels", 10, "bold")
+        + at(50, 144, PROSE[:60])
+    )
+    page += at(50, 158, "•") + at(70, 158, "one night") + at(50, 170, "•") + at(70, 170, "two nights")
+    assert (
+        read(page).text
+        == f"# Rules\n\n## Travel\n\n### Hotels\n\n{PROSE[:60].strip()}\n• one night\n• two nights"
+    )
+
+
+def test_fields_stand_beside_their_labels_and_are_listed():
+    states = "/AP<</N<</Yes 3 0 R>>>>"
+    annotations = [
+        box(150, 100, "/Subtype/Widget/FT/Tx/T(f1)/TU(Amount due)/V(-1,200.00)"),
+        box(150, 120, f"/Subtype/Widget/FT/Btn/T(paid)/V/Off/AS/Off{states}"),
+        box(150, 140, f"/Subtype/Widget/FT/Btn/T(urgent)/V/Yes/AS/Yes{states}"),
+        box(300, 300, "/Subtype/Text/Contents(Do not pay)"),
+    ]
+    text = read(
+        at(50, 100, "Amount:") + at(50, 120, "Paid:") + at(50, 140, "Urgent:"), annotations=annotations
+    ).text
+    assert rows_in(text)[1:4] == [["Amount:", "-1,200.00"], ["Paid:", "[ ]"], ["Urgent:", "[x]"]]
+    assert rows_in(text)[5:] == [["Amount due", "-1,200.00"], ["urgent", "[x] Yes"]]
+    assert "[comment: Do not pay]" in text
+
+
+def test_scans_and_pictures_are_named_and_a_repeated_logo_once():
+    logo, text = "q 100 0 0 50 20 780 cm /Picture Do Q\n", at(50, 100, "Dear Ada")
+    document = read(logo + text, logo + text, SCANNED, SCANNED + at(400, 820, "Scanned with an app"), "")
+    assert document.left_out == (LeftOut("A picture is not read.", 1), LeftOut(SCAN, 3), LeftOut(SCAN, 4))
+
+
+def test_a_very_long_file_keeps_its_text_and_says_that_columns_are_lost(monkeypatch):
+    monkeypatch.setattr(pdf, "ARRANGED_CHARS_MAX", 5)
+    document = read(at(50, 100, "First page"), at(50, 100, "Second page"))
+    assert document.pages == ("First page", "Second page")
+    assert "tables after page 1 lose their columns" in document.text
