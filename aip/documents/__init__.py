@@ -1,11 +1,11 @@
-"""The text of files: PDF, Word, Excel, PowerPoint and plain text.
+"""The text of files: PDF, Word, Excel, PowerPoint, mail, HTML and plain text.
 
     document = read(data, "invoice.pdf")    # or raises `Unreadable`, which names the cause
     document.pages[0], document.left_out, document.text
 
-The content decides a file's type. Plain text is decoded here. Every other type goes to a parser (the extra `documents`) in a
-process with limits on time and memory and an empty environment, so a file that hangs or crashes its parser fails alone.
-That process is no sandbox. No file leaves the machine, and there is no OCR.
+The content decides a file's type. Plain text is decoded here. Every other type goes to a parser (`formats`, with the extra
+`documents`) in a process with limits on time and memory and an empty environment, so a file that hangs or crashes its parser
+fails alone. That process is no sandbox. No file leaves the machine, and there is no OCR.
 """
 
 from aip.documents.document import Document, LeftOut

@@ -7,34 +7,19 @@ cause of a failure.
 from __future__ import annotations
 
 import contextlib
-import io
 import json
 import os
 import resource
 import signal
 import sys
-import zipfile
 from importlib import import_module
 
 
 def answer(data: bytes, mime: str, unpacked_bytes_max: int, text_chars_max: int) -> object:
-    from aip.documents.document import Refusal
-    from aip.documents.formats import parse
+    from aip.documents.formats import attempt
 
-    try:
-        if data.startswith(b"PK\x03\x04"):
-            with zipfile.ZipFile(io.BytesIO(data)) as archive:
-                if sum(entry.file_size for entry in archive.infolist()) > unpacked_bytes_max:
-                    return "bomb"
-        document = parse(data, mime)
-    except Refusal as refusal:
-        return str(refusal)
-    except ModuleNotFoundError:
-        return "extra"
-    except MemoryError:
-        return "memory"
-    except Exception:  # noqa: BLE001  Parsers raise errors of many classes at broken input.
-        return "damaged"
+    if isinstance(document := attempt(data, mime, unpacked_bytes_max), str):
+        return document
     if sum(map(len, document.pages)) > text_chars_max:
         return "long"
     return [document.pages, [(one.what, one.page) for one in document.left_out]]

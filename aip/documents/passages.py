@@ -35,7 +35,6 @@ def passages(file: str, document: Document) -> Iterator[Passage]:
         if document.mime == PDF:
             yield from (Passage(file=file, page=number, text=text) for text in _pieces(page))
             continue
-        page = _without_tags(page) if document.mime == "text/html" else page
         is_csv = document.mime == "text/csv"
         for section, body in [("", page)] if is_csv else _sections(page):
             header = ""
@@ -44,16 +43,6 @@ def passages(file: str, document: Document) -> Iterator[Passage]:
                 yield Passage(file=file, section=section, text=f"{header}\n{text}" if continues else text)
                 headers = [header or text.partition("\n")[0]] if is_csv else _TABLE_HEADER.findall(text)
                 header = headers[-1][:TITLE_CHARS_MAX] if headers else header
-
-
-def _without_tags(page: str) -> str:
-    from html import unescape
-
-    page = re.sub(r"(?is)<(script|style)\b.*?(?:</\1>|\Z)|\s+", " ", page)
-    page = re.sub(r"(?i)</(?:h[1-6]|p|li|tr|div)>", "\n", re.sub(r"(?i)<h[1-6]\b", "\n# <", page))
-    return unescape(
-        re.sub(r"(?:<[^<>]*>| |&#\d{9,})+", " ", page)
-    )  # `unescape` raises at a very long number.
 
 
 def _sections(text: str) -> Iterator[tuple[str, str]]:

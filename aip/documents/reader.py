@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Self
 
 from aip.documents.document import Document as Document
 from aip.documents.document import LeftOut
-from aip.documents.mime import PDF, UNKNOWN, decode, mime_of
+from aip.documents.encoding import decode
+from aip.documents.mime import HTML, PDF, UNKNOWN, mime_of
 from aip.errors import InvalidPayload
 from aip.system.extras import install_command
 
@@ -30,8 +31,11 @@ _CAUSES = {
     "oversized": (f"it is too large, limit {FILE_BYTES_MAX >> 20} MiB", _SPLIT),
     "long": (f"its text is too long, limit {TEXT_CHARS_MAX:,} characters", _SPLIT),
     "picture": ("it is a picture, and AIP has no OCR", "give it to a model that takes pictures"),
-    "unknown": ("its type is unknown", "save it as PDF, Word, Excel, PowerPoint or plain text"),
-    "encoding": ("its encoding is neither Unicode nor Windows-1252", "save it as UTF-8"),
+    "unknown": ("its type is unknown", "save it as PDF, Word, Excel, PowerPoint, HTML or plain text"),
+    "encoding": (
+        "its encoding is neither Unicode nor Windows-1252",
+        "save it as UTF-8, in Excel as CSV UTF-8",
+    ),
     "scan": ("it has no text, like a scan", "run OCR on it first, for example with ocrmypdf"),
     "encrypted": ("it is encrypted", "save a copy without a password"),
     "damaged": ("it is damaged", "save or download it again"),
@@ -56,6 +60,10 @@ class Unreadable(InvalidPayload):
         return cls(f"cannot read {name or 'the file'}: {reason}", hint=hint, file=name, cause=cause)
 
 
+def _has_pictures(document: Document) -> bool:
+    return any("picture" in one.what for one in document.left_out)
+
+
 def read(data: bytes, name: str) -> Document:
     """Read one file, or raise `Unreadable`. It blocks, and any number of threads may call it."""
     with contextlib.closing(Reader()) as reader:
@@ -77,7 +85,7 @@ class Reader:
         if mime == UNKNOWN:
             promised = name.lower().endswith((".pdf", ".docx", ".xlsx", ".pptx", ".doc", ".xls", ".ppt"))
             raise Unreadable.of(name, "damaged" if promised else "unknown")
-        if mime.startswith("text/"):
+        if mime.startswith("text/") and mime != HTML:
             text, is_known = decode(data)
             document = Document(mime, (text.replace("\0", ""),)) if is_known else "encoding"
         else:
@@ -85,7 +93,7 @@ class Reader:
         if isinstance(document, str):
             raise Unreadable.of(name, document)
         if not any(page.strip() for page in document.pages):
-            raise Unreadable.of(name, "scan" if mime == PDF else "empty")
+            raise Unreadable.of(name, "scan" if mime == PDF or _has_pictures(document) else "empty")
         return document
 
     def close(self) -> None:

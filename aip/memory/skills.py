@@ -16,8 +16,10 @@ from typing import Any, NamedTuple
 import yaml
 
 from ..agent import Agent, Context, capability
-from ..documents import read
+from ..documents import mime_of, read
+from ..documents.encoding import decode
 from ..documents.folder import bytes_of, files_in
+from ..documents.mime import HTML, MAIL
 from ..errors import InvalidPayload, NotFound
 from ..model_input.model_tools import KEPT_CHARS_MAX, cut
 from ..settings import Home
@@ -68,7 +70,9 @@ def skills_in(folder: Path) -> tuple[dict[str, Skill], list[str]]:
 
 
 def _text(path: Path) -> str:
-    return cut(read(bytes_of(path, path.name), path.name).text, KEPT_CHARS_MAX)
+    data = bytes_of(path, path.name)
+    is_template = mime_of(data, path.name) in (HTML, MAIL)  # A skill means their source.
+    return cut(decode(data)[0] if is_template else read(data, path.name).text, KEPT_CHARS_MAX)
 
 
 class Skills(Agent):

@@ -263,7 +263,7 @@ def test_passages_keep_their_heading_and_the_header_of_their_table() -> None:
     notes = read(b"# Rules\n## Travel\nBy train.\n```\n# no heading\n```\n## Leave\n30 days.", "a.md")
     assert [one.section for one in passages("a.md", notes)] == ["Travel", "Leave"]
     (page,) = passages("a", read(b"<style>p {}</style><h2 id=a>\nR&amp;D</h2><p>By <b>bus</b></p>", "a.html"))
-    assert (page.section, page.text) == ("R&D", "# R&D\n By bus")
+    assert (page.section, page.text) == ("R&D", "## R&D\n\nBy bus")
     rows = [["Vendor", "Days"], *([f"Firm {number}", number] for number in range(300))]
     for data in (xlsx(*rows), "\n".join(f"{name};{days}" for name, days in rows).encode()):
         found = list(passages("a", read(data, "a.csv")))

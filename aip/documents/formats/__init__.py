@@ -1,18 +1,61 @@
 """One module for each format. They run in the parser's process, and each is imported for its first file.
 
 A format has `parse(data: bytes, mime: str) -> Document`, which raises `Refusal` with a cause. Any other error means `damaged`.
+
+The formats of XML are read here and not by a converter, since converters give what a cell or a run looks like and drop the rest
+without a sign. Whatever a module does not read, it names in `left_out`.
 """
 
 from __future__ import annotations
 
+import io
+import zipfile
+import zlib
 from importlib import import_module
 
-from aip.documents.document import Document
-from aip.documents.mime import PDF
+from aip.documents import mime as types
+from aip.documents.document import Document, Refusal
 
-_MODULES = {PDF: "pdf"}
+_MODULES = {
+    types.PDF: "pdf",
+    types.WORD: "word",
+    types.EXCEL: "xlsx",
+    types.POWERPOINT: "powerpoint",
+    types.HTML: "web_page",
+    types.MAIL: "mail",
+    types.RTF: "converted",
+    **dict.fromkeys(types.OPEN_DOCUMENTS, "open_document"),
+    **dict.fromkeys(types.STREAMS.values(), "compound"),
+}
+_OFFICE = ("word", "xlsx", "powerpoint", "open_document", "compound")
 
 
 def parse(data: bytes, mime: str) -> Document:
-    document: Document = import_module(f"{__name__}.{_MODULES.get(mime, 'converted')}").parse(data, mime)
+    module = import_module(f"{__name__}.{_MODULES[mime]}")
+    try:
+        document: Document = module.parse(data, mime)
+    except (Refusal, MemoryError, ModuleNotFoundError, zipfile.BadZipFile, zlib.error):
+        raise
+    except Exception:
+        if _MODULES[mime] not in _OFFICE:
+            raise
+        document = import_module(f"{__name__}.converted").parse(data, mime)
     return document
+
+
+def attempt(data: bytes, mime: str, unpacked_bytes_max: int) -> Document | str:
+    """The document, or the cause of a failure."""
+    try:
+        if data.startswith(b"PK\x03\x04"):
+            with zipfile.ZipFile(io.BytesIO(data)) as archive:
+                if sum(entry.file_size for entry in archive.infolist()) > unpacked_bytes_max:
+                    return "bomb"
+        return parse(data, mime)
+    except Refusal as refusal:
+        return str(refusal)
+    except ModuleNotFoundError:
+        return "extra"
+    except MemoryError:
+        return "memory"
+    except Exception:  # noqa: BLE001  Parsers raise errors of many classes at broken input.
+        return "damaged"

@@ -1,0 +1,175 @@
+"""A spreadsheet's stored number as text.
+
+A number format may round, scale or hide a value, or show its sign as a colour. So the text is the stored value, and the format
+only says what it is: a date, a time, a percentage, an amount with its unit, or a code with leading zeros.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+import re
+from datetime import datetime, timedelta
+from decimal import Decimal
+from functools import cache
+from typing import NamedTuple
+
+# The formats that a file names by number alone (ECMA-376, 18.8.30), as far as they say what a value is.
+BUILT_IN = {
+    **dict.fromkeys((2, 4, 7, 8, 39, 40, 43, 44), "0.00"),
+    **dict.fromkeys((9, 10, 67, 68), "0%"),
+    **dict.fromkeys((14, 15, 16, 17, 22, *range(27, 32), 36, *range(50, 59), *range(71, 75), 77, 81), "yyyy"),
+    **dict.fromkeys((18, 19, 20, 21, 32, 33, 34, 35, 45, 47, 75, 76, 78, 80), "h:mm"),
+    **dict.fromkeys((46, 79), "[h]:mm"),
+}
+ERRORS = {0: "#NULL!", 7: "#DIV/0!", 15: "#VALUE!", 23: "#REF!", 29: "#NAME?", 36: "#NUM!", 42: "#N/A"}
+
+_PIECE = re.compile(
+    r'"[^"]*"?|\[[^\]]*\]?|[\\_*].|general|am/pm|a/p|e[+-]|(?-i:[A-Z]{3}(?<![DMY]{3}))|.', re.I | re.S
+)
+_CONDITION = re.compile(r"\[(<=|>=|<>|<|>|=)\s*(-?\d+\.?\d*)\]")
+_COMPARE = {
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
+    ">=": operator.ge,
+    "=": operator.eq,
+    "<>": operator.ne,
+}
+_DAY_MS = 86_400_000
+_DAYS_MAX = 2_957_000  # The year 9995.
+
+
+class _Section(NamedTuple):
+    kind: str  # date, time, duration, percent, word or number
+    unit: str
+    decimals: int
+    mask: tuple[
+        str, ...
+    ]  # Of a code such as `000-0000`: None of its digits is scaled. A digit's place is "0" or "#".
+    condition: tuple[str, float] | None
+
+
+def digits(value: float, decimals: int = 0, scale: int = 0) -> str:
+    """All digits of a number, with at least so many decimals. Only binary noise, as in 0.30000000000000004, is dropped."""
+    text = repr(value + 0.0)
+    if len(text) > 16 and abs(value) < 1e12 and float(short := f"{value:.15g}") == float(f"{value:.12g}"):
+        text = short
+    if scale or "e" in text:
+        if not 1e-20 < abs(value) < 1e21 and value:
+            return f"{Decimal(text).scaleb(scale):e}"
+        text = f"{Decimal(text).scaleb(scale):f}"
+    whole, _, fraction = text.partition(".")
+    fraction = fraction.rstrip("0").ljust(decimals, "0")
+    return f"{whole}.{fraction}" if fraction else whole
+
+
+def cell_text(value: float, code: str = "", is_1904: bool = False) -> str:
+    """The text of a number that has this format."""
+    if not math.isfinite(value):
+        return "#NUM!"
+    sections = _sections(code)
+    if sections[0].condition:
+        fits = (
+            one
+            for one in sections
+            if not one.condition or _COMPARE[one.condition[0]](value, one.condition[1])
+        )
+        section = next(fits, sections[-1])
+    else:
+        section = sections[1 if value < 0 and sections[1:] else 2 if value == 0 and sections[2:] else 0]
+    match section.kind:
+        case "date" | "time" | "duration" if abs(value) < _DAYS_MAX:
+            return _moment(value, section.kind, is_1904)
+        case "percent":
+            return f"{digits(value, scale=2)}% {section.unit}".rstrip()
+        case "word" if section.unit:
+            return f"{digits(value)} ({section.unit})"
+    if section.mask and 0 <= value < 1e16 and value == int(value):
+        return _masked(str(int(value)), section.mask)
+    return f"{digits(value, section.decimals)} {section.unit}".rstrip()
+
+
+def duration(days: float) -> str:
+    seconds, ms = divmod(round(abs(days) * _DAY_MS), 1000)
+    return (
+        f"{'-' * (days < 0)}{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
+        + f".{ms:03}" * bool(ms)
+    )
+
+
+def _moment(days: float, kind: str, is_1904: bool) -> str:
+    if kind == "duration" or (kind == "time" and days < 366) or (0 < days < 1 and not is_1904):
+        return duration(days)
+    if days < 0 or (not is_1904 and int(days) in (0, 60)):  # Excel counts a 29 February 1900.
+        return digits(days)
+    epoch = datetime(1904, 1, 1) if is_1904 else datetime(1899, 12, 31 if days < 60 else 30)
+    moment = epoch + timedelta(milliseconds=round(days * _DAY_MS))
+    return moment.isoformat(" ", "milliseconds").removesuffix(".000").removesuffix(" 00:00:00")
+
+
+def _masked(number: str, mask: tuple[str, ...]) -> str:
+    parts, places = [], sum(one in ("0", "#") for one in mask)
+    for piece in reversed(mask):
+        if piece in ("0", "#"):
+            places -= 1
+            taken, number = (number[-1:], number[:-1]) if places else (number, "")
+            piece = taken or piece.strip("#")
+        parts.append(piece)
+    return "".join(reversed(parts)).strip()
+
+
+@cache
+def _sections(code: str) -> list[_Section]:
+    sections: list[list[str]] = [[]]
+    for piece in _PIECE.findall(code):
+        if piece == ";":
+            sections.append([])
+        else:
+            sections[-1].append(piece)
+    return [_section(one) for at, one in enumerate(sections[:3]) if not at or "@" not in one]
+
+
+def _section(pieces: list[str]) -> _Section:
+    codes, words, mask, condition = "", "", [], None
+    for piece in pieces:
+        literal = ""
+        if piece.startswith("[$"):
+            literal = piece[2:-1].partition("-")[0]
+        elif found := _CONDITION.fullmatch(piece):
+            condition = found[1], float(found[2])
+        elif re.fullmatch(r"(?i)\[(h+|m+|s+)\]", piece):
+            codes += "["
+        elif piece[0] in '"\\':
+            literal = piece[1:].removesuffix('"')
+        elif piece.lower() in ("general", "e+", "e-", "@"):
+            codes += "#^"
+        elif len(piece) == 1 and piece.lower() in "0#?.,%/:ymdhseg":
+            codes += piece.lower()
+            mask.append(piece)
+        elif piece[0] not in "[_*" and piece.lower() not in ("am/pm", "a/p"):
+            literal = piece
+        words += literal or " " * (piece in "0#?")
+        mask += [literal] if literal else []
+    if "[" in codes or (re.search("[ymdhse]", codes) and not re.match(r"[^ymdhse]*[0#?]", codes)):
+        kind = "duration" if "[" in codes else "time" if re.fullmatch("[^yde]*[hs][^yde]*", codes) else "date"
+        return _Section(kind, "", 0, (), condition)
+    kind = "percent" if "%" in codes else "number" if re.search("[0#?]", codes) else "word"
+    # The unit of a scaled number, such as the K of `0,"K"`, is not that of the stored one.
+    is_scaled = re.search(r"[0#?],+(?![0#?,])", codes) or re.search(r"\d|^[\s(-]*\.\s", words)
+    unit = "".join(re.findall("[$€£¥₹₩₽]", words)) if is_scaled else " ".join(words.split()).strip(" -−+()")
+    shape = "".join(mask).strip()
+    is_code = re.fullmatch(r"0{2,}|[^\W\d]+[-/_]0+|\(?[0#]+(?:\)?[- ]+[0#]+)+", shape) and not codes.strip(
+        "0#"
+    )
+    is_code = is_code and not re.fullmatch(r"[# ]+0", shape)  # Spaces between thousands.
+    decimals = (
+        len(found[1]) if (found := re.search(r"\.(0+)", codes)) and not is_scaled and "^" not in codes else 0
+    )
+    return _Section(
+        kind,
+        unit if re.search(r"[^\s.,*-]", unit) else "",
+        decimals,
+        tuple(mask) if is_code else (),
+        condition,
+    )

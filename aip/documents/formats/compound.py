@@ -1,0 +1,22 @@
+"""The compound files of Office before 2007 and of Outlook. Their outermost streams tell which they are."""
+
+from __future__ import annotations
+
+import io
+
+import olefile
+
+from aip.documents.document import Document, Refusal
+from aip.documents.formats import converted, outlook, xls
+
+
+def parse(data: bytes, mime: str) -> Document:
+    with olefile.OleFileIO(io.BytesIO(data)) as file:
+        if file.exists("EncryptedPackage"):
+            raise Refusal("encrypted")
+        if file.exists("__properties_version1.0"):
+            return outlook.parse(file, mime)
+        for name in ("Workbook", "Book"):
+            if file.exists(name):
+                return xls.parse(file.openstream(name).read(), mime)
+    return converted.parse(data, mime)

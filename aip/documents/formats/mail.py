@@ -1,0 +1,144 @@
+"""Mail in the form of RFC 5322, with its attachments. A web page that is saved as one file (MHTML) has the same form."""
+
+from __future__ import annotations
+
+import email
+import email.policy
+import re
+from collections.abc import Iterator
+from email.errors import CloseBoundaryNotFoundDefect, InvalidBase64LengthDefect
+from email.message import Message
+from typing import cast
+
+from aip.documents.document import Document, Refusal
+from aip.documents.encoding import decode
+from aip.documents.formats import web_page
+from aip.documents.formats.embedded import embedded, within
+from aip.documents.formats.markup import Omissions, paragraph
+
+_HEADERS = ("From", "Reply-To", "To", "Cc", "Bcc", "Date", "Subject")
+_NEXT_MAIL = re.compile(rb"\n(?=From \S+ +\w{3} \w{3} .*\n[\w-]+:)")  # In a mailbox file.
+_SIGNATURES = ("application/pkcs7-signature", "application/x-pkcs7-signature", "application/pgp-signature")
+
+
+def parse(data: bytes, mime: str) -> Document:
+    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
+        data = decode(data)[0].encode()
+    data = data.removeprefix(b"\xef\xbb\xbf").lstrip()
+    mails = _NEXT_MAIL.split(data) if data.startswith(b"From ") else [data]
+    documents = [_document(email.message_from_bytes(one), mime) for one in mails]
+    left_out = dict.fromkeys(one for document in documents for one in document.left_out)
+    return Document(mime, ("\n\n".join(one.pages[0] for one in documents),), tuple(left_out))
+
+
+def attachment(name: str, text: str) -> list[str]:
+    return [paragraph(f"Attachment: {name}", 2), text or "[not read]"]
+
+
+def _document(message: Message, mime: str) -> Document:
+    omissions = Omissions()
+    headers = [
+        f"{name}: {_header(text)}"
+        for name in _HEADERS
+        for key, text in message.raw_items()
+        if key.title() == name
+    ]
+    return omissions.document(mime, ["\n".join(headers), *_blocks(message, mime, omissions)])
+
+
+def _header(raw: str) -> str:
+    """A header without its encoded words. Some programs write it in bytes of their own code page."""
+    text, is_known = decode(raw.encode("utf-8", "surrogateescape"))
+    plain = str(email.policy.default.header_factory("subject", " ".join(text.split())))
+    return (
+        " ".join(plain.split())
+        if is_known
+        else text.encode("ascii", "replace").decode().replace("?", "\ufffd")
+    )
+
+
+def _name(part: Message) -> str:
+    copy = (
+        email.message.EmailMessage()
+    )  # Only the newer policy decodes a name in every form that programs write.
+    for key, text in part.raw_items():
+        if key.lower() in ("content-type", "content-disposition"):
+            copy.set_raw(key, decode(text.encode("utf-8", "surrogateescape"))[0])
+    return " ".join((copy.get_filename() or "").split())
+
+
+def _blocks(part: Message, mime: str, omissions: Omissions) -> Iterator[str]:
+    kind, name = part.get_content_type(), _name(part)
+    if kind == "multipart/encrypted" or part.get_param("smime-type") == "enveloped-data":
+        raise Refusal("encrypted")
+    if any(isinstance(one, CloseBoundaryNotFoundDefect) for one in part.defects):
+        omissions.say("The mail is cut short, so its end is missing.")
+    if part.is_multipart():
+        parts = cast(list[Message], part.get_payload())
+        if kind == "multipart/alternative":
+            yield from _alternative(parts, mime, omissions)
+        elif kind in ("message/rfc822", "message/global"):
+            yield from _forwarded(part, name or "forwarded mail", mime, omissions)
+        elif kind.startswith("message/"):  # Such as the report of a failed delivery.
+            yield from (one.as_string().strip() for one in parts)
+        else:
+            for one in parts:
+                yield from _blocks(one, mime, omissions)
+        return
+    data = cast(bytes, part.get_payload(decode=True))
+    is_body = part.get_content_disposition() != "attachment" and not name
+    if any(isinstance(one, InvalidBase64LengthDefect) for one in part.defects):
+        omissions.say(f"Cannot read {name or 'a part of the mail'}: it is damaged.")
+    elif kind in _SIGNATURES:
+        omissions.say("The digital signature is not checked.")
+    elif kind.startswith("image/") and (
+        is_body or (part["Content-ID"] and part.get_content_disposition() != "attachment")
+    ):
+        omissions.say(f"The picture {name} is not read." if name else "Pictures in the text are not read.")
+    elif kind.startswith(("text/", "multipart/")) and is_body:
+        yield (
+            body(data, part.get_content_charset(""), kind == "text/html", omissions)
+            if kind != "text/css"
+            else ""
+        )
+    else:
+        if kind.startswith("text/") and (charset := part.get_content_charset()) and b"\0" not in data:
+            text, is_known = decode(data, charset)
+            data = (
+                text.encode("utf-8-sig") if is_known and not data.startswith((b"%PDF", b"{\\rtf")) else data
+            )
+        name = name or f"part.{part.get_content_subtype()}"
+        yield from attachment(name, embedded(data, name, omissions))
+
+
+def _alternative(parts: list[Message], mime: str, omissions: Omissions) -> Iterator[str]:
+    """The form that people see, which is the last with text, and any invitation beside it."""
+    texts = [
+        one for one in parts if one.get_content_type() in ("text/plain", "text/html") or one.is_multipart()
+    ]
+    for one in reversed(texts):
+        if any(blocks := list(_blocks(one, mime, omissions))):
+            yield from blocks
+            break
+    for one in parts:
+        if one not in texts:
+            yield from _blocks(one, mime, omissions)
+
+
+def _forwarded(part: Message, name: str, mime: str, omissions: Omissions) -> list[str]:
+    (inner,) = cast(list[Message], part.get_payload())
+    if (encoding := str(part["Content-Transfer-Encoding"]).lower()) == "base64" and not inner.keys():
+        inner["Content-Transfer-Encoding"] = encoding  # The standard forbids this, and programs do it.
+        inner = email.message_from_bytes(cast(bytes, inner.get_payload(decode=True)))
+    try:
+        return attachment(name, within(_document(inner, mime), name, omissions))
+    except Refusal:
+        omissions.say(f"Cannot read {name}: it is encrypted, or in an unknown encoding.")
+        return attachment(name, "")
+
+
+def body(data: bytes, charset: str, is_html: bool, omissions: Omissions) -> str:
+    text, is_known = decode(data, charset or (web_page.charset_of(data) if is_html else ""))
+    if not is_known:
+        raise Refusal("encoding")
+    return "\n\n".join(web_page.blocks(text, omissions)) if is_html else text.strip()

@@ -1,0 +1,137 @@
+"""What the formats share in writing Markdown: runs of text, numbers of lists, and the list of what is left out."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from itertools import groupby
+from typing import NamedTuple
+
+from aip.documents.document import Document, LeftOut
+
+PLACES_MAX = 10  # That one sentence of the list names.
+CHECKED, UNCHECKED = "☒", "☐"
+UNKNOWN = "\ufffd"
+
+# These fonts draw other signs than their characters stand for: the `m` of Symbol is the µ of 50 µg.
+_SYMBOL = " !∀#∃%&∋()∗+,-./0123456789:;<=>?≅ΑΒΧΔΕΦΓΗΙϑΚΛΜΝΟΠΘΡΣΤΥςΩΞΨΖ[∴]⊥_‾αβχδεφγηιϕκλµνοπθρστυϖωξψζ{|}∼"
+_SYMBOL_HIGH = (
+    "€ϒ′≤⁄∞ƒ♣♦♥♠↔←↑→↓°±″≥×∝∂•÷≠≡≈…⏐⎯↵ℵℑℜ℘⊗⊕∅∩∪⊃⊇⊄⊂⊆∈∉∠∇®©™∏√⋅¬∧∨⇔⇐⇑⇒⇓◊⟨®©™∑⎛⎜⎝⎡⎢⎣⎧⎨⎩⎪\ufffd⟩∫⌠⎮⌡⎞⎟⎠⎤⎥⎦⎫⎬⎭"
+)
+_FONTS: dict[str, Mapping[int, str | int]] = {
+    "symbol": dict(enumerate(_SYMBOL, 0x20)) | dict(enumerate(_SYMBOL_HIGH, 0xA0)),
+    "wingdings": str.maketrans(" (*JKLlnopqruvx¡¤§¨«Øßàáâçèðûüýþ\x9f", " ☎✉☺😐☹●■☐☐☐☐◆❖☒○◉▪☐★➢←→↑↓←→⇨✗✓☒☑•"),
+    "wingdings 2": str.maketrans(" OPQRST£*", " ✗✓☒☑☒☒☐☐"),
+    "wingdings 3": str.maketrans(" pqtu", " ▲▼◀▶"),
+    "webdings": str.maketrans(" acr", " ✓☐✗"),
+}
+_PRIVATE = re.compile("[\uf020-\uf0ff]")  # Where Windows keeps the signs of such fonts.
+_SHIFTABLE = "0123456789+-−–=() "
+_SHIFTED = {
+    1: str.maketrans(_SHIFTABLE, "⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻⁻⁻⁼⁽⁾ "),
+    -1: str.maketrans(_SHIFTABLE, "₀₁₂₃₄₅₆₇₈₉₊₋₋₋₌₍₎ "),
+}
+_ORNAMENT = re.compile(r"st|nd|rd|th|er|ère|ème|[^\w]+|[¹²³]+")
+_ROMAN = (1000, 900, 500, 400, 100, 90, 50, 40, 10, 9, 5, 4, 1), "m cm d cd c xc l xl x ix v iv i"
+
+
+class Style(NamedTuple):
+    """What changes the meaning of a run of text. `shift` is 1 for a superscript and -1 for a subscript."""
+
+    font: str = ""
+    shift: int = 0
+    is_struck: bool = False
+    is_hidden: bool = False
+
+
+PLAIN = Style()
+Run = tuple[str, Style]
+
+
+def is_symbolic(font: str) -> bool:
+    return font.lower() in _FONTS
+
+
+def joined(runs: Iterable[Run]) -> str:
+    """Runs as one text. Neighbours of one style count as one, since editors split runs anywhere."""
+    parts = []
+    for (shift, is_struck, is_hidden), group in groupby(
+        (one for one in runs if one[0]), lambda one: one[1][1:]
+    ):
+        whole = "".join(_signs(text, style.font) for text, style in group)
+        if core := whole.strip():
+            text = shifted(core, shift) if shift else core
+            text = f"~~{text}~~" if is_struck else text
+            whole = whole.replace(core, f"[hidden: {text}]" if is_hidden else text, 1)
+        parts.append(whole)
+    return "".join(parts)
+
+
+def _signs(text: str, font: str) -> str:
+    if (signs := _FONTS.get(font.lower())) is None:
+        return (
+            text if text.isascii() else _PRIVATE.sub(UNKNOWN, text).replace("\u2011", "-").replace("\xad", "")
+        )
+    codes = (ord(one) - 0xF000 if _PRIVATE.match(one) else ord(one) for one in text)
+    found = (signs.get(code, UNKNOWN) if 0x20 <= code <= 0xFF else code for code in codes)
+    return "".join(one if isinstance(one, str) else chr(one) for one in found)
+
+
+def shifted(text: str, shift: int) -> str:
+    """A superscript or subscript, so that 10³ does not become 103."""
+    if not text.strip(_SHIFTABLE):
+        return text.translate(_SHIFTED[shift])
+    return text if _ORNAMENT.fullmatch(text) else f"{'^' if shift > 0 else '_'}({text})"
+
+
+def paragraph(text: str, level: int = 0) -> str:
+    """A heading of this level, or a paragraph that cannot be mistaken for a heading or a table."""
+    if level and text.strip():
+        return f"{'#' * min(level, 6)} {' '.join(text.split())}"
+    return re.sub(r"(?m)^(?=#+ |\||```)", r"\\", text.strip())
+
+
+def linked(text: str, address: str) -> str:
+    is_news = (
+        address.startswith(("http:", "https:", "mailto:")) and address.removeprefix("mailto:") not in text
+    )
+    return f"[{text}]({address})" if is_news and text.strip() else text
+
+
+def numeral(number: int, kind: str) -> str:
+    """The number of an item in the kind `a`, `A`, `i`, `I` or `01`. Any other kind is decimal."""
+    if kind in ("a", "A") and 0 < number < 1000:
+        return chr(ord(kind) + (number - 1) % 26) * ((number + 25) // 26)
+    if kind in ("i", "I") and 0 < number < 4000:
+        text = ""
+        for value, letters in zip(_ROMAN[0], _ROMAN[1].split(), strict=True):
+            text, number = text + letters * (number // value), number % value
+        return text if kind == "i" else text.upper()
+    return f"{number:02}" if kind == "01" else str(number)
+
+
+class Omissions:
+    """Collects what a file's text lacks. `place` is where the parser is, such as `slide 3`."""
+
+    def __init__(self) -> None:
+        self.place = ""
+        self._places: dict[tuple[str, str], list[str]] = {}
+        self._sentences: dict[str, None] = {}
+
+    def count(self, thing: str, fate: str = "not read") -> None:
+        self._places.setdefault((thing, fate), []).append(self.place)
+
+    def say(self, sentence: str) -> None:
+        self._sentences[sentence] = None
+
+    def document(self, mime: str, blocks: Iterable[str]) -> Document:
+        text = "\n\n".join(filter(None, blocks)).replace("\0", "")
+        if unknown := text.count(UNKNOWN):
+            self._places["sign", f"unknown, and shown as {UNKNOWN}"] = [""] * unknown
+        sentences = []
+        for (thing, fate), places in self._places.items():
+            named = list(filter(None, dict.fromkeys(places)))
+            where = ", ".join(named[:PLACES_MAX]) + (", …" if len(named) > PLACES_MAX else "")
+            subject = f"1 {thing} is" if len(places) == 1 else f"{len(places):,} {thing}s are"
+            sentences.append(f"{subject} {fate}{f' ({where})' if where else ''}.")
+        return Document(mime, (text,), tuple(map(LeftOut, [*sentences, *self._sentences])))

@@ -1,0 +1,404 @@
+"""OpenDocument texts, spreadsheets and presentations, under the same rules as Word, Excel and PowerPoint."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from decimal import Decimal
+from xml.etree.ElementTree import Element
+
+from aip.documents.document import Document, Refusal
+from aip.documents.formats.cell_values import digits, duration
+from aip.documents.formats.grid import CELLS_MAX, Grid
+from aip.documents.formats.markup import (
+    CHECKED,
+    PLAIN,
+    UNCHECKED,
+    Omissions,
+    Run,
+    Style,
+    joined,
+    linked,
+    numeral,
+    paragraph,
+)
+from aip.documents.formats.package import NOTHING, Package, child, integer
+from aip.documents.formats.sheets import COLUMNS_MAX, workbook
+
+_THINGS = {
+    "object": "chart, formula or embedded object",
+    "object-ole": "embedded object",
+    "plugin": "recording",
+}
+_UNSHOWN = ("forms", "title", "desc", "number", "sequence-decls", "named-expressions", "binary-data")
+_DURATION = re.compile(r"(-?)P(?:(\d+)D)?T(?:(\d+)H)?(?:(\d+)M)?(?:([\d.]+)S)?")
+
+
+def parse(data: bytes, mime: str) -> Document:
+    package = Package(data)
+    if (
+        "META-INF/manifest.xml" in package
+        and b"encryption-data" in package.open("META-INF/manifest.xml").read()
+    ):
+        raise Refusal("encrypted")
+    return _OpenDocument(package).document(mime)
+
+
+class _OpenDocument:
+    def __init__(self, package: Package) -> None:
+        self._package, self._omissions = package, Omissions()
+        self._styles: dict[tuple[str, str], Element] = {}
+        self._controls: dict[str, Element] = {}
+        self._floating: list[str] = []
+        self._notes: list[str] = []
+        self._cells = 0
+        self._counts: dict[str, list[int]] = {}  # By list, the number at each depth.
+        self._last_lists: dict[str, str] = {}  # By style.
+
+    def _learn(self, root: Element) -> None:
+        for one in root.iter():
+            if one.tag.endswith("style") or one.tag == "font-face":
+                self._styles[
+                    one.get("family") or one.tag.replace("outline-", "outline "), one.get("name", "")
+                ] = one
+                self._styles["data", one.get("name", "")] = one
+
+    def document(self, mime: str) -> Document:
+        shared = self._package.xml("styles.xml" if "styles.xml" in self._package else "")
+        self._learn(shared)
+        self._outline = child(shared, ".//outline-style")
+        headers, footers = self._margins(shared, "header", mime), self._margins(shared, "footer", mime)
+        if mime.endswith("spreadsheet"):
+            return workbook(mime, [*self._sheets(), ["", *headers, *footers]], self._omissions)
+        root = self._package.xml("content.xml")
+        self._learn(root)
+        self._controls = {one.get("id", ""): one for one in root.iterfind(".//form/*")}
+        body = list(self._blocks(child(root, "body")))
+        return self._omissions.document(mime, [*headers, *body, *self._notes, *footers])
+
+    def _margins(self, shared: Element, kind: str, mime: str) -> list[str]:
+        found = (
+            one
+            for one in shared.iterfind(".//master-page/*")
+            if one.tag.startswith(kind) and one.get("display") != "false"
+        )
+        texts = ["\n\n".join(filter(None, self._blocks(one))) for one in found]
+        if mime.endswith(
+            "spreadsheet"
+        ):  # Each new one has pages with only the sheet's name, the date and the page's number.
+            own = "|".join(["Page", *(re.escape(one.text or "?") for one in shared.iter("sheet-name"))])
+            texts = [" ".join(one.split()) for one in texts if re.search(r"[^\W\d]", re.sub(own, "", one))]
+        lines = (
+            f"[page {kind}]\n\n{one}\n\n[end of page {kind}]" if "\n" in one else f"[page {kind}: {one}]"
+            for one in texts
+            if one
+        )
+        return list(dict.fromkeys(lines))
+
+    def _property(self, family: str, name: str | None, path: str, attribute: str) -> str | None:
+        seen = set()
+        while name not in seen and (style := self._styles.get((family, name or ""))) is not None:
+            if (found := child(style, path).get(attribute)) is not None:
+                return found
+            seen.add(name)
+            name = style.get("parent-style-name")
+        return None
+
+    def _style(self, family: str, name: str | None, outer: Style) -> Style:
+        if not name:
+            return outer
+        font, position, line, display = (
+            self._property(family, name, "text-properties", one)
+            for one in ("font-name", "text-position", "text-line-through-style", "display")
+        )
+        raised = (position or "0").split()[0].rstrip("%")
+        return Style(
+            self._styles.get(("font-face", font), NOTHING).get("font-family", font).strip("'")
+            if font
+            else outer.font,
+            outer.shift
+            if not position
+            else -1
+            if raised == "sub" or raised[0] == "-"
+            else int(raised != "0"),
+            outer.is_struck if line is None else line != "none",
+            outer.is_hidden if display is None else display == "none",
+        )
+
+    # Text ------------------------------------------------------------------------------------------------------------------
+
+    def _blocks(self, element: Element, style: Style = PLAIN) -> Iterator[str]:
+        slides = 0
+        for one in element:
+            if one.tag == "page":
+                slides += 1
+                self._omissions.place = f"slide {slides}"
+                titles = [frame for frame in one if frame.get("class") == "title"]
+                one[:] = [
+                    frame for frame in one if frame not in titles and frame.get("class") != "page-number"
+                ]
+                title = " ".join(text for frame in titles for text in self._blocks(frame))
+                is_hidden = (
+                    self._property(
+                        "drawing-page", one.get("style-name"), "drawing-page-properties", "visibility"
+                    )
+                    == "hidden"
+                )
+                yield paragraph(
+                    f"Slide {slides}{f': {title}' if title else ''}{' [hidden slide]' * is_hidden}", 2
+                )
+            yield from self._block(one, style)
+
+    def _block(self, element: Element, style: Style = PLAIN, label: str = "") -> Iterator[str]:
+        match element.tag:
+            case "p" | "h":
+                outer, self._floating = self._floating, []
+                look = self._style("paragraph", element.get("style-name"), style)
+                text = joined(self._runs(element, look)).strip()
+                level = integer(element.get("outline-level"), 1) if element.tag == "h" else 0
+                if level and not label and text and element.get("is-list-header") != "true":
+                    listed = self._property("paragraph", element.get("style-name"), ".", "list-style-name")
+                    label = (
+                        self._label(self._outline, "outline", level - 1, element)
+                        if listed in (None, "Outline")
+                        else ""
+                    )
+                floating, self._floating = self._floating, outer
+                yield from (paragraph(f"{label} {text}", level) if text else "", *floating)
+            case "list":
+                yield from self._list(element, style, NOTHING, "", 0)
+            case "table":
+                grid, row = Grid(), 0
+                for line in _rows(element):
+                    row = self._row(line, row, grid, None)
+                yield from grid.table()
+            case "frame" if len(element):  # Its later children are the same content in other forms.
+                if element[0].tag == "image" and (
+                    description := element.findtext("desc") or element.findtext("title")
+                ):
+                    yield f"[picture: {' '.join(description.split())}]"
+                yield from self._block(element[0])
+            case "image":
+                self._omissions.count("picture")
+            case "annotation":
+                yield f"[comment: {' '.join(self._blocks(element)).strip()}]"
+            case "notes":
+                texts = list(filter(None, self._blocks(element)))
+                yield from ["[speaker's notes]", *texts] if texts else ()
+            case "tracked-changes":
+                for _ in element.iter("deletion"):
+                    self._omissions.count(
+                        "tracked deletion", "left out: the text is read with all changes accepted"
+                    )
+            case "control":
+                yield self._control(element)
+            case tag if tag in _THINGS:
+                self._omissions.count(_THINGS[tag])
+            case tag if tag not in _UNSHOWN and not tag.endswith("-source"):
+                if tag == "section" and element.get("display") == "none":
+                    style = style._replace(is_hidden=True)
+                yield from self._blocks(element, style)
+
+    def _control(self, element: Element) -> str:
+        if (control := self._controls.get(element.get("control", ""))) is None:
+            self._omissions.count("form control")
+            return ""
+        if control.tag in ("checkbox", "radio"):
+            is_checked = (
+                control.get("current-state") == "checked" or control.get("current-selected") == "true"
+            )
+            return f"{CHECKED if is_checked else UNCHECKED} {control.get('label', '')}".strip()
+        chosen = [one.get("label", "") for one in control if one.get("current-selected") == "true"]
+        return ", ".join(chosen) or control.get("current-value", "") or control.get("label", "")
+
+    def _runs(self, element: Element, style: Style) -> Iterator[Run]:
+        def text(raw: str | None) -> Iterator[Run]:
+            if raw and style.is_hidden:
+                self._omissions.say("Text that is formatted as hidden is not read.")
+            elif raw:
+                yield re.sub(r"[ \t\r\n]+", " ", raw), style
+
+        yield from text(element.text)
+        for one in element:
+            match one.tag:
+                case "s" | "tab" | "line-break":
+                    yield {"s": " ", "tab": "\t"}.get(one.tag, "\n"), style
+                case "a" if one.find("frame") is None:
+                    yield linked(joined(self._runs(one, style)), one.get("href", "")), PLAIN
+                case "note":
+                    mark = f"[^{len(self._notes) + 1}]"
+                    self._notes.append(f"{mark}: " + "\n\n".join(self._blocks(child(one, "note-body"))))
+                    yield mark, PLAIN
+                case "annotation" | "control":
+                    yield f" {' '.join(self._block(one))} ", PLAIN
+                case "fieldmark" if one.get("type", "").endswith("FORMCHECKBOX"):
+                    yield CHECKED if any(param.get("value") == "true" for param in one) else UNCHECKED, PLAIN
+                case "fieldmark" if one.get("type", "").endswith("FORMDROPDOWN"):
+                    entries = [
+                        param.get("value", "") for param in one if param.get("name") == "Dropdown_ListEntry"
+                    ]
+                    chosen = integer(child(one, "*[@name='Dropdown_Selected']").get("value"))
+                    yield "".join(entries[chosen : chosen + 1]), PLAIN
+                case tag if one.get("anchor-type") or tag in ("frame", "g", "custom-shape"):
+                    self._floating += list(self._block(one))
+                case tag if tag not in ("number", "ruby-text", "script") and (one.text or "") != "<number>":
+                    yield from self._runs(
+                        one, self._style("text", one.get("style-name") if tag == "span" else None, style)
+                    )
+            yield from text(one.tail)
+
+    def _list(
+        self, element: Element, style: Style, definition: Element, id: str, depth: int
+    ) -> Iterator[str]:
+        name = element.get("style-name", "")
+        definition = self._styles.get(("list-style", name), definition)
+        if not depth:
+            earlier = self._last_lists.get(name) if element.get("continue-numbering") == "true" else None
+            id = element.get("id") or f"list {len(self._counts)}"
+            self._counts[id] = self._counts.get(element.get("continue-list") or earlier or "", [])
+            self._last_lists[name] = id
+        for item in element:
+            for at, one in enumerate(item):
+                if one.tag == "list":
+                    yield from self._list(one, style, definition, id, depth + 1)
+                else:
+                    has_label = not at and item.tag == "list-item"
+                    yield from self._block(
+                        one, style, self._label(definition, id, depth, item) if has_label else ""
+                    )
+
+    def _label(self, definition: Element, id: str, depth: int, item: Element) -> str:
+        levels = {integer(one.get("level")) - 1: one for one in definition}
+        level, counts = levels.get(depth, NOTHING), self._counts.setdefault(id, [])
+        is_next = len(counts) > depth
+        counts[:] = [
+            *counts,
+            *(integer(levels.get(at, NOTHING).get("start-value"), 1) for at in range(len(counts), depth + 1)),
+        ][: depth + 1]
+        counts[depth] = integer(item.get("start-value"), counts[depth] + is_next)
+        if not level.get("num-format"):
+            return "" if "num-format" in level.attrib or id == "outline" else "•"
+        numbers = [
+            numeral(count, levels.get(at, NOTHING).get("num-format", "")) for at, count in enumerate(counts)
+        ]
+        shown = ".".join(numbers[-integer(level.get("display-levels"), 1) :])
+        return f"{level.get('num-prefix', '')}{shown}{level.get('num-suffix', '')}".strip()
+
+    # Tables and sheets -----------------------------------------------------------------------------------------------------
+
+    def _sheets(self) -> Iterator[list[str]]:
+        grid, row, columns, shapes = Grid(), 0, list[str](), list[str]()
+        for one in self._package.elements("content.xml"):
+            match one.tag:
+                case "font-face-decls" | "automatic-styles":
+                    self._learn(one)
+                case "table-column":
+                    count = min(integer(one.get("number-columns-repeated"), 1), COLUMNS_MAX - len(columns))
+                    if one.get("visibility", "visible") != "visible":
+                        grid.hidden_columns.update(range(len(columns), len(columns) + count))
+                    columns += [one.get("default-cell-style-name", "")] * count
+                case "table-row":
+                    row = self._row(one, row, grid, columns)
+                    one.clear()
+                case "shapes":
+                    shapes += self._blocks(one)
+                case "table":
+                    is_hidden = (
+                        self._property("table", one.get("style-name"), "table-properties", "display")
+                        == "false"
+                    )
+                    yield [*grid.sheet(one.get("name", ""), is_hidden), *shapes, *self._floating]
+                    grid, row, columns, shapes, self._floating = Grid(), 0, [], [], []
+
+    def _row(self, line: Element, row: int, grid: Grid, column_styles: list[str] | None) -> int:
+        """Add a row and its repetitions, and return the next row's number. Only a sheet has `column_styles`."""
+        column, repeats = 0, integer(line.get("number-rows-repeated"), 1)
+        for cell in line:
+            count = integer(cell.get("number-columns-repeated"), 1)
+            if column_styles is None:
+                blocks = list(self._blocks(cell))
+            else:
+                name = cell.get("style-name") or "".join(column_styles[column : column + 1])
+                blocks = (
+                    [self._cell(cell, name)]
+                    if len(cell) or cell.get("value-type") or cell.get("formula")
+                    else []
+                )
+            if any(blocks) or (column_styles is None and cell.tag == "table-cell"):
+                self._cells += count * repeats
+                if self._cells > CELLS_MAX:
+                    raise Refusal("bomb")
+                size = (
+                    integer(cell.get("number-rows-spanned"), 1),
+                    integer(cell.get("number-columns-spanned"), 1),
+                )
+                for down in range(row, row + repeats):
+                    for across in range(column, column + count):
+                        grid.put(down, across, blocks, *size)
+                    if line.get("visibility", "visible") != "visible":
+                        grid.hidden_rows.add(down)
+            column += count
+        return row + repeats
+
+    def _cell(self, cell: Element, name: str) -> str:
+        style = self._style("table-cell", name, PLAIN)._replace(shift=0)
+        shown = "\n".join(joined(self._runs(one, style)) for one in cell.iterfind("p")).strip()
+        stored = self._stored(cell, shown, name)
+        text = joined([(stored, style._replace(font=""))]) if stored else shown
+        if not text and cell.get("formula") and cell.find("p") is None and not cell.get("value-type"):
+            self._omissions.count("formula", "without a value until the file is opened and saved")
+            text = f"[not calculated: ={cell.get('formula', '').partition('=')[2]}]"
+        for one in cell:
+            if one.tag == "annotation":
+                text = f"{text} {' '.join(self._block(one))}".strip()
+            elif one.tag != "p":
+                self._floating += list(self._block(one))
+        return paragraph(text)
+
+    def _stored(self, cell: Element, shown: str, name: str) -> str:
+        kind = cell.get("value-type")
+        if (
+            kind in ("float", "percentage", "currency")
+            and not re.match(r"#[A-Z]|Err:", shown)
+            and (raw := cell.get("value"))
+        ):
+            if kind == "percentage":
+                return f"{digits(float(raw), scale=2)}%"
+            code = self._styles.get(
+                ("data", self._property("table-cell", name, ".", "data-style-name") or ""), NOTHING
+            )
+            if (
+                code.find("number") is None
+            ):  # A format of several sections names the one for positive values first.
+                code = self._styles.get(("data", child(code, "map").get("apply-style-name", "")), code)
+            number = child(code, "number")
+            if shown.isdigit() and Decimal(shown) == Decimal(raw):  # With its leading zeros.
+                return shown
+            words = (
+                ""
+                if number.get("display-factor")
+                else " ".join(one.text or "" for one in code.iterfind("text"))
+            )
+            unit = (
+                cell.get("currency")
+                or code.findtext("currency-symbol")
+                or (words.strip(" -−+()") if not re.search(r"\d", words) else "")
+            )
+            decimals = min(integer(number.get("min-decimal-places") or number.get("decimal-places")), 20)
+            return f"{digits(float(raw), decimals)} {unit}".rstrip()
+        if kind == "date":
+            return cell.get("date-value", "").replace("T", " ").removesuffix(" 00:00:00")
+        if kind == "time" and (found := _DURATION.fullmatch(cell.get("time-value", ""))):
+            days = sum(
+                float(part or 0) / per_day
+                for part, per_day in zip(found.groups()[1:], (1, 24, 1440, 86_400), strict=True)
+            )
+            return duration(-days if found[1] else days)
+        if kind == "boolean":
+            return cell.get("boolean-value", "").upper()
+        return cell.get("string-value", "") if not shown else ""
+
+
+def _rows(table: Element) -> Iterator[Element]:
+    for one in table:
+        yield from [one] if one.tag == "table-row" else _rows(one)

@@ -1,0 +1,100 @@
+"""The zip archives of XML in which Office and OpenDocument files are kept."""
+
+from __future__ import annotations
+
+import io
+import posixpath
+import zipfile
+from collections.abc import Iterator
+from functools import cache
+from typing import IO, NamedTuple
+from urllib.parse import unquote
+from xml.etree.ElementTree import Element, iterparse
+
+NOTHING = Element("")
+
+
+class Relation(NamedTuple):
+    kind: str
+    target: str  # A part, or an address outside of the file.
+
+
+@cache
+def _local(name: str) -> str:
+    """A name without its namespace, which differs between versions of a format. Links to other parts keep an `r:`."""
+    space, _, local = name.rpartition("}")
+    return f"r:{local}" if space.endswith("/relationships") and local.islower() else local
+
+
+def child(element: Element, path: str) -> Element:
+    """The first such element below, or an empty one."""
+    found = element.find(path)
+    return NOTHING if found is None else found
+
+
+def is_on(value: str | None) -> bool:
+    return value in ("1", "true", "on")
+
+
+def integer(value: str | None, default: int = 0) -> int:
+    try:
+        return int(value or "")
+    except ValueError:
+        return default
+
+
+class Package:
+    def __init__(self, data: bytes) -> None:
+        self._archive = zipfile.ZipFile(io.BytesIO(data))
+        self._names = {name.replace("\\", "/").lstrip("/").lower(): name for name in self._archive.namelist()}
+        self._relations: dict[str, dict[str, Relation]] = {}
+
+    def __contains__(self, part: str) -> bool:
+        return part.lower() in self._names
+
+    def open(self, part: str) -> IO[bytes]:
+        return self._archive.open(self._names[part.lower()])
+
+    def elements(self, part: str) -> Iterator[Element]:
+        """Each element of a part as it ends, with plain names. Of content in several forms, only the first stays."""
+        # Expat limits the expansion of entities, and loads none from outside.
+        for _, element in iterparse(self.open(part)):  # noqa: S314
+            element.tag = _local(element.tag)
+            if element.keys() and "}" in "".join(element.keys()):
+                element.attrib = {_local(name): value for name, value in list(element.items())[::-1]}
+            if element.tag == "AlternateContent":
+                element[:] = list(element[0]) if len(element) else []
+            yield element
+
+    def xml(self, part: str) -> Element:
+        """The root of a part. No part has an empty one."""
+        root = NOTHING
+        for root in self.elements(part) if part else ():  # noqa: B007
+            pass
+        return root
+
+    def relations(self, part: str) -> dict[str, Relation]:
+        if part not in self._relations:
+            folder, name = posixpath.split(part)
+            listed, found = posixpath.join(folder, "_rels", f"{name}.rels"), {}
+            for one in self.xml(listed) if listed in self else ():
+                target = one.get("Target", "")
+                if one.get("TargetMode") != "External":
+                    target = posixpath.normpath(
+                        posixpath.join("/", folder, target.replace("\\", "/"))
+                    ).lstrip("/")
+                    target = target if target in self else unquote(target)
+                found[one.get("Id", "")] = Relation(one.get("Type", "").rpartition("/")[2], target)
+            self._relations[part] = found
+        return self._relations[part]
+
+    def target(self, part: str, id: str | None) -> str:
+        return self.relations(part).get(id or "", Relation("", "")).target
+
+    def related(self, part: str, kind: str) -> list[str]:
+        return [
+            one.target for one in self.relations(part).values() if one.kind == kind and one.target in self
+        ]
+
+    def first(self, part: str, kind: str, usual: str = "") -> str:
+        return next(iter(self.related(part, kind)), usual if usual in self else "")
