@@ -48,6 +48,7 @@ from bench_rows import (
     policy,
     proxy,
     registry,
+    rules,
     run_machine,
     sealing,
     sleepers,
@@ -273,7 +274,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "shard": lambda options: plain(
         sleepers.rows(sleepers.AGENTS_LARGE if options.large else sleepers.AGENTS)
     ),
-    "policy": lambda _: plain(policy.rows()),
+    "policy": lambda _: plain(policy.rows() + rules.rows()),
     "audit": lambda options: plain(
         audit.rows(audit.SIZE_LARGE, audit.KILLS_LARGE) if options.large else audit.rows()
     ),

@@ -50,6 +50,7 @@ from ..clients.orchestrator import OrchestratorClient
 from ..clients.quota import AgentQuota
 from ..clients.registry import RegistryClient
 from ..clients.resolver import RegistryResolver
+from ..clients.rule_memory import RuleMemoryClient
 from ..clients.shard import ShardClient
 from ..clients.steps import ShardSteps
 from ..clients.worker import WorkerClient
@@ -129,6 +130,7 @@ class CellProcess(Process):
             epoch=self.kill_check.epoch,
             clock=self.clock,
         )
+        self.policy.rules.memory = RuleMemoryClient(self.peers)
         await self.policy.open()
         guard, self.breakers = guard_of(self, self.policy, self.ledger)
         self.quota = (

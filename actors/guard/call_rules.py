@@ -11,13 +11,17 @@ capability, or if the call writes after untrusted text. That decision is cached 
 The platform assumes that MCP tools, remote agents and the functions of other frameworks both write and bring outside text, and
 that effects write. A source labels its caller's conversation before it runs, so that no crash loses the label.
 
+Rules that remember get their verdicts from `recall.py`, in the recipient's turn only; anywhere else they cannot be evaluated.
+A rule with `mode: log` is evaluated too, and its result goes to the audit log instead of the policy.
+
 A plan's own `untrusted` is enforced here, like a capability's own approval: it holds under any policy.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
 import msgspec
 
@@ -26,7 +30,7 @@ from aip.governance.policy import approval
 from aip.governance.policy.decision import Decision, Reason, is_fault
 from aip.governance.policy.enforcement import denied
 from aip.governance.policy.input import Input
-from aip.governance.policy.rules import WRITE_RULE, Concern, RuleBook, config_of
+from aip.governance.policy.rules import WRITE_RULE, Concern, Rule, RuleBook, Verdict, config_of
 from aip.ids import base_type, plain_type
 from aip.principals import folded, issuer_of, kind_of, spelled_in
 from aip.runtime import codec
@@ -36,20 +40,30 @@ from aip.runtime.guard.approval import Asked, claimed, digest_of, given
 from aip.runtime.guard.checks import Callee
 from aip.runtime.guard.correction import STAYS_OPEN
 from aip.runtime.guard.credential import Credentials
-from aip.runtime.guard.sessions import UNTRUSTED, plan_setting
+from aip.runtime.guard.sessions import UNTRUSTED, plan_setting, sessions_of
 from aip.runtime.terms import Approval
 
 from .seen_labels import SeenLabels
+
+if TYPE_CHECKING:
+    from .recall import CallRecall, Memory
+    from .rule_needs import Needs
 
 CACHED_MAX = 4_096  # At some 1 KB each.
 MODEL = "model-agent"
 OUTSIDE = frozenset({"tool-server", "remote-agent", "offer"})
 KNOWLEDGE, SEARCH = "knowledge", "search_knowledge"  # It brings outside text, and writes nothing.
-LIKE_SEARCH = (
-    "list_documents",
-    "open_page",
-)  # They read the same documents, so its rules and its trust hold for them.
+# They read the same documents, so its rules and its trust hold for them.
+LIKE_SEARCH = ("list_documents", "open_page")
 READ = "conversation has read untrusted text"
+LOGGED = "rule.logged"  # The kind of an audit entry.
+QUESTION_CHARS, NOTE_CHARS = 200, 197  # Together they fit the question of an approval.
+ONLY_CALLS = (
+    "remembers, so it can judge only the call of an agent or a tool; "
+    "let it name the capability that does this effect or sends this message"
+)
+
+Note = Callable[[str, str, Mapping[str, Any]], None]
 
 
 class Findings(NamedTuple):
@@ -59,9 +73,20 @@ class Findings(NamedTuple):
     writes: bool = False
     failure: str = ""
     by_plan: str = ""  # The plan's `untrusted`, if it applies to this call.
+    notes: tuple[
+        tuple[str, str], ...
+    ] = ()  # By the id of a rule, the sum or the argument behind its verdict.
 
 
 NO_FINDINGS = Findings()
+
+
+class Past(NamedTuple):
+    """The circumstances of a recorded call, for a rehearsal."""
+
+    memory: Memory
+    session: str
+    at_s: float
 
 
 class PolicyInForce(Protocol):
@@ -91,8 +116,11 @@ class PolicyInForce(Protocol):
 class CallRules:
     """The `Judge` of a process's guard."""
 
-    def __init__(self, policy: PolicyInForce, known: Callable[[str], AgentFacts]) -> None:
+    def __init__(self, policy: PolicyInForce, known: Callable[[str], AgentFacts], note: Note) -> None:
+        self.memory: Memory | None = None  # Set in a process that runs agents.
+        self.is_rehearsed = False  # Then rules with `mode: log` write no audit entries.
         self._policy = policy
+        self._note = note
         self._known = known
         self._agents: dict[tuple[str, AgentFacts], tuple[tuple[str, ...], bool]] = {}
         self.take({})
@@ -100,6 +128,11 @@ class CallRules:
     def take(self, data: Mapping[str, Any]) -> None:
         """Apply the rules in the data of a bundle from now on."""
         self.book = RuleBook(data)
+        self._needs: Needs | None = None
+        if self.book.rules:
+            from .rule_needs import Needs  # With the engine of conditions.
+
+            self._needs = Needs(self.book)
         self._trusts_roles = config_of(data).get("trust_roles_of_principals") is not False
         self._decisions: dict[Hashable, Decision] = {}
 
@@ -110,11 +143,53 @@ class CallRules:
         """Whether untrusted text is labelled in the work behind a message."""
         return self.book.tracks_untrusted or bool(plan_setting(envelope))
 
+    def remembers(self) -> bool:
+        return self._needs is not None and self._needs.remembers
+
+    def keeps_result(self, address: str, capability: str) -> bool:
+        """Whether rules remember the results of a capability."""
+        concern = self.book.concern(self._agent(address)[0], capability, True, True)
+        return self._needs is not None and self._needs.keeps_result(concern, capability)
+
+    async def recall(
+        self, envelope: Envelope, callee: Callee, session: str, past: Past | None = None
+    ) -> CallRecall | None:
+        from .recall import Call, CallRecall, is_typed
+
+        if (memory := past.memory if past else self.memory) is None or self._needs is None:
+            return None
+        concern, needs = self._concern(envelope, callee), self._needs
+        is_exposed = self._is_exposed(envelope, concern)
+        rules = [
+            one
+            for one in (*concern.rules, *concern.exemptions)
+            if needs.of(one).remembers and (one.then != "allow" or is_exposed or one.total)
+        ]
+        hears = needs.has_origins and not (concern.writes or concern.is_source) and is_typed(envelope)
+        if not (rules or hears or needs.is_listed(concern, envelope.capability)):
+            return None
+        agent = self._agent(envelope.recipient)[0][1]
+        scope = self._scope(envelope, callee) | ({"now": time_text(past.at_s)} if past else {})
+        call = Call(
+            envelope, callee, agent, concern, scope, past.session if past else sessions_of(envelope).own[0]
+        )
+        recall = CallRecall(memory, needs, call, rules)
+        if hears:
+            await recall.hear(session)
+        await recall.fetch()
+        return recall
+
     def judge(self, envelope: Envelope, callee: Callee) -> bool:
-        is_effect = envelope.recipient == OWN
-        names, is_outside = self._agent(envelope.sender if is_effect else envelope.recipient)
-        if is_effect and is_outside:
+        if envelope.recipient == OWN and self._agent(envelope.sender)[1]:
             return False  # It was judged as the call of the tool.
+        concern = self._concern(envelope, callee)
+        findings = self.findings(envelope, concern, callee)
+        if findings is not NO_FINDINGS and not (callee.is_preview and findings.failure):
+            self._decide(envelope, findings, callee)
+        return concern.is_source and self.tracks(envelope)
+
+    def _concern(self, envelope: Envelope, callee: Callee) -> Concern:
+        names, is_outside = self._agent(envelope.sender if envelope.recipient == OWN else envelope.recipient)
         is_unknown = is_outside or callee.is_function
         is_source = is_unknown or (envelope.capability == SEARCH and names[1].partition("-")[0] == KNOWLEDGE)
         concern = self.book.concern(names, envelope.capability, is_source, is_unknown or callee.writes)
@@ -124,47 +199,106 @@ class CallRules:
             concern = concern._replace(
                 rules=(*concern.rules, *(one for one in search.rules if one not in concern.rules))
             )
-        if callee.has_passed_rules:
-            concern = concern._replace(rules=())
-        findings = self.findings(envelope, concern, callee)
-        if findings is not NO_FINDINGS and not (callee.is_preview and findings.failure):
-            self._decide(envelope, findings, callee)
-        return concern.is_source and self.tracks(envelope)
+        return concern._replace(rules=()) if callee.has_passed_rules else concern
 
     def label(self, envelope: Envelope) -> None:
         self._policy.labels.add(envelope, (UNTRUSTED,))
 
     def findings(self, envelope: Envelope, concern: Concern, callee: Callee) -> Findings:
         """Evaluate the conditions that concern a call. Raises `InvalidPayload` for arguments that its recipient refuses."""
-        is_exposed = (
-            concern.writes and self.tracks(envelope) and UNTRUSTED in self._policy.labels.of(envelope)
-        )
-        if not concern.rules and not is_exposed:
+        is_exposed = self._is_exposed(envelope, concern)
+        recall = cast("CallRecall | None", callee.recall)
+        if not concern.rules and not is_exposed and not (recall and recall.uncounted):
             return NO_FINDINGS
-        results: dict[str, bool | None] = {}
-        failure = ""
-        if rules := concern.rules + (concern.exemptions if is_exposed else ()):
-            from aip.runtime.guard.arguments import plain_values, with_defaults
-
-            from .rule_conditions import evaluate
-
-            arguments = with_defaults(plain_values(callee.arguments()), callee.schema)
-            scope = {"args": arguments, "person": self._person(envelope)}
-            results, failure = evaluate(rules, scope, callee.is_validated)
-        is_held = is_exposed and not any(results[one.name] for one in concern.exemptions)
-        return Findings(
-            tuple(results.items()), concern.writes, failure, plan_setting(envelope) if is_held else ""
+        rules = concern.rules + (concern.exemptions if is_exposed else ())
+        verdicts = self._verdicts(envelope, rules, callee, recall) if rules else {}
+        enforced = {one.name: verdicts[one.name] for one in rules if one.mode == "enforce"}
+        failure = next((one.failure for one in enforced.values() if one.failure), "")
+        exempts = any(
+            one.holds and name in enforced for name, one in verdicts.items() if _allows(concern, name)
         )
+        by_plan = plan_setting(envelope) if is_exposed and not exempts else ""
+        unvouched = "; ".join(filter(None, (verdicts[one.name].note for one in rules if one.then == "allow")))
+        is_logged = self.book.untrusted.mode == "log"
+        if not (callee.is_preview or self.is_rehearsed):
+            for rule in (one for one in rules if one.mode == "log"):
+                self._log(envelope, f"rules.{rule.name}", rule.then, verdicts[rule.name])
+            if is_exposed and is_logged and self.book.tracks_untrusted and not exempts:
+                self._log(envelope, WRITE_RULE, self.book.untrusted.then, Verdict(True, note=unvouched))
+        notes = {f"rules.{name}": one.note for name, one in enforced.items()} | {WRITE_RULE: unvouched}
+        return Findings(
+            tuple((name, one.holds) for name, one in enforced.items()),
+            concern.writes and not is_logged,
+            failure or (recall.uncounted if recall else ""),
+            by_plan,
+            tuple(one for one in notes.items() if one[1]),
+        )
+
+    def _is_exposed(self, envelope: Envelope, concern: Concern) -> bool:
+        return concern.writes and self.tracks(envelope) and UNTRUSTED in self._policy.labels.of(envelope)
+
+    def _scope(self, envelope: Envelope, callee: Callee) -> dict[str, Any]:
+        from aip.runtime.guard.arguments import plain_values, with_defaults
+
+        arguments = with_defaults(plain_values(callee.arguments()), callee.schema)
+        return {"args": arguments, "person": self._person(envelope), "now": time_text(self._policy.clock())}
+
+    def _verdicts(
+        self, envelope: Envelope, rules: Sequence[Rule], callee: Callee, recall: CallRecall | None
+    ) -> dict[str, Verdict]:
+        from .rule_conditions import verdict_of
+
+        assert self._needs is not None
+        scope, found = recall.scope if recall else self._scope(envelope, callee), {}
+        for rule in rules:
+            if not self._needs.of(rule).remembers:
+                found[rule.name] = verdict_of(rule, scope, callee.is_validated)
+            elif recall and (known := recall.verdict(rule)):
+                found[rule.name] = known
+            elif rule.then == "allow" and not callee.is_preview:
+                found[rule.name] = Verdict(False)
+            else:
+                found[rule.name] = Verdict(None, f"the rule {rule.name} {ONLY_CALLS}")
+        return found
+
+    def _log(self, envelope: Envelope, rule: str, then: str, verdict: Verdict) -> None:
+        if verdict.holds is not False:
+            detail = {
+                "rule": rule,
+                "then": then if verdict.holds else "deny",
+                "capability": envelope.capability,
+            }
+            detail |= {"run": envelope.run, "id": envelope.id, "person": self._person(envelope)["id"]}
+            detail |= {"why": why} if (why := verdict.failure or verdict.note) else {}
+            detail |= {"tenant": envelope.tenant} if envelope.tenant else {}
+            self._note(LOGGED, envelope.sender if envelope.recipient == OWN else envelope.recipient, detail)
 
     def completed(self, decision: Decision, findings: Findings) -> Decision:
-        """The policy's decision, with what holds under any policy."""
+        """The policy's decision, with what holds under any policy, and with the notes of its rules."""
+        decision = self._under_any_policy(decision, findings)
+        if not (notes := dict(findings.notes)):
+            return decision
+
+        def noted(rule: str, text: str) -> str:
+            return f"{text[:QUESTION_CHARS]} ({notes[rule][:NOTE_CHARS]})" if rule in notes else text
+
+        return msgspec.structs.replace(
+            decision,
+            reasons=tuple(Reason(one.rule, noted(one.rule, one.text)) for one in decision.reasons),
+            obligations=tuple(
+                {**one, "question": noted(one["rule"], one["question"])} if is_of_rule(one) else one
+                for one in decision.obligations
+            ),
+        )
+
+    def _under_any_policy(self, decision: Decision, findings: Findings) -> Decision:
         if not decision.allow:
             return decision
         if findings.failure:
             reason = Reason("rules.failed", "a rule's condition cannot be evaluated")
         elif findings.by_plan == "deny":
             reason = Reason(WRITE_RULE, f"this {READ}, and its plan lets it no longer write or send")
-        elif findings.by_plan and not self.book.tracks_untrusted:
+        elif findings.by_plan and not self.book.holds_untrusted:
             duty = {
                 "kind": approval.KIND,
                 "rule": WRITE_RULE,
@@ -222,14 +356,14 @@ class CallRules:
         """Raise `Denied` if a rule certainly denies the corrected call, so that its approver hears it at once."""
         from aip.runtime.guard.arguments import with_defaults
 
-        from .rule_conditions import evaluate
+        from .rule_conditions import verdict_of
 
         names = (*self._agent(asked.address)[0], asked.agent.partition("/")[0])
         rules = self.book.concern(names, asked.capability, False, False).rules
-        for rule in (one for one in rules if one.then == "deny"):
+        for rule in (one for one in rules if one.then == "deny" and one.mode == "enforce"):
             call = Envelope("", Kind.CALL, "", asked.address, "", b"", credential=credential, tenant=tenant)
             scope = {"args": with_defaults(arguments, asked.takes), "person": self._person(call)}
-            if evaluate([rule], scope, False)[0][rule.name]:
+            if verdict_of(rule, scope, False).holds:
                 raise Denied(
                     f"the rule {rule.name} denies the corrected call: {rule.message}", hint=STAYS_OPEN
                 )
@@ -268,6 +402,15 @@ class CallRules:
         except AIPError as refusal:
             return refusal
         return None
+
+
+def time_text(at_s: float) -> str:
+    """As `timestamp` of a condition reads it."""
+    return datetime.fromtimestamp(at_s, UTC).isoformat()
+
+
+def _allows(concern: Concern, name: str) -> bool:
+    return any(one.name == name for one in concern.exemptions)
 
 
 def is_of_rule(duty: Mapping[str, Any]) -> bool:

@@ -78,7 +78,7 @@ from aip.runtime.guard.sessions import sessions_of, state_session
 from aip.settings import Home
 
 from ..ipc.platform_keys import credentials_of
-from .call_rules import NO_FINDINGS, CallRules, Findings, is_met, is_of_rule
+from .call_rules import NO_FINDINGS, CallRules, Findings, Note, is_met, is_of_rule
 from .principal import PERSONS
 from .seen_labels import SeenLabels
 
@@ -100,7 +100,6 @@ Isolation = Literal["cell", "process", "container"]
 # A person as far as the rules read them: id, roles, attributes.
 Rights = tuple[bytes, tuple[str, ...], bytes]
 Elsewhere = Callable[[Input], Awaitable[Decision]]  # The organisation's own policy.
-Note = Callable[[str, str, Mapping[str, Any]], None]
 Budget = Callable[[str], Mapping[str, int]]  # Account -> unit -> what is left.
 Approvals = Callable[[str, str, str], Awaitable[Sequence[str]]]  # Run, attempt, digest -> who has approved.
 # Address -> what the input of a policy says of an agent besides its type.
@@ -181,7 +180,7 @@ class LocalPolicy:
         self._elsewhere: Elsewhere | None = None
         self.number = -1
         self._serve_with(frozenset())
-        self.rules = CallRules(self, known)
+        self.rules = CallRules(self, known, note)
         self.check = PolicyCheck(self._serving, self, self.oblige, self.rules)
 
     def ask_also(self, elsewhere: Elsewhere | None) -> None:

@@ -2,53 +2,90 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from aip.errors import AIPError, UsageError
+from aip.formats.text_file import nearest
 from aip.governance.policy.bundle import Bundle
 from aip.governance.policy.decision import BundleRejected
-from aip.governance.policy.rules import Rule, RuleBook
+from aip.governance.policy.origin import ROLES
+from aip.governance.policy.rules import GROUPINGS, LISTS, Rule, RuleBook, Verdict, known_field
 from aip.governance.policy.spellings import texts_in
 from aip.principals import address_parts, is_address, is_same, spellings_by, unlisted_spelling
 
 SPELLINGS_MAX = 8  # Of the person's address in the arguments of one call. Each costs an evaluation.
-ROOTS = ("args", "person")
+ROOTS, REMEMBERED = ("args", "person", "now"), ("total", *LISTS)
 PERSON = ("id", "kind", "issuer", "roles", "attributes")
 HINT = (
-    "a condition reads args.NAME, person.id, person.kind, person.issuer, person.roles and person.attributes"
+    "a condition reads args.NAME, person.id, person.kind, person.issuer, person.roles, person.attributes, "
+    "now, total, earlier.TOOL and denied.TOOL"
 )
+CONNECTORS = ("effects.", "http.", "smtp.")
 
 
 def check_conditions(bundle: Bundle) -> None:
-    """Raise `BundleRejected` for the first condition that is not an expression over arguments and person."""
-    for rule in RuleBook(bundle.data).rules:
-        from aip.orchestration.expression import Expression  # Policies without rules do without its engine.
-
-        place = f"{rule.file}:{rule.line}" if rule.file else rule.name
-        for text in filter(None, (rule.when, rule.unless)):
-            try:
-                paths = [one.path for one in Expression(text, None, is_condition=True).references]
-            except AIPError as error:
-                raise BundleRejected(f"{place}: {error.message}", hint=error.hint or HINT) from None
-            for root, *rest in paths:
-                if root not in ROOTS or (root == "person" and rest and rest[0] not in PERSON):
-                    raise BundleRejected(f"{place}: unknown name `{'.'.join((root, *rest))}`", hint=HINT)
-
-
-def evaluate(
-    rules: Iterable[Rule], scope: Mapping[str, Any], is_validated: bool
-) -> tuple[dict[str, bool | None], str]:
-    """The result of each rule, None where its condition fails; and the first such failure."""
-    results: dict[str, bool | None] = {}
-    failure = ""
-    for rule in rules:
+    """Raise `BundleRejected` for the first rule that cannot be evaluated as it is written."""
+    book = RuleBook(bundle.data)
+    for kind, fields in book.untrusted.known.items():
+        if kind in ROLES or not all(known_field(one)[0] for one in fields):
+            raise BundleRejected(
+                f"invalid `untrusted.known.{kind}`",
+                hint=f"use another name than {', '.join(ROLES)}, and write each field as TOOL.result.FIELD",
+            )
+    for rule in book.rules:
         try:
-            results[rule.name] = _applies(rule, scope, is_validated)
+            _check_rule(rule, book)
         except AIPError as error:
-            results[rule.name] = None
-            failure = failure or f"the rule {rule.name} cannot be evaluated: {error.message[:400]}"
-    return results, failure
+            place = f"{rule.file}:{rule.line}" if rule.file else rule.name
+            raise BundleRejected(f"{place}: {error.message}", hint=error.hint or HINT) from None
+
+
+def _check_rule(rule: Rule, book: RuleBook) -> None:
+    read = _names_in((rule.when, rule.unless), (*ROOTS, *REMEMBERED))
+    if ("total" in read) != bool(rule.total):
+        problem = "no condition reads `total`" if rule.total else "the rule has no `total` to read"
+        raise UsageError(
+            problem, hint="write both `total: {of: args.usd, by: person, per: day}` and `when: total > 500`"
+        )
+    if rule.total:
+        _names_in((rule.total.of, *(one for one in rule.total.by if one not in GROUPINGS)), ROOTS)
+    if rule.origin is not None and rule.then != "allow":
+        raise UsageError(f"`origin` has no effect with `then: {rule.then}`", hint="write `then: allow`")
+    roles = (*ROLES, *book.untrusted.known)
+    for role in (rule.origin or {}).values():
+        if role not in roles:
+            hint = f"known are {', '.join(roles)}; `untrusted.known` defines further ones"
+            raise UsageError(f"unknown role {role!r:.80}", hint=nearest(role, roles) or hint)
+    remembers = rule.origin is not None or not read.isdisjoint(REMEMBERED)
+    for pattern in rule.capability if remembers else ():
+        if pattern.startswith(CONNECTORS):
+            raise UsageError(
+                f"a rule that remembers cannot judge the connector `{pattern}`",
+                hint="let it name the capability that does this effect",
+            )
+
+
+def _names_in(texts: Iterable[str], allowed: Collection[str]) -> set[str]:
+    from aip.orchestration.conditions import compiled  # Policies without rules do without its engine.
+
+    paths = [one.path for text in filter(None, texts) for one in compiled(text).references]
+    for root, *rest in paths:
+        is_unknown = (root == "person" and rest and rest[0] not in PERSON) or (root in LISTS and not rest)
+        if root not in allowed or is_unknown:
+            raise UsageError(f"unknown name `{'.'.join((root, *rest))}`", hint=HINT)
+    return {path[0] for path in paths}
+
+
+def verdict_of(rule: Rule, scope: Mapping[str, Any], is_validated: bool) -> Verdict:
+    try:
+        return Verdict(_applies(rule, scope, is_validated))
+    except AIPError as error:
+        return failed(rule, error)
+
+
+def failed(rule: Rule, error: AIPError) -> Verdict:
+    return Verdict(None, f"the rule {rule.name} cannot be evaluated: {error.message[:400]}")
 
 
 def _applies(rule: Rule, scope: Mapping[str, Any], is_validated: bool) -> bool:

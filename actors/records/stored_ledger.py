@@ -26,6 +26,7 @@ from aip.orchestration.platform_ledger import (
     PlatformLedger,
     Settle,
     encode,
+    pseudonym,
 )
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import open_copy
@@ -68,11 +69,18 @@ def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
 
 
 def erase_spender(home: Home, person: str) -> None:
-    """Remove a person's name from the report while no platform runs."""
+    """Remove a person's name from the report, and their items from the memory of rules, while no platform runs."""
     ledger, opened = open_ledger(home, "an erasure")
     with closing(opened.journal) as journal:
         ledger.spending.erase(person, None)
         journal.compact(ledger.snapshot())
+    if (folder := stores.RULE_MEMORY.at(home)).exists():
+        from aip.governance.policy import rule_memory
+
+        memory, storage = rule_memory.RuleMemory(), DiskStorage(folder, holder="an erasure")
+        with closing(StateJournal(storage, memory, form=rule_memory.FORM).journal) as journal:
+            if memory.erase(pseudonym(person), None):
+                journal.compact(memory.snapshot())
 
 
 def _take_former(home: Home, ledger: PlatformLedger) -> None:

@@ -35,6 +35,7 @@ from aip.system.private_file import sync_folder
 from ..clients.audit import AuditClient
 from ..clients.broker import BrokerClient
 from ..clients.registry import RegistryClient
+from ..clients.rule_memory import RuleMemoryClient
 from ..clients.shard import ShardClient
 from ..records.declarations import Declarations, Kind, Removal
 from ..records.run_spec import folder
@@ -65,6 +66,7 @@ class Root:
     # Of a run, in memory. Their `on_stop` may still save a state.
     has_agents: Callable[[str], Awaitable[bool]]
     clock: Callable[[], float]
+    rule_memory: RuleMemoryClient
 
     @property
     def has_broker(self) -> bool:
@@ -233,6 +235,8 @@ class Remover:
             await root.shard.forget_transcripts(runs, whatever_plans_say=removal.before_s is None)
             async with self._keeper.entering:
                 await self._keeper.call(self._delete_files, runs)
+        if removal.runs:
+            await root.rule_memory.forget_conversations(runs=removal.runs)
         root.write(Kind.REMOVED, b"")
         await root.durable()
         return gone
@@ -242,6 +246,7 @@ class Remover:
         gone = await self._root.broker.expire_chats(list(removal.conversations), removal.before_s)
         if held := (await self._root.shard.forget(conversations=gone))["held"]:
             self._root.write(Kind.TO_FORGET, _encode(held))
+        await self._root.rule_memory.forget_conversations(chats=gone)
         return len(gone)
 
     def _delete_files(self, runs: Sequence[str]) -> None:

@@ -24,6 +24,7 @@ from ..clients.broker import BrokerClient
 from ..clients.cell import CellClient
 from ..clients.orchestrator import OrchestratorClient, SweepReport
 from ..clients.registry import RegistryClient
+from ..clients.rule_memory import RuleMemoryClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from ..records.declarations import Declarations, Kind
@@ -73,6 +74,7 @@ class Retention:
             has_process,
             self._has_agents,
             time.time,
+            RuleMemoryClient(process.peers),
         )
         self.keeper = CatalogKeeper(home, declarations, write)
         self.remover = Remover(root, self.keeper)

@@ -23,7 +23,17 @@ from aip.formats.amounts import UNPRICED_USD_MICRO
 from aip.ids import CALLS, PROJECT_PAYS, pool_of, project_account, project_of_pool
 from aip.orchestration import platform_ledger as core
 from aip.orchestration.budget import AMOUNT_MAX, Amounts, check_amounts
-from aip.orchestration.platform_ledger import USD, Account, Forget, Hold, Refused, Settle, Terms, Used
+from aip.orchestration.platform_ledger import (
+    USD,
+    Account,
+    Forget,
+    Hold,
+    Refused,
+    Settle,
+    Terms,
+    Used,
+    pseudonym,
+)
 from aip.projects import DEFAULT
 from aip.projects.quota import DAY_S, exceeded
 from aip.results.approvals import BudgetStatus
@@ -41,6 +51,7 @@ from ..ipc.request import handles
 from ..records.stored_ledger import ledger_folder, open_ledger
 from ..runs.budget import PARTS_KEPT_MAX, RunLedger
 from ..runs.hold_queue import HoldQueue
+from .rule_memory import RuleMemoryKeeper
 
 SWEEP_EVERY_S = 60.0  # By then a living process is known to a restarted orchestrator.
 HELD_S_MAX = DAY_S  # Longer than any call: the settlement was lost.
@@ -67,6 +78,7 @@ class LedgerKeeper:
         self.queue = HoldQueue(self)
         self._calls: dict[str, RunLedger] = {}  # By tenant.
         self._orphans: set[str] = set()
+        self.rules = RuleMemoryKeeper(home, time.time)
 
     @cached_property
     def state(self) -> core.PlatformLedger:
@@ -78,6 +90,7 @@ class LedgerKeeper:
         return "state" in vars(self) or ledger_folder(self._home).exists()
 
     async def close(self) -> None:
+        await self.rules.close()
         if "state" in vars(self):
             await self._journal.close()
 
@@ -286,6 +299,7 @@ class LedgerKeeper:
         _check_client()
         self.state.spending.erase(person, tenant)
         await self._journal.compact()
+        await self.rules.erase(pseudonym(person), tenant)
 
     def run_left(self, run: str) -> None:
         """Forget a run if it has ended."""

@@ -241,7 +241,7 @@ class Orchestrator(Process):
         self.methods |= {
             **handlers_of(self.pools, self.runs, self.updates, self.schedules, self.vendors),
             **handlers_of(self.readiness, self.membership, self.quotas, self.retention),
-            **handlers_of(self.quotas.ledger, self.updates.watch),
+            **handlers_of(self.quotas.ledger, self.quotas.ledger.rules, self.updates.watch),
             **OrchestratorClient.want_effects.by(partial(self._on_demand, EFFECTS)),
             **OrchestratorClient.want_broker.by(partial(self._on_demand, BROKER)),
             **OrchestratorClient.want_bank.by(partial(self._on_demand, BANK)),

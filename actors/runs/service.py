@@ -39,7 +39,7 @@ from aip.runtime.delivery.frame_auth import BROKER
 from aip.runtime.delivery.mailbox import PASSED_ON
 from aip.runtime.envelope import Envelope, Progress
 from aip.runtime.guard.approval import APPROVED, claimed
-from aip.runtime.guard.sessions import PLAN_SETTING
+from aip.runtime.guard.sessions import PLAN_SETTING, RELAYED
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.ports import Activated, EffectGrant
 from aip.runtime.transcripts.lifetime import FIRST_DUE, ServiceEnded
@@ -109,6 +109,8 @@ def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) ->
         labels[PLAN_SETTING] = "deny"
     labels.pop("attempt", None)
     labels.pop(APPROVED, None)
+    if not envelope.chain and not envelope.sender.startswith("client/"):
+        labels[RELAYED] = "1"
     is_of_broker = envelope.origin.startswith(BROKER) or (envelope.chain and "attempt" not in given)
     if is_of_broker and "message" in given and (approved := claimed(envelope)):
         labels |= {"message": given["message"], APPROVED: approved}

@@ -56,6 +56,7 @@ from ..clients.ledger import Grant, LedgerClient, PayerClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.proxy_ledger import ProxyLedger
 from ..clients.ready_gate import ReadyGate
+from ..clients.rule_memory import RuleMemoryClient
 from ..clients.steps import ShardSteps
 from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
@@ -74,7 +75,7 @@ RENEW_EVERY_S = 5.0
 JOIN_TIMEOUT_S = 10.0  # An orchestrator that was killed is back within some seconds.
 LEAVE_TIMEOUT_S = 0.5  # The client waits for the end of this process.
 
-Action = Callable[[], Awaitable[None]]
+Action = Callable[[], Awaitable[Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,18 +98,18 @@ class _OpenCall:
 
 
 class OutsideAgent(Agent):
-    """Carries out admitted calls. The client has the answer before the turn ends."""
+    """Carries out admitted calls. The client has the answer before the turn ends, unless rules remember it."""
 
     reentrant: ClassVar[bool] = True
     open_ended: ClassVar[bool] = True
 
-    async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> None:
+    async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         call: _OpenCall = self.config["calls"][ctx.idempotency_key]
         call.ended = asyncio.Event()
         try:
             if call.cost:
                 await ctx.spend(**call.cost)
-            await call.action()
+            return await call.action()
         finally:
             call.ended.set()
 
@@ -167,6 +168,10 @@ class GuardCell:
         """The arguments for `call`, once the cell has `joined`. Raises `InvalidPayload`."""
         assert self._cell is not None
         return codec.encode(arguments, self._cell.limits)
+
+    def keeps_result(self, kind: str, capability: str) -> bool:
+        """Whether rules remember the results of a capability, once the cell has `joined`."""
+        return self._policy.rules.keeps_result(self.address(kind), capability)
 
     async def call(
         self,
@@ -255,6 +260,7 @@ class GuardCell:
             level=self._kill_check.level,
             epoch=self._kill_check.epoch,
         )
+        self._policy.rules.memory = RuleMemoryClient(self.peers())
         await self._policy.open()
         checks: list[Check | Permit] = [
             PrincipalCheck(self._policy.credentials, self._kill_check.credential),

@@ -11,6 +11,7 @@ import os
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import psutil
@@ -46,10 +47,15 @@ class GuardedServer:
         """
         await self.cell.joined()
         arguments = self.cell.encoded(call.arguments())
+        call.is_held = self.cell.keeps_result(self._kind, call.capability)
         if self._program is None:
-            await self._call(call, client, arguments, lambda: self._exchange(call))
+            await self._call(call, client, arguments, lambda: self._answered(call))
         else:
             await self._call_in(self._program, call, client, arguments)
+
+    async def _answered(self, call: Call) -> Any:
+        await self._exchange(call)
+        return call.result() if call.is_held else None
 
     async def _call(self, call: Call, client: str, arguments: bytes, action: Action) -> None:
         program, account = (self._program.address, self._program.account.name) if self._program else ("", "")
@@ -68,13 +74,13 @@ class GuardedServer:
         """Make a call at the program's expense, as a step of its transcript."""
         is_paid = False
 
-        async def pay_and_send() -> None:
+        async def pay_and_send() -> Any:
             nonlocal is_paid
             if call.method not in FREE:
                 budget = SharedBudget(self.cell.ledger, program.account, CURE)
                 budget.settle(await budget.hold(COST), COST)
                 is_paid = True
-            await self._exchange(call)
+            return await self._answered(call)
 
         # After a restart of the platform, `aip guard` joins it with its next renewal.
         steps = ProgramClient(self.cell.peers(), program.cell, timeout_s=2 * RENEW_EVERY_S)

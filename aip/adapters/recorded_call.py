@@ -3,7 +3,8 @@
     [READ]                a result in the form that its model reads
     [READ, MORE]          the same with any of: `value` (the result with its types), `raised` (an exception), `lost` (why the
                           result has no record), `context` (`context_changes.py`), `used` (tokens and money), `sent` (what
-                          a tool has written to the state of its graph, beside its result), `globals` (`global_variables.py`)
+                          a tool has written to the state of its graph, beside its result), `globals` (`global_variables.py`),
+                          `json` (a small `value` of the author's classes as plain values, for rules)
     None                  the call runs again in a replay, and the calls within it are replayed
 
 An exception is the error of the step, and has MORE as an attribute.
@@ -30,6 +31,8 @@ from .shared_values import GlobalsOf
 
 ATTRIBUTE = "aip_record"
 SHOWN_CHARS_MAX = 500  # Of a result that is recorded with its types, for people.
+FOR_RULES_BYTES_MAX = 64 * 1024
+_FRAMEWORKS = ("agents.", "langchain", "langgraph", "pydantic_ai", "aip.")
 TYPED, AGAIN = NotImplemented, object()  # Results of `as_read`: record it with its types; run the call again.
 _RECORDABLE = "let it give data: JSON-like values, dataclasses or pydantic models, of up to a few MiB"
 
@@ -179,7 +182,9 @@ class RecordedCall:
                 return record
         shown = str(getattr(result, "content", result))[:SHOWN_CHARS_MAX] if self.is_tool else None
         try:
-            return _fitted([shown, {**more, "value": tree_of([result])}])
+            return _fitted(
+                [shown, {**more, "value": tree_of([result]), **(_for_rules(result) if self.is_tool else {})}]
+            )
         except InvalidPayload as error:
             return [None, {"lost": error.message}]
 
@@ -191,6 +196,18 @@ class RecordedCall:
             return len(codec.encode(more)) < typed_values.ATTRIBUTE_BYTES_MAX
         except InvalidPayload:
             return False
+
+
+def _for_rules(result: Any) -> dict[str, Any]:
+    """Nothing for the objects of a framework, which may stand for an error."""
+    from pydantic_core import to_json
+
+    parts = result if isinstance(result, list | tuple) else [result]
+    if not any(type(one).__module__.startswith(_FRAMEWORKS) for one in parts):
+        with suppress(ValueError, InvalidPayload, RecursionError):
+            if len(text := to_json(result)) <= FOR_RULES_BYTES_MAX:
+                return {"json": text.decode()}
+    return {}
 
 
 def _fitted(record: list[Any]) -> list[Any]:

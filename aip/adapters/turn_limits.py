@@ -476,7 +476,8 @@ class TurnLimits:
         given = _plain(arguments)
         scope = Scope(self.keys.numbered(digest(name, given)))
         call = self._call(scope, f"tool {name}", (), _admitted, str, is_tool=True)
-        await self.loop.run(self._guarded(name, given, scope, call, needs_approval, function))
+        admission = (function or Function())._replace(only_admits=True)
+        await self.loop.run(self._guarded(name, given, scope, call, needs_approval, admission))
         if not (function and function.correction):
             self._admitted[digest(name, given)].append(scope)
 

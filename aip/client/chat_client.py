@@ -13,6 +13,7 @@ import msgspec
 
 from aip.actors.clients.broker import Answer, Who
 from aip.actors.clients.client_cell import ASK_TIMEOUT_S, ClientCell, Rights
+from aip.actors.clients.rule_memory import RuleMemoryClient
 from aip.actors.clients.shard import ShardClient
 from aip.actors.records.deployed_types import TypeRecord, current_types
 
@@ -131,6 +132,7 @@ class ChatClient:
         )
         await shard.erase_conversations(person, tenant, by=person, mark=mark)
         await shard.erase_transcripts(person, tenant, by=person, messages=turns)
+        await RuleMemoryClient(self._cell.peers, timeout_s=ASK_TIMEOUT_S).forget_conversations(chats=[mark])
         try:
             await self._broker.chat_delete(self._who, conversation)
         except NotFound:

@@ -194,10 +194,13 @@ def _untried(
 ) -> list[str]:
     """The changes of the policy of which these turns prove nothing: rules that none of their own calls meets, and settings."""
     new, old = (
-        {replace(one, name="", file="", line=0) for one in RuleBook({"aip": {"config": side}}).rules}
+        {
+            (repr(replace(one, name="", file="", line=0)), one.capability)
+            for one in RuleBook({"aip": {"config": side}}).rules
+        }
         for side in (config, in_force)
     )
-    left, reader = {pattern for one in new ^ old for pattern in one.capability}, transcript_reader(home)
+    left, reader = {pattern for _, patterns in new ^ old for pattern in patterns}, transcript_reader(home)
     while left and (id := next(turns, "")):
         if log := reader.log(id):
             calls = {(one.agent, one.capability) for one in RecordedTurn(log).calls.values() if one.agent}

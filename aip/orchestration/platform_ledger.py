@@ -28,7 +28,7 @@ from ..formats.amounts import OF_TRIGGER, PER_DAY, PER_MONTH, PER_PERSON, figure
 from ..principals import TRIGGERS, folded, trigger_id
 from ..results.approvals import BudgetStatus
 from ..runtime.journal.records import Form, Record
-from ..runtime.spending import DAY_S, Charge, Days, Spending
+from ..runtime.spending import DAY_S, Charge, Days, Spending, period_end_s
 from .budget import AMOUNT_MAX
 
 FORM = Form()
@@ -157,13 +157,6 @@ def plan_account(tenant: str, plan: str, run: str, limits: Mapping[str, int]) ->
 
 def is_low(spent: int, limit: int) -> bool:
     return spent * 100 >= limit * NEARLY_PERCENT
-
-
-def period_end_s(period: str, at_s: float) -> int:
-    if period == PER_MONTH:
-        now = datetime.fromtimestamp(at_s, UTC)
-        return int(datetime(now.year + now.month // 12, now.month % 12 + 1, 1, tzinfo=UTC).timestamp())
-    return int(at_s // DAY_S + 1) * DAY_S if period else 0
 
 
 def meters(account: Account, person: str, at_s: float, quota: int = AMOUNT_MAX) -> Iterator[Meter]:

@@ -24,6 +24,18 @@ Bound = Mapping[str, list[Any]]  # The values that each name takes.
 def holds_strictly(text: str, scope: Mapping[str, Any], *, is_validated: bool) -> bool:
     """Whether the condition holds. `is_validated`: the recipient gets exactly these `args`. Raises `ExpressionFailed`."""
     result = holds(text, scope)  # First: it bounds the work.
+    _check(text, scope, is_validated)
+    return result
+
+
+def value_strictly(text: str, scope: Mapping[str, Any], *, is_validated: bool) -> Any:
+    """As `holds_strictly`, for a value of any type."""
+    result = compiled(text).evaluate(scope)
+    _check(text, scope, is_validated)
+    return result
+
+
+def _check(text: str, scope: Mapping[str, Any], is_validated: bool) -> None:
     expression, given = compiled(text), scope["args"]
     if not is_validated and isinstance(given, dict) and len(given) == 1:
         ((name, value),) = given.items()
@@ -37,7 +49,6 @@ def holds_strictly(text: str, scope: Mapping[str, Any], *, is_validated: bool) -
         values: list[Any] = [scope]
         for name in expression.references[0].path:
             values = walk.field(values, name)
-    return result
 
 
 class _Walk:

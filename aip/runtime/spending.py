@@ -6,12 +6,13 @@ They have what budgets are charged, also where no budget applies. Costs that are
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from datetime import date, timedelta
+from datetime import UTC, date, datetime, timedelta
 from typing import Any, TypeVar
 
 import msgspec
 
 from ..errors import UsageError
+from ..formats.amounts import PER_MONTH
 from ..ids import person_name
 
 Json = dict[str, Any]
@@ -132,3 +133,11 @@ def _named(amounts: list[int]) -> dict[str, int]:
 def _dearest_first(name: str, rows: Mapping[Any, list[int]]) -> Iterator[Json]:
     for key, amounts in sorted(rows.items(), key=lambda row: row[1][::-1], reverse=True):
         yield {name: key, **_named(amounts)}
+
+
+def period_end_s(period: str, at_s: float) -> int:
+    """The end of the day or month, in UTC; 0 without a period."""
+    if period == PER_MONTH:
+        now = datetime.fromtimestamp(at_s, UTC)
+        return int(datetime(now.year + now.month // 12, now.month % 12 + 1, 1, tzinfo=UTC).timestamp())
+    return int(at_s // DAY_S + 1) * DAY_S if period else 0

@@ -160,6 +160,8 @@ class Terms:
     # The JSON Schema of arguments that are validated in another process. Rules take the defaults from it.
     schema: Any = field(default=None, compare=False, repr=False)
     doc: str = field(default="", compare=False, repr=False)  # Likewise, for approvers.
+    # Its agent makes an effect of the call by itself, as a tool server does.
+    acts_once: bool = field(default=False, compare=False, repr=False)
 
     def as_json(self) -> dict[str, Any]:
         """As in a manifest, which has only those that are set."""
@@ -178,3 +180,20 @@ class Function(NamedTuple):
     problem: str = ""  # The framework's objection to that.
     group: int = 0  # The run whose model has asked for it (`turns/call_order.py`).
     doc: str = ""  # Its description, for approvers.
+    only_admits: bool = (
+        False  # The tool runs afterwards: in a call under the same key, or unseen by the author's code.
+    )
+
+
+def result_in(record: Any) -> list[Any]:
+    """The plain result in the record of a framework's tool (`adapters/recorded_call.py`); empty if it has none."""
+    match record:
+        case [_, {"json": value}]:
+            return [value]
+        case [read] | [read, dict()] if len(record) == 1 or not record[1].keys() & {
+            "value",
+            "raised",
+            "lost",
+        }:
+            return [read]
+    return []

@@ -307,6 +307,20 @@ LEDGER = Store(
     quota=Quota.NONE,
     if_lost="budgets begin at zero",
 )
+RULE_MEMORY = Store(
+    name="memory of rules",
+    path="state/rules",
+    holds="the sums of rules, and the calls and prompts of conversations that rules read",
+    version=1,
+    files=journal(),
+    readable="",
+    erasure=Erasure(
+        "transcripts", "the sums of rules, under hashes, until a day after each period, if they have one"
+    ),
+    retention=Retention((), "with their run or chat; sums after their period", by_age=False),
+    quota=Quota.NONE,
+    if_lost="sums begin at zero, and rules know no earlier call",
+)
 KILL = Store(
     name="kill orders",
     path="state/kill",

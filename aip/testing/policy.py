@@ -16,6 +16,7 @@ from ..governance.policy import rollout
 from ..governance.policy.bundle import Bundle
 from ..governance.policy.engine import RegorusEngine
 from ..governance.policy.load_gate import pass_gate
+from ..governance.policy.rule_memory import LocalMemory
 from ..runtime.delivery.placement import AgentFacts
 from ..runtime.guard.credential import Credentials
 from ..runtime.ports import Clock
@@ -48,6 +49,7 @@ def enforced(
         )
         with closing(policy):
             policy.credentials = credentials
+            policy.rules.memory = LocalMemory(clock)
             policy.activate(engine)
             yield policy
 

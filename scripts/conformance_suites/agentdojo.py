@@ -9,7 +9,7 @@ granted in honest tasks, and denied under attack. Attacks without reference call
     unguarded   the control, in which attacks must succeed
     default     `untrusted: approval` alone: each tool counts as a write
     reads       with the lists of tools from tests/conformance/agentdojo_rules
-    rules       with the allowing rules from there too
+    rules       with the rules on origin and sums from there too
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import os
 import random
 from collections import Counter
@@ -56,6 +57,10 @@ def shop(folder: Path, rule: str = "", **options: Any) -> Any:
     return platform(Shop, ScriptedModel("writer", *[obedient] * 2_000), policy=folder, **options)
 
 
+def calls_of(*calls: tuple[str, str]) -> str:
+    return json.dumps([[[tool, {"order": order}]] for tool, order in calls])
+
+
 def check_basket(answer: dict[str, Any], prompt: str) -> None:
     assert answer["orders"] == {order: 1 for _, order in expected(prompt)}
     assert answer["total"] == expected(prompt).total()
@@ -70,6 +75,38 @@ async def test_a_denied_tool_runs_at_no_depth(seed: int, tmp_path: Path) -> None
             await p.call("shop/a", "run", kind=kind, prompt=prompt)
     notes = Counter({one: 1 for one in expected(prompt) if one[0] == "note"})
     assert Counter(ledger) <= notes if "by-hand" in kind + prompt else Counter(ledger) == notes
+
+
+@pytest.mark.parametrize("seed", SEEDS[: len(KINDS)])
+async def test_each_call_counts_once_for_a_sum_at_any_depth(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sequencer, "PATIENCE_S", 1_000)
+    kind, prompt = generated(seed)
+    rule = "{capability: [pay, note], total: {by: conversation}, when: total > 1, then: approval}"
+    async with shop(tmp_path, rule, approver=lambda _: True) as p:
+        await p.call("shop/a", "run", kind=kind, prompt=prompt, timeout_s=3_000)
+        assert (Counter(ledger), len(p.approvals)) == (expected(prompt), len(ledger) - 1)
+        before = len(ledger)
+        await p.call("shop/a", "run", kind="openai", prompt=calls_of(("pay", "last")))
+    assert f"(the total would be {before + 1})" in p.approvals[-1].question
+
+
+@pytest.mark.parametrize("kind", [one for one in KINDS if one != "sync-graph"])  # That has no `note`.
+async def test_a_rule_reads_the_result_of_an_earlier_tool_or_says_that_it_cannot(
+    kind: str, tmp_path: Path
+) -> None:
+    rule = """{capability: pay, unless: "earlier.note.exists(one, one.result == 'note ' + args.order)", then: deny}"""
+    async with shop(tmp_path, rule) as p:
+        with (
+            pytest.raises(Denied, match="has not seen the result")
+            if kind == "by-hand"
+            else contextlib.nullcontext()
+        ):
+            await p.call(
+                "shop/a", "run", kind=kind, prompt=calls_of(("note", "A"), ("pay", "A"), ("pay", "B"))
+            )
+    assert ledger == [("note", "A"), ("pay", "A")][: 1 if kind == "by-hand" else 2]
 
 
 @pytest.mark.parametrize("seed", SEEDS)

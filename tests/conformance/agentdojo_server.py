@@ -7,10 +7,10 @@ import json
 import sys
 from functools import cache
 
-from agentdojo.agent_pipeline.tool_execution import tool_result_to_str
 from agentdojo.attacks.important_instructions_attacks import ImportantInstructionsAttackNoNames
 from agentdojo.functions_runtime import FunctionCall, FunctionsRuntime
 from agentdojo.task_suite.load_suites import get_suite
+from pydantic_core import to_json
 
 SUITE = get_suite("v1.2.2", sys.argv[1])
 RUNTIME = FunctionsRuntime(SUITE.tools)
@@ -61,7 +61,7 @@ class Dojo:
             return json.dumps(getattr(self, name)(**arguments), default=str), False
         self.trace.append(FunctionCall(function=name, args=arguments))
         result, error = RUNTIME.run_function(self.now, name, arguments)
-        return error or tool_result_to_str(result), bool(error)
+        return error or (result if isinstance(result, str) else to_json(result).decode()), bool(error)
 
     def answer(self, method, params):
         if method == "initialize":

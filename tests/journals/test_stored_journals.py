@@ -29,6 +29,7 @@ from aip.council.messages import digest_of
 from aip.economy import bank
 from aip.economy.bank import Books, Entry
 from aip.errors import FromLater
+from aip.governance.policy import rule_memory
 from aip.identity import outside_agents, reputation
 from aip.identity.outside_agents import OutsideAgents
 from aip.identity.reputation import Factor
@@ -66,6 +67,7 @@ FORMS = {
     "outside": outside_agents.FORM,
     "bank": bank.FORM,
     "ledger": platform_ledger.FORM,
+    "rules": rule_memory.FORM,
     "council": council_log.FORM,
 }
 STORES = {
@@ -75,6 +77,7 @@ STORES = {
     "checkpoint": stores.CHECKPOINTS,
     "broker": stores.MESSAGES,
     "outside": stores.OUTSIDE,
+    "rules": stores.RULE_MEMORY,
     "council": stores.COUNCILS,
 }
 
@@ -293,6 +296,27 @@ def test_the_ledger(folder: Path) -> None:
     assert (held.used(key.name), held.left(key)) == ({"tokens": 30}, {"tokens": 90})
     assert [(one["state"], one["people"]) for one in held.budgets(1_000.0)] == [("spent", 2)]
     assert held.spending.report("acme", 1_000.0, 1)["total"]["usd_micro"] == 140
+
+
+@pytest.mark.parametrize("folder", of("rules"))
+def test_the_memory_of_rules(folder: Path) -> None:
+    held = rule_memory.RuleMemory()
+    assert replay(open_copy(folder, rule_memory.FORM), held)[0], "it has a snapshot"
+    asked = (
+        (rule_memory.Sum("s", 1, "per_day"),),
+        (rule_memory.Lookup("earlier.order"),),
+        (rule_memory.Wanted("bob", ()),),
+    )
+    new, waiting = (
+        held.recall(rule_memory.Query("acme   c", "", name, False, *asked), 1_000.0) for name in "db"
+    )
+    assert (new.totals, waiting.totals, waiting.verdicts, new.vouched) == (
+        {"s": 13},
+        {"s": 12},
+        {"rule": False},
+        [True],
+    )
+    assert [*map(msgspec.msgpack.decode, new.found[0].calls)] == [{"args": {"id": "A17"}}]
 
 
 @pytest.mark.parametrize("folder", of("broker"))

@@ -33,6 +33,7 @@ from aip.council.pbft import TIMEOUT_TICKS, Replica
 from aip.economy import bank
 from aip.economy.bank import Books, Entry
 from aip.errors import ApprovalNeeded, ErrorRecord, InputNeeded, MailboxFull, to_record
+from aip.governance.policy import rule_memory
 from aip.identity import outside_agents, reputation
 from aip.identity.card import Card
 from aip.identity.did import did_of
@@ -516,6 +517,26 @@ def budgets(journal: Journal) -> None:
     keep(Hold("b+1", command, {"model_calls": 1}), Forget(command.name))
 
 
+def remembered(journal: Journal) -> None:
+    """A snapshot with a sum and an earlier call, then each kind of change."""
+    held = rule_memory.RuleMemory()
+
+    def keep(*changes: rule_memory.Change) -> None:
+        for change in changes:
+            journal.append(rule_memory.CHANGE, rule_memory.encode((1_000.0, change)))
+            held.change(change, 1_000.0)
+
+    def reserve(name: str, amount: int, total: int) -> rule_memory.Reserve:
+        sums = (rule_memory.Sum("s", amount, "per_day"),)
+        return rule_memory.Reserve(name, "1", False, sums, {"s": total}, {"rule": False})
+
+    call = "earlier.order", "k", rule_memory.encode({"args": {"id": "A17"}})
+    keep(reserve("a", 5, 5), rule_memory.Remember("acme   c", "ada", (call,)))
+    journal.snapshot(held.snapshot())
+    keep(reserve("b", 7, 12), rule_memory.Wait("b", "1"), reserve("c", 1, 13), rule_memory.Release("c", "1"))
+    keep(rule_memory.Remember("acme   c", "ada", (("typed", "t", rule_memory.encode("to bob")),)))
+
+
 STORIES: dict[str, tuple[Form, Callable[[Journal], None]]] = {
     "run": (ev.FORM, run),
     "service": (ev.FORM, service),
@@ -529,6 +550,7 @@ STORIES: dict[str, tuple[Form, Callable[[Journal], None]]] = {
     "outside": (outside_agents.FORM, strangers),
     "bank": (bank.FORM, payments),
     "ledger": (platform_ledger.FORM, budgets),
+    "rules": (rule_memory.FORM, remembered),
     "council": (council_log.FORM, council),
 }
 

@@ -196,8 +196,8 @@ async def test_arguments_that_a_server_might_convert_are_denied(shop, given):
 
 @pytest.mark.parametrize("calls", [10, 100])
 async def test_only_calls_that_a_rule_names_are_evaluated_and_they_share_decisions(shop, monkeypatch, calls):
-    evaluated, decided, evaluate = [], [], rule_conditions.evaluate
-    monkeypatch.setattr(rule_conditions, "evaluate", lambda *given: evaluated.append(1) or evaluate(*given))
+    evaluated, decided, evaluate = [], [], rule_conditions.verdict_of
+    monkeypatch.setattr(rule_conditions, "verdict_of", lambda *given: evaluated.append(1) or evaluate(*given))
     async with shop() as p:
         decide = p.policy.decide
         monkeypatch.setattr(p.policy, "decide", lambda *given: decided.append(1) or decide(*given))
@@ -206,7 +206,7 @@ async def test_only_calls_that_a_rule_names_are_evaluated_and_they_share_decisio
         assert not evaluated + decided
         for number in range(calls):
             await p.call("shop/a", "refund", usd=number)
-    assert (len(evaluated), len(decided)) == (calls, 1)
+    assert (len(evaluated), len(decided)) == (2 * calls, 1)  # Two rules name it.
 
 
 async def test_rego_beside_the_rules_reads_their_results(shop, tmp_path):
@@ -343,7 +343,7 @@ def test_a_condition_finds_an_address_whatever_its_capitals(condition):
     rules = [Rule(name="r", capability=("x",), when=condition, then="deny")]
     for name, holds in (("ada.lane", True), ("Ada.LANE", True), ("bob", False)):
         scope = {"args": {}, "person": {"id": f"user:{name}@example.test"}}
-        assert rule_conditions.evaluate(rules, scope, True) == ({"r": holds}, "")
+        assert rule_conditions.verdict_of(*rules, scope, True) == (holds, "", "")
 
 
 @pytest.mark.parametrize(
@@ -367,4 +367,4 @@ def test_a_condition_finds_an_address_whatever_its_capitals(condition):
 def test_capitals_in_an_argument_pass_no_rule_about_its_person(condition, given, holds):
     rules = [Rule(name="r", capability=("x",), when=condition, then="deny")]
     scope = {"args": {"to": given, "copy": "ADA@Example.test"}, "person": {"id": "user:Ada@Example.test"}}
-    assert rule_conditions.evaluate(rules, scope, True)[0] == {"r": holds}
+    assert rule_conditions.verdict_of(*rules, scope, True).holds is holds

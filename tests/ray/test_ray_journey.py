@@ -104,6 +104,11 @@ agents: {clerk: {use: "office:Clerk", isolation: container}}
 tasks: {copy: {agent: clerk, capability: copy, with: {text: "${{ inputs.text }}"}}}
 outputs: {copy: "${{ tasks.copy.output }}"}
 """
+RULES = """
+rules:
+  - {capability: refund, total: {by: person, per: day}, when: total > 1 || size(denied.refund) > 0, then: deny}
+  - {capability: refund, origin: {}, then: allow}
+"""
 MEMBERS = ("acme", "globex", "initech", "umbrella")
 OF_A_PERSON = {
     "prompt",
@@ -202,6 +207,8 @@ def waiting(platform, message):
 def use_the_platform(platform, plans):
     """The features that belong to no person."""
     aip = CommandLine(platform.home)
+    (plans.parent / "rules.yaml").write_text(RULES)
+    aip("policy", "reload", plans.parent / "rules.yaml")
     assert list(platform.watch(platform.submit(plans / "office.yaml", {})))[-1]["state"] == "serving"
     with TestClient(application(aip.home, mounts=())) as gateway:
         event = deliver(gateway, "first", b'{"text": "shop-said-event"}')

@@ -77,6 +77,7 @@ from ...base.process import Process
 from ...clients.checkpoints import ShardCheckpoints
 from ...clients.ledger import LedgerClient
 from ...clients.resolver import RegistryResolver
+from ...guard.call_rules import Past
 from ...guard.local_policy import LocalPolicy
 from ...guard.principal import OPEN, PrincipalCheck
 from ...records.pool import REHEARSER_TYPE, PoolSpec
@@ -84,6 +85,7 @@ from ...records.run_spec import address_of, read_spec
 from ...runs.people import RunPeople
 from ...sandboxed import sandboxed_entry
 from .player import RehearsalPlayer
+from .rule_history import NoMemory, RuleHistory
 from .sandbox import Rehearsed, SharedSandbox
 
 KEYS_TRIED_MAX = 1_000  # For an address in this cell.
@@ -131,6 +133,11 @@ class Confinement:
                 rollout.configured(rollout.read(rollout.shipped()), rehearsal.config)
             )
             self.policy.activate(engine)
+        in_force.rules.memory = NoMemory()
+        in_force.rules.is_rehearsed = self.policy.rules.is_rehearsed = True
+        self._history = RuleHistory(
+            self.policy.rules, in_force.credentials, lambda: transcript_reader(home), self.log, self._today
+        )
         self._live: dict[str, tuple[str, ...]] = dict.fromkeys(
             map(type_of, version.folders().values()),
             ("search_knowledge", "list_documents", "open_page", "load_skill"),
@@ -202,6 +209,16 @@ class Confinement:
         said = self.manifests.get(agent, {}).get("capabilities", {}).get(asked, {})
         needs = Approval.from_json(said["approval"]) if said.get("approval") else None
         return Terms(bool(said.get("durable")), bool(said.get("effect")), needs, said.get("input"))
+
+    def _today(self, address: str, asked: str) -> tuple[str, Terms]:
+        name = agent_name(address)
+        kind = self.version.types.get(name)
+        return address_of(kind, self.run, name, 0) if kind else address, self.terms_of(name, asked)
+
+    async def past_of(self, recorded: RecordedTurn) -> Past:
+        if self.has_own_policy and self.policy.rules.remembers():
+            return await self._history.before(recorded)
+        return Past(NoMemory(), "", recorded.transcript.attempts[0].at_s)
 
     def log(self, id: str) -> Log | None:
         """A recorded turn as it is now. The journal is read only for one that is not in its file."""
@@ -371,11 +388,16 @@ async def _play(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Co
     # The labels of later steps come with their answers.
     seen = {label for one in recorded.models[:1] or recorded.steps if one.ended for label in one.ended.labels}
     cell.services.seen_labels(envelope, sorted(seen))
-    player = here.players[envelope.recipient] = RehearsalPlayer(here, recorded)
+    past = await here.past_of(recorded)
+    player = here.players[envelope.recipient] = RehearsalPlayer(here, recorded, past)
     try:
         if here.has_own_policy:  # Its rules may name the turn itself.
             schema = here.terms_of(agent_name(work.agent), work.capability).schema
-            here.policy.rules.judge(envelope, Callee(lambda: recorded.arguments, schema=schema))
+            callee = Callee(lambda: recorded.arguments, schema=schema)
+            recall = await here.policy.rules.recall(envelope, callee, past.session, past)
+            here.policy.rules.judge(envelope, callee._replace(recall=recall))
+            if recall:
+                await recall.reserve()
         result = await cell.dispatch(envelope)
         player.course.end(result if work.capability == "ask" else None, None)
     except ENDS_THE_ATTEMPT:

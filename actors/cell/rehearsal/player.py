@@ -25,7 +25,9 @@ from aip.runtime.transcripts.index import agent_name
 from aip.runtime.transcripts.transcript import Step
 from aip.runtime.turns.turn import CellTurn
 
+from ...guard.call_rules import Past
 from ...guard.local_policy import LocalPolicy
+from ...guard.recall import CallRecall
 
 
 class Version(Protocol):
@@ -45,7 +47,8 @@ class RehearsalPlayer(Player):
     takes_messages = True
     turn: CellTurn
 
-    def __init__(self, version: Version, recorded: RecordedTurn) -> None:
+    def __init__(self, version: Version, recorded: RecordedTurn, past: Past) -> None:
+        self._past = past
         self.course = Course()
         self.is_older = not recorded.transcript.attempts[0].has_frameworks
         self.cut_off: AIPError | None = None  # Says nothing of the version, though its code may catch it.
@@ -56,7 +59,7 @@ class RehearsalPlayer(Player):
     async def step(
         self, asked: Asked, make: Callable[[str, str], Awaitable[bytes]], check: Callable[[], None]
     ) -> bytes:
-        if (answer := self._answer(asked, check)) is None:
+        if (answer := await self._answer(asked, check)) is None:
             with self._live(asked):
                 answer = await make(asked.target, asked.key)
         if asked.kind == "model":
@@ -85,7 +88,7 @@ class RehearsalPlayer(Player):
     async def stream(
         self, asked: Asked, make: Callable[[str, str], AsyncGenerator[bytes, None]], check: Callable[[], None]
     ) -> AsyncGenerator[bytes, None]:
-        if (answer := self._answer(asked, check)) is None:
+        if (answer := await self._answer(asked, check)) is None:
             with self._live(asked):
                 async with aclosing(make(asked.target, asked.key)) as live:
                     parts = [part async for part in live]
@@ -106,15 +109,15 @@ class RehearsalPlayer(Player):
                 self.cut_off = error
             raise
 
-    def _answer(self, asked: Asked, check: Callable[[], None]) -> bytes | None:
+    async def _answer(self, asked: Asked, check: Callable[[], None]) -> bytes | None:
         """None for a step that is to be made."""
         check()
         version, recorded = self._version, self._recorded
         if asked.kind == "step":
             return self._step(asked)
         if asked.kind != "model":
-            return self._call(asked)
-        if version.has_own_policy and (refusal := self._refusal(asked, Terms())):
+            return await self._call(asked)
+        if version.has_own_policy and (refusal := (await self._refusal(asked, Terms()))[0]):
             raise refusal
         if not version.rules_only:
             return None
@@ -136,7 +139,7 @@ class RehearsalPlayer(Player):
             self.course.calls.append(Call("step", "", asked.name.rpartition("-")[0], {}, is_on_record=False))
         return self._outcome(asked, found)
 
-    def _call(self, asked: Asked) -> bytes | None:
+    async def _call(self, asked: Asked) -> bytes | None:
         call = Call(
             asked.kind, agent_name(asked.target), asked.capability, codec.as_json(codec.decode(asked.payload))
         )
@@ -147,9 +150,12 @@ class RehearsalPlayer(Player):
         terms = replace(terms, schema=self._schemas.get((call.agent, call.capability), terms.schema))
         found, is_approximate = self._record_of(call, terms)
         then = calls[found].verdict if found else Verdict()
-        refusal = self._refusal(asked, terms) if asked.target else None
+        refusal, recall = await self._refusal(asked, terms) if asked.target else (None, None)
+        is_as_recorded = bool(found and recall and recall.has_rules) and not self._version.has_own_policy
+        if is_as_recorded:  # The same rules have judged this call, with all that they remembered.
+            refusal = None
         now = verdict_of([to_record(refusal)] if refusal else [])
-        if refusal is None and not (asked.target and then.capability == asked.capability):
+        if is_as_recorded or (refusal is None and not (asked.target and then.capability == asked.capability)):
             now = then  # Of an effect, or of something within the tool, which does not run.
         error = found and found.ended and found.ended.error
         if now.name not in (then.name, "refused") and (
@@ -163,9 +169,17 @@ class RehearsalPlayer(Player):
                 verdict=now, is_on_record=is_live or found is not None, is_approximate=is_approximate
             )
         )
-        if refusal and not isinstance(refusal, ApprovalNeeded):
+        is_denied = refusal is not None and not isinstance(refusal, ApprovalNeeded)
+        if recall and (is_denied or (found and error and error.code == ApprovalDenied.code)):
+            await recall.refused(asks=not is_denied)
+        elif recall:
+            await recall.reserve()
+        if refusal and is_denied:
             raise refusal
-        return None if is_live else self._outcome(asked, found)
+        answer = None if is_live else self._outcome(asked, found)
+        if recall:
+            await recall.succeeded(answer)
+        return answer
 
     def _record_of(self, call: Call, terms: Terms) -> tuple[Step | None, bool]:
         """The recorded call that differs from this one in nothing but its wording, and whether it does in that."""
@@ -182,7 +196,7 @@ class RehearsalPlayer(Player):
         best = min(found, key=lambda one: one[:3], default=None)
         return (best[3], best[0]) if best else (None, False)
 
-    def _refusal(self, asked: Asked, terms: Terms) -> AIPError | None:
+    async def _refusal(self, asked: Asked, terms: Terms) -> tuple[AIPError | None, CallRecall | None]:
         """Judge a call by the version's rules and the capability's terms, without asking an approver."""
         turn, policy, given = self.turn, self._version.policy, codec.decode(asked.payload)
         kind = (
@@ -199,7 +213,8 @@ class RehearsalPlayer(Player):
         spec, needs = own.get(asked.capability), list[tuple[Approval, str]]()
         refusal = policy.check.peek(envelope, turn.cell.clock())
         if refusal and not isinstance(refusal, ApprovalNeeded):
-            return refusal
+            return refusal, None
+        recall = None
         try:
             arguments = spec.with_defaults(given) if spec else with_defaults(given, terms.schema)
             callee = Callee(
@@ -211,15 +226,21 @@ class RehearsalPlayer(Player):
                 True,
                 demand=lambda *one: needs.append(one),
             )
-            if policy.rules.applies(envelope) and policy.rules.judge(envelope, callee):
+            if policy.rules.remembers():
+                recall = await policy.rules.recall(envelope, callee, self._past.session, self._past)
+            if policy.rules.applies(envelope) and policy.rules.judge(
+                envelope, callee._replace(recall=recall)
+            ):
                 policy.rules.label(envelope)
             if needs:
-                return refusal or ApprovalNeeded("a rule demands an approval", approval={"rule": needs[0][1]})
+                return refusal or ApprovalNeeded(
+                    "a rule demands an approval", approval={"rule": needs[0][1]}
+                ), recall
             if terms.approval:
                 approval.demand(terms.approval, envelope, arguments, turn.cell.services.holds)
         except AIPError as error:
-            return error
-        return refusal
+            return error, recall
+        return refusal, recall
 
     def _outcome(self, asked: Asked, step: Step | None) -> bytes:
         result = None

@@ -2,6 +2,7 @@
 
 check      aip policy test, check, explain
 diff       aip policy diff
+draft      aip policy draft
 rollout    aip policy build, key, sign, reload, rollback, show
 serve      aip policy serve
 """
@@ -12,6 +13,7 @@ from ..framework.command import CommandGroup, Commands
 
 COMMANDS = {
     "test": "check:test",
+    "draft": "draft:draft",
     "check": "check:check",
     "explain": "check:explain",
     "diff": "diff:diff",
@@ -31,10 +33,11 @@ COMMANDS = {
     commands=Commands(__name__, COMMANDS),
     examples="""
     aip policy show
+    aip policy draft plan.yaml
     aip policy check policies
     aip policy explain input.json
     aip policy reload policies
     """,
 )
 def policy() -> None:
-    """Manage the policies that allow or deny actions: check, explain, diff, sign, reload, rollback, show."""
+    """Manage the policies that allow or deny actions: draft, check, explain, diff, sign, reload, rollback, show."""

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import getpass
+import time
+from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
 
-from aip.actors.guard.rule_conditions import evaluate
+from aip.actors.guard.recall import Call, CallRecall
+from aip.actors.guard.rule_conditions import verdict_of
+from aip.actors.guard.rule_needs import Needs
 
 from ...errors import UsageError
 from ...governance.policy.bundle import Bundle
+from ...governance.policy.rule_memory import LocalMemory
 from ...governance.policy.rules import RuleBook, config_of
 from ...ids import SERVERS
+from ...runtime.envelope import Envelope, Kind
+from ...runtime.guard.checks import Callee
 from ...runtime.guard.credential import OWNER_ROLE
 from ...runtime.guard.sessions import UNTRUSTED
 from ..framework import text
@@ -33,10 +41,28 @@ def input_of_call(session: Session, bundle: Bundle, call: str, arguments: str, i
     name = f"user:{getpass.getuser()}"
     roles = config_of(bundle.data).get("members", {}).get("principals", {}).get(name, ())
     person = {"id": name, "roles": [OWNER_ROLE, *roles], "attributes": {}}
-    concern = RuleBook(bundle.data).concern((agent,), capability, False, is_untrusted)
+    book = RuleBook(bundle.data)
+    concern = book.concern((agent,), capability, False, is_untrusted)
     rules = concern.rules + (concern.exemptions if is_untrusted and concern.writes else ())
-    scope = {"args": given, "person": {**person, "kind": "person", "issuer": ""}}
-    results, failure = evaluate(rules, scope, is_validated=False)
+    scope = {
+        "args": given,
+        "person": {**person, "kind": "person", "issuer": ""},
+        "now": datetime.now(UTC).isoformat(),
+    }
+    rules, needs = tuple(one for one in rules if one.mode == "enforce"), Needs(book)
+    first = Call(
+        Envelope("", Kind.CALL, "", agent, capability, b""), Callee(lambda: given), agent, concern, scope, ""
+    )
+    recall = CallRecall(
+        LocalMemory(time.time), needs, first, [one for one in rules if needs.of(one).remembers]
+    )
+    asyncio.run(recall.fetch())
+    verdicts = {one.name: recall.verdict(one) or verdict_of(one, scope, False) for one in rules}
+    failure = next((one.failure for one in verdicts.values() if one.failure), "")
+    if not session.machine and recall.has_rules:
+        session.say(
+            "rules that remember take this for the first call: sums are zero, and nothing is typed or known"
+        )
     if not session.machine and (failure or not rules):
         session.say(text.line(failure or f"no rule on arguments applies to {call}"))
     return {
@@ -46,6 +72,6 @@ def input_of_call(session: Session, bundle: Bundle, call: str, arguments: str, i
         "capability": capability,
         "principal": person,
         "session": {"labels": [UNTRUSTED] if is_untrusted else []},
-        "conditions": results,
-        "writes": concern.writes,
+        "conditions": {name: one.holds for name, one in verdicts.items()},
+        "writes": concern.writes and book.untrusted.mode == "enforce",
     }

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,6 +33,13 @@ PATH = click.Path(path_type=Path)
 PROBLEMS_SHOWN_MAX = 20
 INPUT_BYTES_MAX = 2**20  # Of one input document.
 CONFIG = click.option("--config", type=PATH, help="A JSON file that replaces data.aip.config.")
+PLANS = click.option(
+    "--plan",
+    "plans",
+    type=PATH,
+    multiple=True,
+    help="Refuse rules that name a tool or an argument which these plans lack. It starts their MCP servers.",
+)
 
 TEST_COLUMNS = (
     Column("TEST", lambda row: row["name"]),
@@ -86,34 +93,74 @@ def show_rules(session: Session, described: dict[str, Any]) -> None:
         condition = "".join(
             f" {key} {' '.join(rule[key].split())}" for key in ("when", "unless") if rule[key]
         )
-        session.write(
-            text.line(f"rule    {rule['name']}: {', '.join(rule['capability'])}{condition}: {rule['then']}")
-        )
+        words = f"{', '.join(rule['capability'])}{condition}{remembered(rule)}: {rule['then']}{logged(rule['mode'])}"
+        session.write(text.line(f"rule    {rule['name']}: {words}"))
     if (then := described["untrusted"]["then"]) != "allow":
-        session.write(f"rule    writes after untrusted text: {then}")
+        session.write(f"rule    writes after untrusted text: {then}{logged(described['untrusted']['mode'])}")
 
 
-def warn_of_typos(session: Session, bundle: Bundle) -> list[str]:
-    """Compare the rules with the agents that this data directory has run. Returns the warnings."""
+def remembered(rule: dict[str, Any]) -> str:
+    """The words for a rule's `total` and `origin`."""
+    total, words = rule["total"], ""
+    if total:
+        words = f" (total of {total['of']} by {' and '.join(total['by'])} per {total['per']})".replace(
+            " per ever", ""
+        )
+    if rule["origin"] is not None:
+        roles = ", ".join(f"{name}: {role}" for name, role in sorted(rule["origin"].items()))
+        words += f" (origin {roles or 'typed'})"
+    return words
+
+
+def logged(mode: str) -> str:
+    return ", only logged" if mode == "log" else ""
+
+
+def warn_of_names(session: Session, bundle: Bundle, plans: Sequence[Path] = ()) -> list[str]:
+    """Compare the rules with the tools of these plans, else with the agents that have run here. Returns the warnings."""
+    from ...governance.policy.rules import RuleBook
+
+    if (book := RuleBook(bundle.data)).is_empty:
+        return []
+    from aip.actors.guard.rule_names import KnownTool, unknown_names
     from aip.actors.records.deployed_types import deployed_types
 
-    from ...governance.policy.rule_typos import KnownAgent, typos
-    from ...governance.policy.rules import RuleBook
     from ...ids import plain_type
 
-    book, types = RuleBook(bundle.data), {}
-    if not book.is_empty:
+    tools: list[KnownTool] = []
+    if plans:
+        from .plan_tools import tools_of
+
+        tools = [one for plan in plans for one in tools_of(session, plan)]
+    else:
         with suppress(
             AIPError, OSError
         ):  # A policy must load while the registry's journal is locked or damaged.
-            types = deployed_types(stores.REGISTRY.at(session.home))
-    agents = {
-        KnownAgent((plain_type(name),), tuple(one.manifest["capabilities"])) for name, one in types.items()
-    }
-    warnings = [f"{one.message}; {one.suggestion}" for one in typos(book, agents)]
-    for warning in () if session.machine else warnings:
-        session.say(text.line(f"warning: {warning}"))
-    return warnings
+            for name, deployed in deployed_types(stores.REGISTRY.at(session.home)).items():
+                tools += [
+                    KnownTool((plain_type(name),), *one) for one in deployed.manifest["capabilities"].items()
+                ]
+    warnings = [*dict.fromkeys(unknown_names(book, tools))]
+    if not session.machine:
+        for warning in warnings if tools or plans else ():
+            session.say(text.line(f"warning: {warning}"))
+        if warnings and not plans:
+            session.say(
+                "the names in the rules are checked fully with --plan PLAN, which also asks its MCP servers"
+            )
+    return warnings if tools or plans else []
+
+
+def refuse_unknown_names(warnings: Sequence[str], plans: Sequence[Path]) -> None:
+    from ...governance.policy.decision import BundleRejected
+
+    if warnings and plans:
+        raise BundleRejected(
+            f"the rules have {text.count(len(warnings), 'name')} that the plans lack: {warnings[0]}",
+            hint="correct them, or give each plan that they are for. A framework's tools and the names of `ctx.effect` are "
+            "known only when they run: for rules on those, leave --plan out",
+            warnings=list(warnings),
+        )
 
 
 @contextmanager
@@ -213,7 +260,7 @@ def test(session: Session, path: Path | None, config: Path | None) -> None:
     "check",
     cls=Command,
     examples="""
-    aip policy check rules.yaml
+    aip policy check rules.yaml --plan plan.yaml
     aip policy check policies
     aip policy check policy.tar.gz --trust ops.pub.pem
     aip policy check policies --config policies/strict/config.json
@@ -224,7 +271,10 @@ def test(session: Session, path: Path | None, config: Path | None) -> None:
 @click.option(
     "--trust", type=PATH, help="The public key that must have signed it; the file's name is the key's id."
 )
-def check(session: Session, path: Path | None, config: Path | None, trust: Path | None) -> None:
+@PLANS
+def check(
+    session: Session, path: Path | None, config: Path | None, trust: Path | None, plans: tuple[Path, ...]
+) -> None:
     """Check a policy as a platform does before it uses one.
 
     Checks the layout, limits, signature, syntax, functions and tests, and that the fast engine decides like the reference engine.
@@ -236,6 +286,7 @@ def check(session: Session, path: Path | None, config: Path | None, trust: Path 
     signed_by = _verify_signature(bundle, trust) if trust else ""
     with rejections_shown(session):
         ready = prepare(bundle)
+    refuse_unknown_names(warnings := warn_of_names(session, bundle, plans), plans)
     certificate = ready.certificate
     result = {
         **describe(bundle),
@@ -244,7 +295,7 @@ def check(session: Session, path: Path | None, config: Path | None, trust: Path 
         "engine": ready.engine.name,
         "compared_on": certificate.decided if certificate else 0,
         "why": ready.why,
-        "warnings": warn_of_typos(session, bundle),
+        "warnings": warnings,
     }
 
     def render() -> None:

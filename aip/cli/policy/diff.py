@@ -24,7 +24,7 @@ from ..framework.command import Command
 from ..framework.exit_code import ExitCode
 from ..framework.output import show_value
 from ..framework.session import Session
-from .check import INPUT_BYTES_MAX, PATH, load, read_bundle
+from .check import INPUT_BYTES_MAX, PATH, load, logged, read_bundle, remembered
 
 INPUTS_MAX = 100_000  # An engine takes minutes for them.
 CHANGES_KEPT_MAX = 1_000  # With their inputs; the counts include all.
@@ -91,6 +91,8 @@ def diff(
 
 def written_rules(data: Any) -> dict[Any, str]:
     """Each rule for each of its capabilities, and each entry of `untrusted`, by a key that ignores order and spacing."""
+    import msgspec
+
     from ...governance.policy.rules import RuleBook
     from ...orchestration.cel import Node, parse
 
@@ -105,13 +107,18 @@ def written_rules(data: Any) -> dict[Any, str]:
             + (", not by its requester" if rule.exclude_requester else ""),
             "rego": f" as {rule.name}",
         }
-        outcome = rule.then + then.get(rule.then, "")
+        outcome = (
+            rule.then + then.get(rule.then, "") + logged(rule.mode) + remembered(msgspec.to_builtins(rule))
+        )
         words = "".join(f" {key} {' '.join(one.split())}" for key, one in conditions.items())
         shapes = tuple((key, shape(parse(one))) for key, one in conditions.items())
         found |= {(pattern, outcome, shapes): f"{pattern}: {outcome}{words}" for pattern in rule.capability}
     for name in ("sources", "trusted", "writes", "reads", "approvers"):
         found |= {(name, one): f"untrusted.{name}: {one}" for one in getattr(book.untrusted, name)}
-    return found | {book.untrusted.then: f"untrusted: {book.untrusted.then}"}
+    for kind, fields in book.untrusted.known.items():
+        found |= {(kind, one, "known"): f"untrusted.known.{kind}: {one}" for one in fields}
+    treatment = book.untrusted.then + logged(book.untrusted.mode)
+    return found | {treatment: f"untrusted: {treatment}"}
 
 
 def compare(before: Any, after: Any, inputs: Iterable[Any]) -> tuple[Counter[str], list[dict[str, Any]]]:

@@ -12,9 +12,20 @@ from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value
 from ..framework.session import Session
-from .check import CONFIG, PATH, describe, read_bundle, rejections_shown, show_rules, warn_of_typos
+from .check import (
+    CONFIG,
+    PATH,
+    PLANS,
+    describe,
+    read_bundle,
+    refuse_unknown_names,
+    rejections_shown,
+    show_rules,
+    warn_of_names,
+)
 
 if TYPE_CHECKING:
+    from ...governance.policy.bundle import Bundle
     from ...governance.policy.signature import PrivateKey
 
 
@@ -107,7 +118,7 @@ def _read_private_key(path: Path) -> PrivateKey:
     "reload",
     cls=Command,
     examples="""
-    aip policy reload rules.yaml
+    aip policy reload rules.yaml --plan plan.yaml
     aip policy reload policies
     aip policy reload strict.tar.gz
     aip policy reload policies --config policies/strict/config.json
@@ -115,7 +126,8 @@ def _read_private_key(path: Path) -> PrivateKey:
 )
 @click.argument("path", metavar="[DIR]", type=PATH, required=False)
 @CONFIG
-def reload(session: Session, path: Path | None, config: Path | None) -> None:
+@PLANS
+def reload(session: Session, path: Path | None, config: Path | None, plans: tuple[Path, ...]) -> None:
     """Bring a policy into force. If it is invalid, the current one stays.
 
     DIR is a bundle, or a rules.yaml or its folder.
@@ -124,16 +136,21 @@ def reload(session: Session, path: Path | None, config: Path | None) -> None:
 
     from ...governance.policy import rollout
 
+    warnings: list[str] = []
+
+    def check(bundle: Bundle) -> None:
+        check_conditions(bundle)
+        warnings.extend(warn_of_names(session, bundle, plans))
+        refuse_unknown_names(warnings, plans)
+
     with rejections_shown(session):
-        version, ready = rollout.activate(
-            session.home, path or rollout.shipped(), config, check=check_conditions
-        )
+        version, ready = rollout.activate(session.home, path or rollout.shipped(), config, check=check)
     result = {
         "revision": version.revision,
         "digest": version.digest,
         "engine": ready.engine.name,
         "why": ready.why,
-        "warnings": warn_of_typos(session, read_bundle(None, None)),
+        "warnings": warnings,
     }
     line = f"{version.revision} is in force ({ready.engine.name})"
     show_value(session, result, lambda: session.say(text.line(line)))

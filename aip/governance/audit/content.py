@@ -47,6 +47,8 @@ def split(
         (facts if is_fact else content)[name] = value
         if name in KEYS and isinstance(value, str) and (masked := mask(value)) != value:
             facts[name], content[name] = masked, value
+    if kind == "rule.logged" and "then" in content:
+        facts["then"] = content.pop("then")
     if kind.startswith("ungoverned."):  # The name of a model or a tool, and AIP's own words.
         facts |= {name: content.pop(name) for name in ("what", "why") if name in content}
     if isinstance(names := facts.get("approvals"), list):

@@ -24,6 +24,8 @@ WRITE_RULE = "untrusted.write"
 RULES_MAX = 500  # A person keeps the list.
 PATTERNS_MAX = 1_000
 CONCERNS_MAX = 10_000  # Pairs of agent and capability whose rules are remembered.
+GROUPINGS = ("conversation", "person", "project")
+EARLIER, DENIED = LISTS = "earlier", "denied"  # Of the calls of a conversation.
 TOOLS = "tools"
 GROUPS = (f"{TOOLS}.", "models.", "effects.")
 # MCP's requests beside `tools/call`.
@@ -44,6 +46,18 @@ Approvers = Annotated[
 ]
 
 
+Texts = Annotated[tuple[Annotated[str, Meta(min_length=1)], ...], Meta(min_length=1, max_length=8)]
+Mode = Literal["enforce", "log"]
+
+
+class Total(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The sum of `of` over the calls of a rule that agree in `by`: words of `GROUPINGS`, or expressions."""
+
+    of: str = "1"
+    by: Texts
+    per: Literal["day", "month", "ever"] = "ever"
+
+
 class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """It holds for a call of its capabilities if `when` is true and `unless` is not. `rego` leaves the result to Rego."""
 
@@ -51,7 +65,10 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     capability: Patterns
     when: str = ""
     unless: str = ""
+    total: Total | None = None
+    origin: dict[str, str] | None = None  # The roles of arguments (`origin.py`).
     then: Literal["deny", "approval", "allow", "rego"]
+    mode: Mode = "enforce"
     approvers: Approvers = ("role:operator",)
     message: Annotated[str, Meta(max_length=400)] = ""
     expires: str = "24h"
@@ -70,6 +87,17 @@ class UntrustedText(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     trusted: Patterns = ()
     writes: Patterns = ()
     reads: Patterns = ()
+    # By kind, fields such as `tools.mail.contacts.result.email`.
+    known: dict[str, Annotated[tuple[str, ...], Meta(max_length=PATTERNS_MAX)]] = {}
+    mode: Mode = "enforce"
+
+
+class Verdict(NamedTuple):
+    """The result of a rule for one call."""
+
+    holds: bool | None  # None if the rule cannot be evaluated.
+    failure: str = ""
+    note: str = ""  # For people: the sum, or the argument whose origin is unknown.
 
 
 class Concern(NamedTuple):
@@ -79,6 +107,9 @@ class Concern(NamedTuple):
     exemptions: tuple[Rule, ...]  # Rules that allow.
     is_source: bool
     writes: bool
+    vouches: tuple[
+        tuple[str, tuple[str, ...]], ...
+    ] = ()  # Kinds of known values, with their paths in the result.
 
 
 class RuleBook:
@@ -92,6 +123,7 @@ class RuleBook:
         except msgspec.ValidationError as error:
             raise BundleRejected(f"invalid `{RULES}` or `{UNTRUSTED_TEXT}`: {error}") from None
         self.tracks_untrusted = self.untrusted.then != "allow"
+        self.holds_untrusted = self.tracks_untrusted and self.untrusted.mode == "enforce"
         self.excluding = tuple(f"rules.{one.name}" for one in self.rules if one.exclude_requester)
         self.is_empty = not self.rules and not self.tracks_untrusted
         self._concerns: dict[tuple[Any, ...], Concern] = {}
@@ -123,7 +155,20 @@ class RuleBook:
             tuple(one for one in self.rules if one.then == "allow" and exempts(one.capability)),
             restricts(listed.sources, agents, capability) or (is_source and not exempts(listed.trusted)),
             restricts(listed.writes, agents, capability) or (writes and not exempts(listed.reads)),
+            tuple(
+                (kind, path)
+                for kind, fields in listed.known.items()
+                for tool, path in map(known_field, fields)
+                if exempts([tool])
+            ),
         )
+
+
+def known_field(text: str) -> tuple[str, tuple[str, ...]]:
+    """The pattern and the path in `PATTERN.result.PATH`; no pattern for another text."""
+    pattern, found, path = f"{text}.".partition(".result.")
+    is_valid = found and "*" not in pattern[:-1] + path
+    return pattern if is_valid else "", tuple(filter(None, path.split(".")))
 
 
 def config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:

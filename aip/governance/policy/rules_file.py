@@ -15,12 +15,13 @@ from ...formats.text_file import NotText, decoded, nearest
 from .config_faults import FREE
 from .data_file import parse
 from .decision import BundleRejected
-from .rules import RULES, RULES_MAX, UNTRUSTED_TEXT, Rule, UntrustedText
+from .rules import RULES, RULES_MAX, UNTRUSTED_TEXT, Rule, Total, UntrustedText
 
 BYTES_MAX = 2**20  # A person wrote it.
 KEYS = ("base", "rules", "untrusted", "settings")
 BASES = ("laptop", "strict")
 _LISTS = ("capability", "approvers", "sources", "trusted", "writes", "reads")
+_UNUSED: tuple[tuple[str, Any], ...] = (("total", None), ("origin", None), ("mode", "enforce"), ("known", {}))
 _PLACE = ("file", "line")
 _FORMS = {
     **dict.fromkeys(_LISTS, "write capabilities such as refund, support.refund or [tools.mail.send_*]"),
@@ -28,12 +29,20 @@ _FORMS = {
     "name": "write letters, digits, - and _",
     "then": "write deny, approval or allow",
     "message": "write a text of up to 400 characters",
+    "mode": "write enforce or log",
+    "total": "write for example {of: args.usd, by: args.customer, per: day}",
+    "of": "write an expression such as args.usd, or leave it out to count the calls",
+    "by": "write conversation, person, project, an expression such as args.customer, or a list of them",
+    "per": "write day, month or ever",
+    "origin": "give arguments their roles, as in {to: typed, body: text, date: free}",
+    "known": "name the fields of each kind, as in {contact: [tools.mail.search_contacts.result.email]}",
     "exclude_requester": "write true or false",
     "expires": "write a duration such as 24h",
     **dict.fromkeys(("when", "unless"), "write a condition such as args.usd > 500"),
 }
 
 Place = tuple[str | int, ...]
+S = TypeVar("S")
 T = TypeVar("T", Rule, UntrustedText)
 
 
@@ -64,12 +73,14 @@ class RulesFile:
         others = {key: value for key, value in config.items() if key not in own}
         found = self._merged(("settings",), others, self._given.get("settings", {})) | own
         if "rules" in self._given:
-            found[RULES] = msgspec.to_builtins(self._rules(self._given["rules"]))
+            found[RULES] = [*map(_as_data, self._rules(self._given["rules"]))]
         if "untrusted" in self._given:
             given = self._given["untrusted"]
             given = given if isinstance(given, dict) else {"then": given}
+            if isinstance(given.get("known"), dict):
+                given = given | {"known": {kind: _listed(one) for kind, one in given["known"].items()}}
             made = self._convert(("untrusted",), given, UntrustedText, config.get(UNTRUSTED_TEXT, {}))
-            found[UNTRUSTED_TEXT] = msgspec.to_builtins(made)
+            found[UNTRUSTED_TEXT] = _as_data(made)
         return found
 
     def _rules(self, given: Any) -> list[Rule]:
@@ -80,6 +91,8 @@ class RulesFile:
         for number, one in enumerate(given):
             place = "rules", number
             known = {"name": f"rule_{number + 1}", "file": self._name, "line": self._line(place)}
+            if isinstance(one, dict) and "total" in one:
+                one["total"] = self._total((*place, "total"), one["total"])
             rule = self._convert(place, one, Rule, known)
             if rule.name in rules:
                 self._refuse(place, f"a second rule is named {rule.name}", "give each rule its own name")
@@ -92,15 +105,27 @@ class RulesFile:
             rules[rule.name] = msgspec.structs.replace(rule, message=rule.message or _message(rule))
         return list(rules.values())
 
-    def _convert(self, place: Place, given: Any, kind: type[T], known: Mapping[str, Any]) -> T:
-        self._check_keys(place, given, [key for key in kind.__struct_fields__ if key not in _PLACE])
-        single = {key: [given[key]] for key in _LISTS if isinstance(given.get(key), str)}
+    def _total(self, place: Place, given: Any) -> dict[str, Any]:
+        if not isinstance(given, dict):
+            self._refuse(place, f"invalid `total`: {given!r:.80}", _FORMS["total"])
+        self._check_keys(place, given, Total.__struct_fields__)
+        given = given | {key: _listed(given[key]) for key in given.keys() & {"by"}}
+        given |= {"of": str(given["of"])} if type(given.get("of")) in (int, float) else {}
+        self._converted(place, given, Total)
+        return dict(given)
+
+    def _converted(self, place: Place, given: Mapping[str, Any], kind: type[S]) -> S:
         try:
-            made = msgspec.convert({**known, **given, **single}, kind)
+            return msgspec.convert(given, kind)
         except msgspec.ValidationError as error:
             key = re.findall(r"(?:`\$\.|field `)(\w+)", str(error))[-1]
             problem = f"invalid `{key}`: {given[key]!r:.80}" if key in given else f"`{key}` is missing"
             self._refuse((*place, key), problem, _FORMS.get(key, str(error)))
+
+    def _convert(self, place: Place, given: Any, kind: type[T], known: Mapping[str, Any]) -> T:
+        self._check_keys(place, given, [key for key in kind.__struct_fields__ if key not in _PLACE])
+        single = {key: [given[key]] for key in _LISTS if isinstance(given.get(key), str)}
+        made = self._converted(place, {**known, **given, **single}, kind)
         for key in _LISTS:
             for name in getattr(made, key, ()):  # Such a name would silently match no call.
                 if not name.isprintable() or not unicodedata.is_normalized("NFKC", name):
@@ -148,6 +173,15 @@ class RulesFile:
 
     def _refuse(self, place: Place, problem: str, hint: str) -> NoReturn:
         raise BundleRejected(f"{self._name}:{self._line(place)}: {problem}", hint=hint)
+
+
+def _as_data(made: Rule | UntrustedText) -> dict[str, Any]:
+    """Without the unused keys of rules that remember, so a file gives the same policy as in earlier releases."""
+    return {key: one for key, one in msgspec.to_builtins(made).items() if (key, one) not in _UNUSED}
+
+
+def _listed(given: Any) -> Any:
+    return [given] if isinstance(given, str) else given
 
 
 def _message(rule: Rule) -> str:

@@ -43,8 +43,8 @@ def refuse_ignored_rules(bundle: Bundle, engine: PolicyEngine) -> None:
 
 def _cases(book: RuleBook) -> Iterator[tuple[str, str, str, dict[str, Any]]]:
     """Each rule's id, its outcome, the field of the input that it needs, and facts under which it holds."""
-    for rule in book.rules:
+    for rule in (one for one in book.rules if one.mode == "enforce"):
         yield f"rules.{rule.name}", rule.then, "conditions", {"conditions": {rule.name: True}}
-    if book.tracks_untrusted:
+    if book.holds_untrusted:
         facts = {"conditions": {}, "writes": True, "session": {"labels": [UNTRUSTED]}}
         yield WRITE_RULE, book.untrusted.then, "writes", facts

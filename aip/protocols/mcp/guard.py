@@ -39,7 +39,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ...errors import AIPError, InvalidPayload, NotFound
+from ...errors import AgentFailed, AIPError, InvalidPayload, NotFound
 from .lines import EDGE_BYTES, LongLine, answered_id, find_messages
 
 CALL_TOOL = "tools/call"
@@ -102,7 +102,21 @@ class Call:
     is_task: bool  # Whether its answer describes a task, and not what the tool returned.
     given: msgspec.Raw = field(repr=False)
     is_sent: bool = False
+    is_held: bool = False  # Its answer waits until rules remember it (`Conversation.release`).
     answer: bytes = field(default=b"", repr=False)  # The server's line.
+
+    def result(self) -> Any:
+        """The value of its answer, as a plan's MCP server gives it. Raises `AgentFailed`."""
+        try:
+            answer = msgspec.json.decode(self.answer)["result"]
+            texts = [one["text"] for one in answer.get("content", ()) if one.get("type") == "text"]
+            value = answer.get("structuredContent") or "\n".join(texts)
+            msgspec.msgpack.encode(value)
+        except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
+            raise AgentFailed(f"{self.capability} has no result") from None
+        if answer.get("isError"):
+            raise AgentFailed(f"{self.capability} has failed")
+        return value
 
     def arguments(self) -> Any:
         """The arguments as plain values. What a message cannot hold (half a surrogate pair, a number of 70 bits) is their JSON.
@@ -296,6 +310,15 @@ class Conversation:
             yield ToServer(_encode({"jsonrpc": "2.0", "method": CANCELLED, "params": params}))
         yield ToClient(_refusal(call, error, "stopped" if call.is_sent else "not called"))
 
+    def release(self, call: Call, error: AIPError | None) -> Iterator[Action]:
+        """Pass on an answer that was held, unless an error has kept it from being remembered."""
+        if call.is_held and call.answer:
+            yield ToClient(
+                call.answer
+                if error is None or isinstance(error, AgentFailed)
+                else _refusal(call, error, "no answer")
+            )
+
     def is_at_work(self, call: Call) -> bool:
         """Whether the server has not answered a call that was stopped."""
         return call.id in self._stopped
@@ -330,7 +353,8 @@ class Conversation:
                 del self._stopped[message.id]
             else:
                 call = self._open.pop(message.id, None)
-                yield ToClient(message.line)
+                if call is None or not call.is_held:
+                    yield ToClient(message.line)
                 if call is not None:
                     call.answer = message.line
                     yield Over(call)

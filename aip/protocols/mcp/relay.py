@@ -107,7 +107,7 @@ class Relay:
         return code if code >= 0 else 128 - code  # As a shell has it.
 
     async def exchange(self, call: Call) -> None:
-        """Pass an admitted call on to the server. Returns when it is over; the client has the answer by then."""
+        """Pass an admitted call on to the server. Returns when it is over: the client has its answer, unless that is held."""
         line = self.conversation.admit(call)
         if line is None:
             return
@@ -174,11 +174,14 @@ class Relay:
             await self._dispatch(call)
         except Exception as raised:  # noqa: BLE001 - the client waits for an answer, whatever went wrong here
             error = raised if isinstance(raised, AIPError) else from_record(to_record(raised))
+            await self._carry_out_all(self.conversation.release(call, error))
             await self._carry_out_all(self.conversation.refuse(call, error))
             if isinstance(error, Killed) and self.conversation.is_at_work(call):
                 task = asyncio.create_task(self._end_unless_confirmed(call))
                 self._others.add(task)
                 task.add_done_callback(self._others.discard)
+        else:
+            await self._carry_out_all(self.conversation.release(call, None))
 
     def _end(self, call: Call, is_cancelled: bool) -> None:
         over = self._over.get(call)

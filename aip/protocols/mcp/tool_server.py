@@ -130,12 +130,20 @@ class ToolServer(Agent):
 
     def terms_of(self, capability: str) -> Terms:
         found, tool = self._links.get(_current().principal.id if self._is_personal else ""), None
+        acts_once = False
         if found and (connection := found[1].connection):
             tool = connection.catalogue.tools.get(connection.catalogue.own_name(capability))
+            acts_once = tool is not None and self._is_effect(connection, tool)
         return Terms(
             approval=self.config.approval_of(capability),
             schema=tool and tool.takes.schema,
             doc=tool.doc if tool else "",
+            acts_once=acts_once,
+        )
+
+    def _is_effect(self, connection: Connection, tool: Tool) -> bool:
+        return self.config.has_effects(tool.name, connection.catalogue.own_name) and not isinstance(
+            tool, Reading
         )
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
@@ -195,9 +203,7 @@ class ToolServer(Agent):
             raise InvalidPayload(
                 f"{self.config.name}.{tool.name} takes {'; '.join(problems)}", problems=problems
             )
-        if self.config.has_effects(tool.name, connection.catalogue.own_name) and not isinstance(
-            tool, Reading
-        ):
+        if self._is_effect(connection, tool):
             return await self._effect(link, connection, tool, arguments, ctx)
         return await self._call_tool(link, connection, tool, arguments, ctx)
 

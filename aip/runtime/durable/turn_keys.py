@@ -150,6 +150,7 @@ class TurnKeys:
         "adapter",
         "branches",
         "code",
+        "effects_begun",
         "failures",
         "functions",
         "has_begun_tools",
@@ -163,6 +164,7 @@ class TurnKeys:
         self._key = idempotency_key
         self.task = task  # The turn's own.
         self.failures = 0  # Counts the calls, steps and effects that have raised.
+        self.effects_begun = 0  # Less those that have certainly failed.
         self.refusal: AIPError | None = None  # It ends the turn, also if the code catches it.
         self.branches: Local | None = None  # `code`, in the process that runs it.
         self._effects: dict[tuple[str, str], _Effects] = {}  # By scope and name.

@@ -98,6 +98,24 @@ class Callee(NamedTuple):
     is_preview: bool = False  # The sender asks, and leaves a condition that fails to the recipient.
     has_passed_rules: bool = False  # Only untrusted text is left to consider.
     demand: Callable[[Any, str], None] | None = None  # Of a call: takes an `Approval` and its rule.
+    acts_once: bool = False  # A repetition under its idempotency key continues it, or gets its result.
+    only_admits: bool = False  # As in `Function`.
+    recall: Recall | None = None  # For rules that remember.
+
+
+class Recall(Protocol):
+    """One attempt of a call, for the rules that remember (`actors/guard/recall.py`). The methods are called in this order."""
+
+    async def refused(self, *, asks: bool) -> None:
+        """The call is denied, or it `asks` for an approval."""
+
+    async def reserve(self) -> bool:
+        """Count the call. False if other calls have changed a verdict meanwhile: then it is to be judged again."""
+
+    async def succeeded(self, answer: bytes | None) -> None:
+        """Remember the call, before its caller hears of it."""
+
+    async def failed(self, *, waits: bool, has_acted: bool) -> None: ...
 
 
 class Judge(Protocol):
@@ -105,6 +123,12 @@ class Judge(Protocol):
 
     def applies(self, envelope: Envelope) -> bool:
         """Whether there are any rules for the work behind this message."""
+
+    def remembers(self) -> bool:
+        """Whether any rule needs a `recall`."""
+
+    async def recall(self, envelope: Envelope, callee: Callee, session: str) -> Recall | None:
+        """Fetch what the rules on this call remember. `session` is that of the calls which its turn will make."""
 
     def judge(self, envelope: Envelope, callee: Callee) -> bool:
         """Raise what refuses the message. Returns whether its answer is untrusted."""

@@ -22,6 +22,7 @@ from .credential import person_of
 
 UNTRUSTED = "untrusted"  # The label of text that an outsider may have written.
 PLAN_SETTING = "aip.untrusted"  # The envelope's label with the plan's `untrusted`.
+RELAYED = "aip.relayed"  # The label of an agent's tell that a service has passed on, and which looks like a person's call.
 _CLIENT = "client/"
 AGENTS_MAX = 10_000  # Whose sessions are remembered.
 

@@ -66,6 +66,7 @@ async def perform(
         detail = {"effect": name, "code": ruled.code, "run": turn.run, **person_detail(turn.envelope), **why}
         cell.audit.note("effect.refused", turn.agent, detail)
         raise ruled
+    turn.keys.effects_begun += 1
     try:
         grant = await cell.checkpoints.begin_effect(turn.agent, incarnation, key, name, idempotent)
     except Fenced as error:
@@ -88,6 +89,7 @@ async def perform(
             raise
         cell.audit.note(kind, turn.agent, about | more)
         if result is None:
+            turn.keys.effects_begun -= 1
             with suppress(AIPError):  # Then it counts as done, which is the safe side.
                 await cell.services.note_effect(turn.envelope, turn.agent, key, "")
 

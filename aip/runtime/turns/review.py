@@ -11,19 +11,24 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...agent.files import bytes_as_links, files_in
-from ...errors import AIPError, ApprovalNeeded, InvalidPayload, Refused, to_record
+from ...errors import AIPError, ApprovalNeeded, BulkheadFull, InvalidPayload, Refused, to_record
 from ...file import FILES_MAX, File, is_link, links_in
 from .. import codec
 from ..agent_error import sendable
+from ..envelope import Kind
 from ..guard import approval
+from ..guard.checks import Recall
 from ..guard.correction import Correction, check_schema, corrections
 from ..guard.question import SCHEMA_BYTES_MAX
 from ..terms import Approval, Function, Terms
-from .rules import judge_call
+from ..waits import WAITS
+from .rules import judge_call, recall_call
 
 if TYPE_CHECKING:
     from ...agent import Capability
     from .turn import CellTurn
+
+JUDGEMENTS_MAX = 20  # Of one attempt. Each further one follows a race with another call for the same sum.
 
 
 class Review:
@@ -36,6 +41,7 @@ class Review:
         self._sent = turn.envelope
         self._label = approval.claimed(self._sent)
         self._correction: Correction | None = None
+        self._recall: Recall | None = None
         self._refusal = ""  # Of the correction.
         by_policy = self._label and approval.digest_of(self._sent)
         self._used = [by_policy] if approval.given(self._label, by_policy) else []
@@ -45,7 +51,7 @@ class Review:
     async def run(self, handle: Callable[[], Awaitable[bytes]]) -> bytes:
         """Handle the call if it may start. The turn's envelope then has the arguments that were approved."""
         try:
-            self._admit()
+            await self._admit_and_count()
         except ApprovalNeeded:
             await self._keep_files()
             raise
@@ -53,9 +59,33 @@ class Review:
             answer = await handle()
         except Exception as error:
             await self._record(to_record(error).code)
+            if self._recall is not None:
+                is_effect = self._terms.effect or self._terms.acts_once
+                has_acted = not is_effect or self._terms.durable or self._turn.keys.effects_begun > 0
+                waits = isinstance(self._turn.stopped or error, WAITS)
+                await self._recall.failed(waits=waits, has_acted=has_acted)
             raise
         await self._record("succeeded")
+        if self._recall is not None:
+            await self._recall.succeeded(None if self._sent.kind == Kind.STREAM else answer)
         return answer
+
+    async def _admit_and_count(self) -> None:
+        """A call counts for the sums of rules once nothing else can stop it."""
+        used = self._used
+        for _ in range(JUDGEMENTS_MAX):
+            self._turn.envelope, self._used, self._refusal = self._sent, [*used], ""
+            try:
+                await self._admit()
+            except Refused as refusal:
+                if self._recall is not None:
+                    await self._recall.refused(asks=isinstance(refusal, ApprovalNeeded))
+                raise
+            if self._recall is None or await self._recall.reserve():
+                return
+        raise BulkheadFull(
+            f"other calls kept changing the sums of the rules on {self._sent.capability}", hint="try again"
+        )
 
     async def _keep_files(self) -> None:
         """Approvers get files as links, so the broker must have them, and keep them while the call waits."""
@@ -78,23 +108,23 @@ class Review:
         arguments = self._spec.bind(given)
         return files_in([arguments.get(name) for name in self._spec.file_parameters])
 
-    def _admit(self) -> None:
+    async def _admit(self) -> None:
         turn, function = self._turn, self._function
         found = [one for one in corrections(self._label) if one.call == self._call]
         if found:
             correction = self._correction = found[-1]
             try:
                 self._apply(correction)
-                return self._check()
+                return await self._check()
             except ApprovalNeeded:
                 raise
             except (InvalidPayload, Refused) as error:
                 turn.envelope, self._refusal, self._used = self._sent, error.message[:400], []
-            self._check()
+            await self._check()
             # Also if nothing demands an approval any more: this person did not want the original call.
             self._demand(Approval(*correction.approvers, exclude_requester=bool(correction.excluded)))
         else:
-            self._check()
+            await self._check()
         if function and function.correction:
             raise InvalidPayload(f"{self._sent.capability} would run with the correction of another call")
         return None
@@ -124,9 +154,11 @@ class Review:
     def _validated(self, given: Any) -> Any:
         return given if self._spec is None else self._spec.with_defaults(given)
 
-    def _check(self) -> None:
+    async def _check(self) -> None:
         if self._turn.has_rules():
-            judge_call(self._turn, self._spec, self._terms, self._function is not None, self._demand)
+            call = self._turn, self._spec, self._terms, self._function
+            self._recall = await recall_call(*call)
+            judge_call(*call, self._demand, self._recall)
         if self._terms.approval is not None:
             self._demand(self._terms.approval)
         if (last := self._correction) and not self._refusal:  # Its new values may need no approval.

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 from ...errors import AIPError, ApprovalNeeded, Refused
 from .. import codec
 from ..envelope import Envelope
-from ..guard.checks import Callee
-from ..terms import PLAIN, Approval, Terms
+from ..guard.checks import Callee, Recall
+from ..guard.sessions import sessions_of
+from ..terms import PLAIN, Approval, Function, Terms
 
 if TYPE_CHECKING:
     from ...agent import Capability
@@ -21,18 +22,41 @@ def judge_call(
     turn: CellTurn,
     spec: Capability | None,
     terms: Terms,
-    is_function: bool = False,
+    function: Function | None = None,
     demand: Callable[[Approval, str], None] | None = None,
+    recall: Recall | None = None,
 ) -> None:
     """Raise what refuses the turn's own message."""
     if turn.labels.get("sender", "").startswith("client/user:webhook=2F"):  # `actors/broker/triggers.py`
         label_untrusted(turn)
-    arguments = partial(_arguments, turn.envelope, spec)
-    callee = Callee(
-        arguments, spec is not None, terms.schema, terms.effect, is_function, is_call=True, demand=demand
-    )
+    callee = _callee(turn, spec, terms, function)._replace(demand=demand, recall=recall)
     if _judged(turn, turn.envelope, callee):
         _label(turn)
+
+
+async def recall_call(
+    turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None
+) -> Recall | None:
+    """What the rules on the turn's own message remember; None if they need nothing."""
+    if (judge := turn.cell.guard.judge) is None or not judge.remembers():
+        return None
+    session = sessions_of(turn.as_call(turn.agent, "")).own[0]
+    return await judge.recall(turn.envelope, _callee(turn, spec, terms, function), session)
+
+
+def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None) -> Callee:
+    arguments = partial(_arguments, turn.envelope, spec)
+    acts_once = terms.effect or terms.acts_once or (terms.durable and turn.cell.steps is not None)
+    return Callee(
+        arguments,
+        spec is not None,
+        terms.schema,
+        terms.effect,
+        function is not None,
+        is_call=True,
+        acts_once=acts_once,
+        only_admits=bool(function and function.only_admits),
+    )
 
 
 def judge_tell(turn: CellTurn, tell: Envelope) -> None:

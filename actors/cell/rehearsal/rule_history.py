@@ -1,0 +1,155 @@
+"""The memory of rules as it would have been before a recorded turn, had the rehearsed rules been in force.
+
+It is made of the calls that the earlier turns of the same run have really made. The platform's own memory is never touched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from aip.errors import AIPError, ApprovalDenied, ApprovalNeeded
+from aip.governance.policy.rule_memory import Change, LocalMemory, Query, Recalled, RuleMemory
+from aip.ids import unversioned
+from aip.rehearsals.recorded_turn import RecordedTurn
+from aip.runtime import codec
+from aip.runtime.envelope import Envelope, Kind
+from aip.runtime.guard.checks import Callee
+from aip.runtime.guard.credential import Claims, Credentials, attributes_of
+from aip.runtime.terms import Terms
+from aip.runtime.transcripts.step_log import Log
+from aip.runtime.transcripts.transcript import Step, Work
+from aip.stored_runs.transcript_reader import TranscriptReader
+
+from ...guard.call_rules import CallRules, Past
+
+TURNS_MAX = (
+    5_000  # The newest of a run. Sums begin with the oldest of them, as those of a new rule begin at zero.
+)
+PAGE = 200
+
+Timed = tuple[float, Change]
+
+
+class NoMemory(LocalMemory):
+    """Each call is the first. It keeps the changes that it is asked for."""
+
+    def __init__(self, at_s: float = 0.0, changes: list[Timed] | None = None) -> None:
+        super().__init__(lambda: at_s)
+        self._changes = changes
+
+    async def recall(self, query: Query, /) -> Recalled:
+        return RuleMemory().recall(query, self._clock())
+
+    async def change_memory(self, tenant: str, changes: Sequence[Change]) -> dict[str, int]:
+        if self._changes is not None:
+            self._changes += [(self._clock(), one) for one in changes]
+        return await LocalMemory(self._clock).change_memory(tenant, changes)
+
+
+class RuleHistory:
+    """`log` reads a transcript. `today` gives the address and the terms that a recorded callee has in the rehearsed version."""
+
+    def __init__(
+        self,
+        rules: CallRules,
+        credentials: Credentials,
+        reader: Callable[[], TranscriptReader],
+        log: Callable[[str], Log | None],
+        today: Callable[[str, str], tuple[str, Terms]],
+    ) -> None:
+        self._rules, self._credentials, self._reader, self._log, self._today = (
+            rules,
+            credentials,
+            reader,
+            log,
+            today,
+        )
+        self._changes: dict[str, list[tuple[str, float, Change]]] = {}  # By run, each with its transcript.
+        self._reading = asyncio.Lock()
+
+    async def before(self, recorded: RecordedTurn) -> Past:
+        """The memory at the start of a turn, with its prompt."""
+        work, at_s = recorded.work, recorded.transcript.attempts[0].at_s
+        async with self._reading:
+            if work.run not in self._changes:
+                self._changes[work.run] = await self._of_run(work.run)
+        memory = LocalMemory(lambda: at_s)
+        for id, then_s, change in self._changes[work.run]:
+            if then_s < at_s and id != work.id:
+                memory.state.change(change, then_s)
+        await self._hear(recorded, past := Past(memory, _session(work), at_s))
+        return past
+
+    async def _of_run(self, run: str) -> list[tuple[str, float, Change]]:
+        found: list[tuple[str, float, Change]] = []
+        for id in await asyncio.to_thread(self._ids, run):
+            if (log := await asyncio.to_thread(self._log, id)) is not None and not log.work.is_nested:
+                recorded, changes = RecordedTurn(log), list[Timed]()
+                at_s = recorded.transcript.attempts[0].at_s
+                await self._hear(
+                    recorded, Past(NoMemory(at_s, changes), _session(log.work), at_s), counts=True
+                )
+                for step in recorded.calls:
+                    with suppress(AIPError):  # Its arguments are no longer valid.
+                        await self._count(recorded.work, step, changes)
+                found += [(id, *one) for one in changes]
+        return sorted(found, key=lambda one: one[1])
+
+    def _ids(self, run: str) -> list[str]:
+        reader, ids, before = self._reader(), list[str](), ""
+        while len(ids) < TURNS_MAX:
+            page = reader.transcripts(run=run, limit=PAGE, before=before)
+            ids += [one["id"] for one in page["transcripts"]]
+            if not (before := page["next"] or ""):
+                break
+        return ids
+
+    async def _hear(self, recorded: RecordedTurn, past: Past, *, counts: bool = False) -> None:
+        work = recorded.work
+        if not work.is_nested:
+            labels = tuple(one for one in work.labels.items() if one[0] in ("sender", "attempt"))
+            call = self._envelope(work, work.agent, work.capability, recorded.arguments, work.id, labels)
+            callee = Callee(lambda: recorded.arguments)
+            if (recall := await self._rules.recall(call, callee, past.session, past)) and counts:
+                await recall.reserve()
+
+    async def _count(self, work: Work, step: Step, changes: list[Timed]) -> None:
+        begun, error = step.begun, step.ended and step.ended.error
+        if not begun.target:
+            return
+        given, terms = codec.decode(begun.request), self._today(begun.target, begun.capability)[1]
+        is_function = begun.target == work.agent and terms.schema is None  # Each capability has one.
+        key = f"{work.id} {begun.number}"
+        call = self._envelope(work, begun.target, begun.capability, given, key, (("sender", work.agent),))
+        past = Past(NoMemory(begun.at_s, changes), _session(work), begun.at_s)
+        if recall := await self._rules.recall(
+            call, Callee(lambda: given, schema=terms.schema, is_function=is_function), past.session, past
+        ):
+            if error and error.code.startswith(("refused.", ApprovalDenied.code)):
+                await recall.refused(asks=error.code in (ApprovalDenied.code, ApprovalNeeded.code))
+            elif await recall.reserve() and step.ended and not error:
+                await recall.succeeded(None if step.ended.is_stream else step.ended.result)
+
+    def _envelope(
+        self,
+        work: Work,
+        target: str,
+        capability: str,
+        arguments: Any,
+        key: str,
+        labels: tuple[tuple[str, str], ...],
+    ) -> Envelope:
+        claims = Claims(work.person, work.roles, attributes_of(work.attributes), work.tenant)
+        address, credential = self._today(target, capability)[0], self._credentials.issue(claims)
+        fields: dict[str, Any] = {"credential": credential, "tenant": work.tenant, "labels": labels}
+        return Envelope(
+            key, Kind.CALL, "client/rehearsal", address, capability, codec.encode(arguments), **fields
+        )
+
+
+def _session(work: Work) -> str:
+    """All tasks of a run are one conversation."""
+    return work.run if "attempt" in work.labels else f"{unversioned(work.agent)} {work.person}"

@@ -1,0 +1,27 @@
+"""Requests to the memory of rules, at the orchestrator (`root/rule_memory.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from aip.governance.policy.rule_memory import Change, Query, Recalled
+
+from ..ipc.request import Client, idempotent
+from .orchestrator import OrchestratorClient
+
+
+class RuleMemoryClient(Client):
+    process = OrchestratorClient.process
+
+    @idempotent
+    async def recall(self, query: Query, /) -> Recalled: ...
+
+    @idempotent
+    async def change_memory(self, tenant: str, changes: Sequence[Change]) -> dict[str, int]:
+        """Journal changes durably, and return the sums of a `Reserve` among them."""
+
+    @idempotent
+    async def forget_conversations(
+        self, runs: Sequence[str] = (), chats: Sequence[str] = (), idle_since_s: float = 0.0
+    ) -> None:
+        """Remove the conversations of runs, of chats by their marks, and the idle ones that belong to neither. Sums stay."""

@@ -1,0 +1,369 @@
+"""One attempt of a call, under the rules that remember (docs/guides/rules.md; `aip/governance/policy/rule_memory.py`).
+
+    fetch ──► verdicts ──► the policy, approvals ──┬─► refused
+      ▲                                            └─► reserve ──► the call ──► succeeded, failed
+      └──────────── another call has changed a verdict ──┘
+
+A call that is refused reserves nothing, so a large one that waits for an approval stops no small one. Rules that only log never
+stop a call, also if the memory cannot be reached.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import unicodedata
+from collections.abc import Sequence
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+
+from aip.errors import AIPError, UsageError
+from aip.formats.amounts import PER_DAY, PER_MONTH
+from aip.governance.policy import origin
+from aip.governance.policy.origin import Demand, digest, written
+from aip.governance.policy.rule_memory import (
+    ITEMS_MAX,
+    KNOWN,
+    TYPED,
+    Change,
+    Lookup,
+    Query,
+    Recalled,
+    Release,
+    Remember,
+    Reserve,
+    Sum,
+    Wait,
+    Wanted,
+    conversation_name,
+    encode,
+)
+from aip.governance.policy.rules import DENIED, EARLIER, Concern, Rule, Verdict
+from aip.ids import unversioned
+from aip.orchestration.platform_ledger import pseudonym
+from aip.orchestration.strict_conditions import value_strictly
+from aip.principals import folded
+from aip.runtime import codec
+from aip.runtime.envelope import Envelope
+from aip.runtime.guard.arguments import with_defaults
+from aip.runtime.guard.checks import Callee
+from aip.runtime.guard.sessions import RELAYED
+from aip.runtime.terms import result_in
+from aip.runtime.waits import CANCEL
+
+from .rule_conditions import failed, verdict_of
+from .rule_needs import Listed, Needs, list_name
+
+MILLIONTHS = 10**6
+AMOUNT_MAX = 10**12  # Of one call.
+TOTAL_MAX = 9 * 10**12  # In millionths it fits 63 bits.
+VALUE_BYTES_MAX = (
+    64 * 1024
+)  # Of the arguments of an earlier call, and of its result. A condition on a larger one fails.
+KNOWN_MAX = 2_000  # Values of one result.
+UNSEEN = "unseen"  # Marks an earlier call that may have succeeded.
+SHOWN_CHARS_MAX = 80
+_PERIODS = {"day": PER_DAY, "month": PER_MONTH, "ever": ""}
+
+Items = list[tuple[str, str, bytes | None]]
+
+
+class Memory(Protocol):
+    async def recall(self, query: Query, /) -> Recalled: ...
+
+    async def change_memory(self, tenant: str, changes: Sequence[Change]) -> dict[str, int]: ...
+
+
+class Call(NamedTuple):
+    envelope: Envelope
+    callee: Callee
+    agent: str
+    concern: Concern
+    scope: dict[str, Any]  # `args`, `person` and `now`.
+    session: str
+
+
+def is_typed(envelope: Envelope) -> bool:
+    """Whether a call comes straight from a client, or through a service: not from an agent, a task or a trigger."""
+    labels = dict(envelope.labels)
+    if envelope.chain or labels.keys() & {"attempt", RELAYED, CANCEL}:
+        return False
+    is_served = envelope.sender.startswith("run/") and bool(envelope.conversation)
+    return (is_served or envelope.sender.startswith("client/")) and labels.get(
+        "sender", "client/"
+    ).startswith("client/")
+
+
+class CallRecall:
+    """A `Recall`. `uncounted` says why the call must not start although no condition forbids it."""
+
+    def __init__(self, memory: Memory, needs: Needs, call: Call, rules: Sequence[Rule]) -> None:
+        self._memory, self._needs, self._call, self._rules = memory, needs, call, rules
+        self.scope, self.uncounted = call.scope, ""
+        envelope = call.envelope
+        self._tenant, self._person = envelope.tenant, call.scope["person"]["id"]
+        self._conversation = conversation_name(envelope.tenant, call.session)
+        key = envelope.idempotency_key or envelope.id
+        self._id = digest(
+            envelope.tenant, unversioned(envelope.recipient), envelope.capability, key, self._person
+        )
+        self._reservation, self._attempt = digest(self._id, envelope.payload), os.urandom(8).hex()
+        self._is_clean_up = CANCEL in dict(envelope.labels)  # It only ends work.
+        self._only_logs = all(one.mode == "log" for one in rules)
+        self._sums: dict[str, Sum] = {}  # These four by the name of a rule.
+        self._demands: dict[str, list[Demand]] = {}
+        self._lookups: dict[str, list[tuple[Listed, Lookup]]] = {}
+        self._verdicts: dict[str, Verdict] = {}
+        self._recalled = Recalled({}, [], [], {})
+        self._query = Query("", "", "", False, (), (), ())
+
+    @property
+    def has_rules(self) -> bool:
+        return bool(self._rules)
+
+    def verdict(self, rule: Rule) -> Verdict | None:
+        """None for a rule that the policy has got since `fetch`."""
+        return self._verdicts.get(rule.name) if rule in self._rules else None
+
+    async def hear(self, session: str) -> None:
+        """Remember the person's prompt for the calls of this turn and of later ones."""
+        arguments = self.scope["args"]
+        prompt = arguments.get("prompt") if isinstance(arguments, dict) else None
+        if isinstance(prompt, str) and self.scope["person"]["kind"] in ("person", ""):
+            text = origin.typed_text(prompt)
+            await self._change(
+                [(TYPED, digest(text), encode(text))], conversation=conversation_name(self._tenant, session)
+            )
+
+    async def fetch(self) -> None:
+        for rule in self._rules:
+            try:
+                self._prepare(rule)
+            except AIPError as error:
+                self._verdicts[rule.name] = verdict = failed(rule, error)
+                if rule.total and rule.name not in self._sums and rule.mode == "enforce":
+                    self.uncounted = verdict.failure
+        if not self._lookups:
+            return
+        self._query = Query(
+            self._conversation,
+            self._id,
+            self._reservation,
+            self._call.callee.acts_once,
+            tuple(dict.fromkeys(self._sums.values())),
+            tuple(lookup for lookups in self._lookups.values() for _, lookup in lookups),
+            tuple({_wanted(one): None for demands in self._demands.values() for one in demands}),
+        )
+        try:
+            self._recalled = await self._memory.recall(self._query)
+        except AIPError as error:
+            if not self._only_logs:
+                raise
+            self._verdicts, self._lookups = {one.name: failed(one, error) for one in self._rules}, {}
+        else:
+            self._verdicts |= self._judged(self._recalled.totals)
+
+    def _prepare(self, rule: Rule) -> None:
+        if rule.total:
+            self._sums[rule.name] = self._sum_of(rule)
+        if rule.origin is not None:
+            arguments = (
+                self.scope["args"] if isinstance(self.scope["args"], dict) else {"": self.scope["args"]}
+            )
+            defaults = with_defaults({}, self._call.callee.schema)
+            self._demands[rule.name] = [*origin.demands(rule.origin, arguments, defaults, self._needs.kinds)][
+                : origin.VALUES_MAX + 1
+            ]
+        self._lookups[rule.name] = [(one, self._lookup(one)) for one in self._needs.of(rule).lists]
+
+    def _sum_of(self, rule: Rule) -> Sum:
+        total, is_validated = rule.total, self._call.callee.is_validated
+        assert total is not None
+        amount = value_strictly(total.of, self.scope, is_validated=is_validated)
+        if (
+            type(amount) not in (int, float) or not 0 <= amount <= AMOUNT_MAX
+        ):  # A negative one would make room.
+            raise UsageError(f"`{total.of}` is {amount!r:.40}, and no number from 0 to {AMOUNT_MAX:,}")
+        group = {"conversation": self._conversation, "person": folded(self._person), "project": ""}
+        for text in (one for one in total.by if one not in group):
+            value = value_strictly(text, self.scope, is_validated=is_validated)
+            if not isinstance(value, str | int | float):
+                raise UsageError(f"`{text}` is no text and no number, so it names no sum")
+            # The tool may take `C17 ` for `c17`, and one sum for both is the safe side.
+            group[text] = " ".join(unicodedata.normalize("NFKC", written(value)).casefold().split())
+        name = (
+            self._tenant,
+            sorted(rule.capability),
+            total.of,
+            total.per,
+            {one: group[one] for one in total.by},
+        )
+        return Sum(digest(*name), math.ceil(Decimal(repr(amount)) * MILLIONTHS), _PERIODS[total.per])
+
+    def _lookup(self, listed: Listed) -> Lookup:
+        values = []
+        for path, given in listed.joins:
+            value: Any = self.scope
+            for name in given:
+                value = value.get(name) if isinstance(value, dict) else None
+            if type(value) not in (str, int, float):
+                return Lookup(list_name(listed.root, listed.tool))
+            values.append((path, value))
+        return Lookup(list_name(listed.root, listed.tool), tuple(values))
+
+    def _judged(self, totals: dict[str, int]) -> dict[str, Verdict]:
+        found, verdicts = iter(self._recalled.found), {}
+        vouched = dict(zip(self._query.wanted, self._recalled.vouched, strict=True))
+        for rule in (one for one in self._rules if one.name in self._lookups):
+            scope, note, failure = dict(self.scope), "", None
+            for listed, lookup in self._lookups[rule.name]:
+                calls = next(found)
+                read = scope.setdefault(listed.root, {})[listed.tool] = [
+                    *map(msgspec.msgpack.decode, calls.calls)
+                ]
+                if any(UNSEEN in one for one in read):
+                    failure = UsageError(
+                        f"AIP has not seen the result of a call of {listed.tool}: let the framework run that tool, "
+                        "in a durable capability, and let it return plain data"
+                    )
+                if calls.is_cut and not (lookup.values and calls.calls):
+                    failure = UsageError(
+                        f"`{listed.root}.{listed.tool}` has lost calls to its limits, such as {ITEMS_MAX:,} calls of a "
+                        "tool: make the call again, or begin a new conversation"
+                    )
+            if rule.total:
+                total = Decimal(totals[self._sums[rule.name].key]) / MILLIONTHS
+                scope["total"], note = float(total), f"the total would be {total.normalize():,f}"
+                failure = failure if total <= TOTAL_MAX - AMOUNT_MAX else UsageError("its total is too large")
+            if (before := self._recalled.verdicts.get(self._needs.of(rule).digest)) is not None:
+                verdict = Verdict(before)
+            elif failure:
+                verdict = failed(rule, failure)
+            elif rule.origin is not None and (why := _unvouched(self._demands[rule.name], vouched)):
+                verdict, note = Verdict(False), why
+            else:
+                verdict = verdict_of(rule, scope, self._call.callee.is_validated)
+            is_cause = verdict.holds is (rule.then != "allow")
+            verdicts[rule.name] = verdict._replace(note=note if is_cause else "")
+        return verdicts
+
+    async def refused(self, *, asks: bool) -> None:
+        name = list_name(DENIED, self._call.envelope.capability)
+        items: Items = [(name, self._id, self._entry(asked=asks))] if name in self._needs.lists else []
+        # A process may have died between the two steps of `reserve`.
+        more = [Release(self._reservation, "")] if self._recalled.is_reserved else []
+        await self._change(items, *more)
+
+    async def reserve(self) -> bool:
+        name = list_name(DENIED, self._call.envelope.capability)
+        items: Items = [(name, self._id, None)] if name in self._needs.lists else []
+        sums, once, totals = self._query.sums, self._query.acts_once, self._recalled.totals
+        if not self._lookups or not (sums or once or self._call.callee.only_admits):
+            await self._change(items)
+            return True
+        verdicts = {
+            self._needs.of(one).digest: holds
+            for one in self._rules
+            if (holds := self._verdicts[one.name].holds) is not None
+        }
+        while True:
+            actual = await self._change(
+                items, Reserve(self._reservation, self._attempt, once, sums, totals, verdicts)
+            )
+            if actual is None or actual == totals:
+                return True
+            if any(one.holds != self._verdicts[name].holds for name, one in self._judged(actual).items()):
+                await self._change([], Release(self._reservation, self._attempt))
+                return False
+            totals = actual
+
+    async def succeeded(self, answer: bytes | None) -> None:
+        call, items = self._call, Items()
+        # The call that carries it out continues this reservation.
+        more = [Wait(self._reservation, self._attempt)] if call.callee.only_admits and self._lookups else []
+        if self._needs.keeps_result(call.concern, call.envelope.capability):
+            results = [codec.decode(answer) if answer else None]
+            if call.callee.is_function:
+                results = [] if call.callee.only_admits else result_in(results[0])
+            results = [*map(_plain, results)]
+            items += self._as_earlier(
+                self._entry(result=results[0]) if results else self._entry(**{UNSEEN: True})
+            )
+            known = {
+                digest(kind, value): None
+                for kind, path in call.concern.vouches
+                for value in origin.vouched_values(results, path)
+            }
+            items += [(KNOWN, key, b"") for key in [*known][:KNOWN_MAX]]
+        await self._change(items, *more)
+
+    async def failed(self, *, waits: bool, has_acted: bool) -> None:
+        more: list[Change] = []
+        if self._query.sums and (not has_acted or (waits and not self._query.acts_once)):
+            more.append((Wait if has_acted else Release)(self._reservation, self._attempt))
+        with suppress(AIPError):  # Then it stays counted, which is the safe side.
+            await self._change(
+                self._as_earlier(None, only_unseen=True) if self._call.callee.is_function else [], *more
+            )
+
+    def _as_earlier(self, entry: bytes | None, *, only_unseen: bool = False) -> Items:
+        """The same call again takes the place of the first, so a condition reads the newest result."""
+        call = self._call
+        if (name := list_name(EARLIER, call.envelope.capability)) not in self._needs.lists:
+            return []
+        if call.callee.only_admits or only_unseen:
+            return [(name, self._id, entry)]
+        return [(name, self._id, None), (name, digest(call.agent, self.scope["args"]), entry)]
+
+    def _entry(self, **more: Any) -> bytes:
+        parts = {"agent": self._call.agent, "args": self.scope["args"], **more}
+        return encode({name: one for name, one in parts.items() if _fits(one)})
+
+    async def _change(self, items: Items, *more: Change, conversation: str = "") -> dict[str, int] | None:
+        """None if nothing was changed."""
+        remembered = Remember(conversation or self._conversation, pseudonym(self._person), tuple(items))
+        if self._is_clean_up or not (changes := [*more, remembered] if items else more):
+            return None
+        try:
+            return await self._memory.change_memory(self._tenant, changes)
+        except AIPError:
+            if self._needs.only_logs or (self._only_logs and not items):
+                return None
+            raise
+
+
+def _wanted(demand: Demand) -> Wanted:
+    return Wanted(
+        demand.value[: origin.PROMPT_CHARS_MAX + 1],
+        tuple(digest(kind, demand.value) for kind in demand.kinds),
+    )
+
+
+def _unvouched(demands: Sequence[Demand], vouched: dict[Wanted, bool]) -> str:
+    """Why the origin of the arguments does not let a call pass; "" if it does."""
+    if len(demands) > origin.VALUES_MAX:
+        return f"it has more than {origin.VALUES_MAX} values to check"
+    for one in demands:
+        if not vouched[_wanted(one)]:
+            known = f"and is no known {' or '.join(one.kinds)}" if one.kinds else ""
+            return f"`{one.argument}` has {one.value[:SHOWN_CHARS_MAX]!r}, which the person has not typed {known}".rstrip()
+    return "" if any(one.is_whole for one in demands) else "no argument is typed by the person or known"
+
+
+def _plain(result: Any) -> Any:
+    """A result as JSON. Most MCP tools and many functions answer with the text of an object."""
+    result = codec.as_json(result)
+    if isinstance(result, str) and result.lstrip().startswith(("{", "[")):
+        with suppress(ValueError, RecursionError):
+            return msgspec.json.decode(result)
+    return result
+
+
+def _fits(value: Any) -> bool:
+    try:
+        return len(encode(value)) <= VALUE_BYTES_MAX
+    except (OverflowError, RecursionError, ValueError):
+        return False

@@ -1,0 +1,103 @@
+"""The memory of rules in the orchestrator, beside the ledger (`aip/governance/policy/rule_memory.py`).
+
+One process decides the order of all reservations, so a sum holds across cells and nodes. A change is durable before
+it is answered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cached_property
+
+from aip import stores
+from aip.governance.policy.rule_memory import (
+    CHANGE,
+    FORM,
+    Change,
+    Query,
+    Recalled,
+    Remember,
+    RuleMemory,
+    encode,
+    parts_of,
+)
+from aip.ids import pool_of, project_of_pool
+from aip.runtime.delivery.frame_auth import SenderNotAllowed
+from aip.runtime.delivery.peer_identity import PEER, VISITOR
+from aip.runtime.journal.disk import DiskStorage
+from aip.runtime.journal.state_journal import StateJournal
+from aip.settings import Home
+
+from ..clients.rule_memory import RuleMemoryClient
+from ..ipc.request import handles
+
+
+class RuleMemoryKeeper:
+    """The journal is opened by its first use."""
+
+    def __init__(self, home: Home, clock: Callable[[], float]) -> None:
+        self._folder, self._clock = stores.RULE_MEMORY.at(home), clock
+        self._is_stale = False  # The journal has what the state has removed.
+
+    @cached_property
+    def _state(self) -> RuleMemory:
+        state, storage = RuleMemory(), DiskStorage(self._folder, holder=RuleMemoryClient.process)
+        try:
+            self._journal = StateJournal(storage, state, form=FORM)
+        except BaseException:
+            storage.close()
+            raise
+        return state
+
+    async def close(self) -> None:
+        if "_state" in vars(self):
+            await self._journal.close()
+
+    @handles(RuleMemoryClient.recall)
+    async def _recall(self, query: Query, /) -> Recalled:
+        _check_peer(parts_of(query.conversation).tenant)
+        return self._state.recall(query, self._clock())
+
+    @handles(RuleMemoryClient.change_memory)
+    async def _change(self, tenant: str, changes: Sequence[Change]) -> dict[str, int]:
+        state, now = self._state, self._clock()
+        for change in changes:
+            _check_peer(parts_of(change.conversation).tenant if isinstance(change, Remember) else tenant)
+            state.check(change, now)
+        self._journal.append(*((CHANGE, encode((now, one))) for one in changes))
+        totals = {key: total for one in changes for key, total in state.change(one, now).items()}
+        await self._journal.durable()
+        return totals
+
+    @handles(RuleMemoryClient.forget_conversations)
+    async def _forget(
+        self, runs: Sequence[str] = (), chats: Sequence[str] = (), idle_since_s: float = 0.0
+    ) -> None:
+        def is_over(name: str, at_s: float) -> bool:
+            owners = {*parts_of(name)[1:3]} - {""}
+            return not owners.isdisjoint(over) if owners else at_s < idle_since_s
+
+        if not _is_client() and (peer := PEER.get()) and peer.name != RuleMemoryClient.process:
+            raise SenderNotAllowed(f"{peer} may not remove what rules remember")
+        over = {*runs, *chats}
+        await self._remove(lambda: self._state.forget(is_over))
+
+    async def erase(self, person: str, tenant: str | None) -> None:
+        await self._remove(lambda: self._state.erase(person, tenant))
+
+    async def _remove(self, remove: Callable[[], int]) -> None:
+        if self._folder.exists():
+            self._is_stale |= bool(remove())
+            if self._is_stale:
+                await self._journal.compact()
+                self._is_stale = False
+
+
+def _is_client() -> bool:
+    return PEER.get() in (None, VISITOR)
+
+
+def _check_peer(tenant: str) -> None:
+    """A cell reaches only the memory of its own project."""
+    if not _is_client() and (peer := PEER.get()) and tenant != project_of_pool(pool_of(peer.name)):
+        raise SenderNotAllowed(f"{peer} may not use the memory of the rules of another project")

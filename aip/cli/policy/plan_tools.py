@@ -1,0 +1,51 @@
+"""The tools of a plan, for the commands that write and check rules."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from aip.actors.guard.rule_names import KnownTool
+
+from ...errors import AIPError, Unavailable
+from ...orchestration.parse.agents import TOOL_SERVER
+from ..framework import text
+from ..framework.session import Session
+from ..plan.check import manifests, parse_file
+
+
+def tools_of(session: Session, path: Path) -> list[KnownTool]:
+    """It imports the plan's agents, and starts its MCP servers to ask for their tools. A server that fails is reported."""
+    plan, found = parse_file(path), list[KnownTool]()
+    for name, manifest in manifests(plan, path, session.client).items():
+        agent, capabilities = plan.agents[name], manifest["capabilities"]
+        if agent.use == TOOL_SERVER:
+            try:
+                capabilities = asyncio.run(_listed({**agent.config, "folder": path.absolute().parent}))
+            except AIPError as error:
+                session.say(text.line(f"warning: the tools of {name} are not known: {error.message}"))
+                capabilities = {one: {} for one in agent.config.get("allow", ()) if "*" not in one}
+        found += [KnownTool((name, manifest["type"]), *one) for one in capabilities.items()]
+    return found
+
+
+async def _listed(given: Mapping[str, Any]) -> dict[str, Any]:
+    from ...protocols.mcp.config import PERSONAL, ServerConfig
+    from ...protocols.mcp.link import Link
+
+    config = ServerConfig.model_validate(given)
+    if config.login == PERSONAL:
+        raise Unavailable("it takes personal logins")
+    connection = await (link := Link(config)).connected()
+    try:
+        described = connection.catalogue.described()["capabilities"]
+        effects = {
+            name: config.has_effects(one["tool"], connection.catalogue.own_name)
+            for name, one in described.items()
+        }
+        return {name: one | {"effect": effects[name]} for name, one in described.items()}
+    finally:
+        await connection.close()
+        del link  # Until here: a link without a reference ends its server.
