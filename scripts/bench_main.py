@@ -291,7 +291,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "identity": identities,
     "keys": threshold_keys,
     "memory": memories,
-    "knowledge": lambda options: (row.plain() for row in knowledge.rows(options.questions)),
+    "knowledge": lambda options: (row.plain() for row in knowledge.rows(options.questions, options.large)),
     "idle_memory": idle_memories,
     "messages": accepting,
     "cluster": several_nodes,
@@ -363,7 +363,7 @@ def _number(value: float | None) -> str:
     "--questions",
     type=click.Path(exists=True, path_type=Path),
     help="For memory: measure only recall, on a file or folder of REALTALK, FriendsQA or MuSiQue. "
-    "For knowledge: of SQuAD or XQuAD.",
+    "For knowledge: of SQuAD, XQuAD, TAT-QA or ObliQA.",
 )
 @click.option(
     "--turns",

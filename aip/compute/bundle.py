@@ -5,6 +5,7 @@ agent, and an edited agent has another digest: another pool, other processes.
 
 A bundle has every file below the folder except hidden ones, caches, virtual environments, links, and those that an `.aipignore`
 names. Its digest covers paths and contents in sorted order, so the same code has the same digest wherever it lies.
+On the platform's own machine, a folder of `knowledge` for which a bundle has no room is left out of it, and read in place.
 
 Bundles are not sealed, and go to other nodes and gateways. So they also leave out AIP's own secrets that lie beside a plan:
 homes, the shares and replicas of nodes, and people's signing keys and recovery shares. Other private keys may be those of the
@@ -25,8 +26,9 @@ import tempfile
 import zipfile
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
+from itertools import islice
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ..crypto.key_pair import PRIVATE_HEAD
 from ..errors import InvalidPayload, UsageError
@@ -38,7 +40,9 @@ if TYPE_CHECKING:
 
 IGNORE_FILE = ".aipignore"
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
+_BUILT = ("build", "dist")  # Within `knowledge` and `skills` these are names like any other.
 FILES_MAX = 20_000
+LOOKED_AT_MAX = 120_000  # With the files of a folder of `knowledge` that is read in place.
 KEYS_NAMED_MAX = 10  # In one warning.
 WARNINGS_MAX = 100  # The latest ones are not repeated: one command may pack a folder several times.
 SEARCHED_BYTES_MAX = 64 << 10  # The digests of 1,024 bundles that were searched for private keys.
@@ -66,31 +70,80 @@ _KEY_BYTES_MAX = 1_024  # An encrypted Ed25519 key takes 350.
 _without_keys: SizedCache[str, bool] = SizedCache(SEARCHED_BYTES_MAX)
 
 
+class _Chosen(NamedTuple):
+    files: list[Path]
+    in_place: list[Path]  # Folders of `knowledge` for which there is no room.
+    passed: list[Path]  # Links, and folders that are left out for their names.
+
+
 def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS, ignore_file: str = IGNORE_FILE) -> list[Path]:
     """The files of a bundle, relative, sorted. Raises `UsageError` that names the largest where it is too big."""
-    found: list[tuple[int, Path]] = []
-    root = folder.resolve()
-    for path in _walk(root, Home.find().root.resolve(), ignore_file):
-        found.append((path.stat().st_size, path.relative_to(root)))
-        if len(found) > FILES_MAX:
-            raise UsageError(
-                f"{folder} has more than {FILES_MAX} files",
-                hint=f"put the plan and its agents into a folder of their own, or list the rest in {IGNORE_FILE}",
-            )
-    total = sum(size for size, _ in found)
-    if total > limits.bundle_bytes_max:
-        size, largest = max(found)
+    return _choose(folder, limits, ignore_file, is_whole=False).files
+
+
+def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -> _Chosen:
+    """With `is_whole` no folder can be read in place."""
+    root, home = folder.resolve(), Home.find().root.resolve()
+    passed: list[tuple[Path, IgnoreFile | None]] = []
+
+    def sized(inside: Path, patterns: IgnoreFile | None = None) -> dict[Path, int]:
+        found = islice(_walk(inside, home, ignore_file, patterns, passed), LOOKED_AT_MAX + 1)
+        return {path.relative_to(root): path.stat().st_size for path in found}
+
+    def fits(sizes: Mapping[Path, int]) -> bool:
+        return len(sizes) <= FILES_MAX and sum(sizes.values()) <= limits.bundle_bytes_max
+
+    sizes, in_place = sized(root), []
+    if not fits(sizes) and not is_whole and len(sizes) <= LOOKED_AT_MAX:
+        from .knowledge import SETTING, served_folders
+
+        folders = served_folders(root, [*sizes], [SETTING])
+        within = {
+            one: [file for file in sizes if file.parts[: len(one.parts)] == one.parts]
+            for one in sorted(folders)
+        }
+        for one in sorted(within, key=lambda one: -sum(map(sizes.__getitem__, within[one]))):
+            if not fits(sizes) and any(map(sizes.__contains__, within[one])):
+                in_place.append(one)
+                for file in within[one]:
+                    sizes.pop(file, None)
+    if fits(sizes) and any(path.name in _BUILT and path.parent != root for path, _ in passed):
+        from .knowledge import served_folders
+
+        folders = served_folders(root, [*sizes])
+        for path, patterns in passed:  # It grows.
+            above = set(path.relative_to(root).parents)
+            is_served = not above.isdisjoint(folders) and above.isdisjoint(in_place)
+            if is_served and path.name in _BUILT and _is_entered(path, home):
+                with contextlib.suppress(OSError):  # It is named as skipped.
+                    sizes = more if fits(more := sizes | sized(path, patterns)) else sizes
+    if len(sizes) > FILES_MAX:
         raise UsageError(
-            f"the code beside the plan takes {total >> 20} MiB, the limit is {limits.bundle_bytes_max >> 20} MiB",
+            f"{folder} has more than {FILES_MAX} files",
+            hint=f"put the plan and its agents into a folder of their own, or list the rest in {IGNORE_FILE}",
+        )
+    if not fits(sizes):
+        size, largest = max((size, path) for path, size in sizes.items())
+        raise UsageError(
+            f"the code beside the plan takes {sum(sizes.values()) >> 20} MiB, the limit is {limits.bundle_bytes_max >> 20} MiB",
             hint=f"the largest file is {largest} ({size >> 20} MiB); list it in {IGNORE_FILE}, "
             "or keep data outside and pass its path as an input",
         )
-    return sorted(path for _, path in found)
+    return _Chosen(sorted(sizes), in_place, [path.relative_to(root) for path, _ in passed])
 
 
 def files_to_copy(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
-    """`files_of`, for a bundle that leaves its folder. Logs a warning if private keys or ignored files are among them."""
-    files = files_of(folder, limits)
+    """The files of a bundle that leaves its folder. Warns of private keys and ignored files among them, and of lost documents."""
+    files, _, passed = _choose(folder, limits, IGNORE_FILE, is_whole=True)
+    if nested := [one for one in passed if len(one.parts) > 1]:
+        from .knowledge import served_folders
+
+        served = served_folders(folder, files)
+        entered = {up for one in files for up in one.parents}
+        if lost := [one for one in nested if one not in entered and not served.isdisjoint(one.parents)]:
+            warn_once(
+                f"warning: these links and folders of `knowledge` or `skills` are skipped: {_some(lost)}"
+            )
     _warn_of_keys(folder, files, digest_of(folder, files))
     _warn_of_ignored(folder.resolve(), tuple(files))
     return files
@@ -141,7 +194,14 @@ def warn_once(message: str) -> None:
     logging.getLogger("aip.bundle").warning(message)  # On stderr, unless the program has set up its logging.
 
 
-def _walk(folder: Path, home: Path, ignore_file: str, patterns: IgnoreFile | None = None) -> Iterator[Path]:
+def _walk(
+    folder: Path,
+    home: Path,
+    ignore_file: str,
+    patterns: IgnoreFile | None,
+    passed: list[tuple[Path, IgnoreFile | None]],
+) -> Iterator[Path]:
+    """`passed` gets the links, and what is left out for its name, each with the patterns that hold there."""
     if ignore_file and (folder / ignore_file).is_file():
         from .ignore import IgnoreFile
 
@@ -150,21 +210,24 @@ def _walk(folder: Path, home: Path, ignore_file: str, patterns: IgnoreFile | Non
         if entry.name.startswith(".") or entry.name.endswith((".pyc", ".egg-info")):
             continue
         path = Path(entry.path)
-        if entry.name in SKIPPED and not os.path.exists(path / "__init__.py"):  # `shop.build` is code.
-            continue
         if patterns and patterns.ignores(path, entry.is_dir(follow_symlinks=False)):
             continue
-        if entry.is_dir(follow_symlinks=False):
-            is_marked = any(os.path.exists(f"{entry.path}/{mark}") for mark in _MARKS)
-            is_of_home = path == home or (folder == home and entry.name in _OF_HOME)
-            if not (is_marked or is_of_home or _REPLICA.fullmatch(entry.name)):
-                yield from _walk(path, home, ignore_file, patterns)
-        elif (
-            entry.is_file(follow_symlinks=False)
-            and not _is_signing_key(entry)
-            and not _is_recovery_share(path)
-        ):
+        if entry.is_symlink() or (
+            entry.name in SKIPPED and not os.path.exists(path / "__init__.py")
+        ):  # `shop.build` is code.
+            if entry.name != "__pycache__":
+                passed.append((path, patterns))
+        elif entry.is_dir():
+            if _is_entered(path, home):
+                yield from _walk(path, home, ignore_file, patterns, passed)
+        elif entry.is_file() and not _is_signing_key(entry) and not _is_recovery_share(path):
             yield path
+
+
+def _is_entered(folder: Path, home: Path) -> bool:
+    is_marked = any(os.path.exists(f"{folder}/{mark}") for mark in _MARKS)
+    is_of_home = folder == home or (folder.name in _OF_HOME and folder.parent == home)
+    return not (is_marked or is_of_home or _REPLICA.fullmatch(folder.name) or folder.is_symlink())
 
 
 def _is_signing_key(entry: os.DirEntry[str]) -> bool:
@@ -194,12 +257,27 @@ def digest_of(folder: Path, files: list[Path], apart: Mapping[str, bytes] | None
 
 
 def pack(
-    folder: Path, store: Path, limits: Limits = DEFAULT_LIMITS, *, is_upload: bool = False
+    folder: Path,
+    store: Path,
+    limits: Limits = DEFAULT_LIMITS,
+    *,
+    is_upload: bool = False,
+    is_whole: bool = False,
 ) -> tuple[str, Path]:
-    """Digest and place of the bundle of `folder` in `store`; copied once, whole or not at all."""
+    """Digest and place of the bundle of `folder` in `store`; copied once, whole or not at all.
+
+    With `is_whole` a folder of `knowledge` that does not fit is refused, and not left in place.
+    """
     root = folder.resolve()
     # The sender of an upload has chosen its files, and neither its patterns nor its repository are trusted.
-    files = files_of(root, limits, "" if is_upload else IGNORE_FILE)
+    files, in_place, _ = _choose(
+        root, limits, "" if is_upload else IGNORE_FILE, is_whole=is_whole or is_upload
+    )
+    if in_place:
+        warn_once(
+            f"warning: knowledge that is too large to be copied with the code is read in place: {_some(in_place)}\n"
+            f"  keep it there while the plan runs; to silence this, list it in {IGNORE_FILE}"
+        )
     if not is_upload:
         _warn_of_ignored(root, tuple(files))
     digest = digest_of(root, files)  # Each time: sizes and times do not show every edit.

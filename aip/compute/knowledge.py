@@ -15,7 +15,7 @@ import fcntl
 import json
 import os
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -43,19 +43,39 @@ def is_sealing(bundle: Path) -> bool:
     return bool(BUNDLE.match(bundle.name)) and cipher_at(file_of(bundle)) is not None
 
 
-def split(root: Path, files: list[Path], named: Iterable[Path] = ()) -> Split:
-    """The documents among the files of a bundle. `named` are further folders, relative as the files are."""
-    plans = {one: plan for one in files if one.suffix in (".yaml", ".yml") and (plan := _plan(root / one))}
-    modules = [one for one in files if one.suffix == ".py"]
-    folders = set(named)
+def _plans(root: Path, files: list[Path]) -> dict[Path, dict[str, Any]]:
+    return {one: plan for one in files if one.suffix in (".yaml", ".yml") and (plan := _plan(root / one))}
+
+
+def _named(
+    root: Path, files: list[Path], plans: Mapping[Path, dict[str, Any]], setting: str
+) -> Iterator[Path]:
     places = {Path(), *(one.parent for one in plans)}
     for file, plan in plans.items():
         configs = [one.get("config") for one in _values(plan.get("agents")) if isinstance(one, dict)]
         for config in (one for one in configs if isinstance(one, dict)):
-            if isinstance(folder := config.get(SETTING), str) and folder:
-                folders.add(file.parent / folder)
-    for file in modules:
-        folders.update(place / one for one in _folders_in(root / file) for place in (*places, file.parent))
+            if isinstance(folder := config.get(setting), str) and folder:
+                yield file.parent / folder
+    for file in (one for one in files if one.suffix == ".py"):
+        yield from (
+            place / one for one in _folders_in(root / file, setting) for place in (*places, file.parent)
+        )
+
+
+def served_folders(root: Path, files: list[Path], settings: Iterable[str] = (SETTING, "skills")) -> set[Path]:
+    """The folders that the files of a bundle name in these settings, relative as they are. Those with a plan do not count."""
+    plans = _plans(root, files)
+    named = {
+        Path(os.path.normpath(one)) for setting in settings for one in _named(root, files, plans, setting)
+    }
+    return named - {Path(), *(folder for one in plans for folder in one.parents)}
+
+
+def split(root: Path, files: list[Path], named: Iterable[Path] = ()) -> Split:
+    """The documents among the files of a bundle. `named` are further folders, relative as the files are."""
+    plans, modules = _plans(root, files), [one for one in files if one.suffix == ".py"]
+    folders = {*named, *_named(root, files, plans, SETTING)}
+    places = {Path(), *(one.parent for one in plans)}
     skills = {one.parent for one in files if one.name.lower() == "skill.md"}
     code, documents, plain = {*plans, *modules}, set[Path](), []
     for folder in sorted({Path(os.path.normpath(one)) for one in folders}):
@@ -88,9 +108,9 @@ def _values(value: object) -> list[Any]:
     return [*value.values()] if isinstance(value, dict) else value if isinstance(value, list) else []
 
 
-def _folders_in(module: Path) -> list[Path]:
-    """The folders that a module assigns to `knowledge`."""
-    if SETTING.encode() not in (source := module.read_bytes()):
+def _folders_in(module: Path, setting: str) -> list[Path]:
+    """The folders that a module assigns to a setting."""
+    if setting.encode() not in (source := module.read_bytes()):
         return []
     try:
         with warnings.catch_warnings(action="ignore"):
@@ -104,7 +124,7 @@ def _folders_in(module: Path) -> list[Path]:
                 ast.Assign([ast.Name(name)], ast.expr() as value)
                 | ast.AnnAssign(ast.Name(name), _, ast.expr() as value)
                 | ast.keyword(str(name), ast.expr() as value)
-            ) if name == SETTING:
+            ) if name == setting:
                 inner = ast.walk(value)
                 texts = [one for one in inner if isinstance(one, ast.Constant) and isinstance(one.value, str)]
                 texts.sort(key=lambda one: (one.lineno, one.col_offset))

@@ -213,7 +213,9 @@ def prepare(
         keys_of(plan, given)  # Raises errors of names now, not in the run.
     now = time.time()
     run = new_id("r", now, random.Random(os.urandom(16)))
-    bundle = Code(*(bundled() if bundled else pack(folder, home.code)), is_confined)
+    bundle = Code(
+        *(bundled() if bundled else pack(folder, home.code, is_whole=bool(submitter or project))), is_confined
+    )
     owner = Owner(project, rule, density, trusted)
     root = folder.resolve()
     outer = (root / Path(file).name,)

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from ..agent.folders import agent_name
-from ..compute.bundle import warn_once
+from ..compute.bundle import SKIPPED, warn_once
 from ..compute.knowledge import SETTING, seal_documents
-from ..documents.folder import version_of
+from ..documents.folder import documents_in, skipped_in, version_of
 from ..documents.sealed import documents_below
 from ..errors import UsageError
 from ..ids import SERVED_BY
@@ -68,9 +68,15 @@ def _config(setting: str, path: Path, bundle: Path, source: Path | None) -> dict
             ):  # Its name is computed, or the bundle is older than the key.
                 for warning in seal_documents(bundle, [packed.relative_to(bundle)]).warnings:
                     warn_once(warning)
-            return {"folder": str(packed.relative_to(bundle.parent)), "version": version_of(packed)}
+            original = None if source is None else source / packed.relative_to(bundle)
+            return {"folder": str(packed.relative_to(bundle.parent)), **_contents(packed, original)}
         if source is not None and (source / path).is_dir():
-            return {"folder": str((source / path).resolve()), "version": version_of(source / path)}
+            return {"folder": str((source / path).resolve()), **_contents(source / path, source / path)}
     except OSError as error:
         raise UsageError(f"cannot read it: {error}", hint="check its name and its permissions") from None
     raise UsageError("there is no such folder", hint="name a folder beside the plan")
+
+
+def _contents(served: Path, original: Path | None) -> dict[str, Any]:
+    skipped = skipped_in(original, documents_in(served), SKIPPED) if original and original.is_dir() else {}
+    return {"version": version_of(served), **({"skipped": skipped} if skipped else {})}

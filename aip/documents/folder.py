@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -13,8 +13,17 @@ from aip.documents.reader import FILE_BYTES_MAX, Unreadable
 from aip.documents.sealed import documents_below
 from aip.errors import UsageError
 
-FILES_MAX = 20_000  # As in a bundle.
+FILES_MAX = 100_000
+SKIPPED_MAX = 200  # Names in an agent's configuration.
 _SKIPPED = (".", "~$", "__pycache__")
+_LITTER = (".git", ".aipignore", ".DS_Store", "._", ".~lock.", "~$", "__pycache__")  # Nobody misses these.
+_BY_NAME = "a folder with this name is not copied with the code; rename it"
+_LINK, _SPECIAL = "it is a link; put a copy in its place", "it is no plain file"
+_HIDDEN = "it is hidden"
+_NOT_COPIED = (
+    "it is not copied with the code, as what .aipignore lists, keys and virtual environments are not"
+)
+OF_OWNER = _HIDDEN, _NOT_COPIED  # Models are not told of names that were skipped for these reasons.
 
 
 def files_in(folder: Path) -> dict[str, Path]:
@@ -22,7 +31,41 @@ def files_in(folder: Path) -> dict[str, Path]:
     found = sorted(islice(_walk(folder), FILES_MAX + 1))
     if len(found) > FILES_MAX:
         raise UsageError(f"too many files, limit {FILES_MAX:,}", hint="name a folder with fewer")
-    return {os.fsencode(path.relative_to(folder)).decode(errors="backslashreplace"): path for path in found}
+    return {_name(path, folder): path for path in found}
+
+
+def _name(path: Path, folder: Path) -> str:
+    return os.fsencode(path.relative_to(folder)).decode(errors="backslashreplace")
+
+
+def skipped_in(folder: Path, served: Collection[str], names: Collection[str] = ()) -> dict[str, str]:
+    """Why each file or whole subfolder is not among those `served`. A bundle leaves out folders with these `names`."""
+    entered = {name.rsplit("/", depth)[0] for name in served for depth in range(1, name.count("/") + 1)}
+
+    def skipped(inside: Path) -> Iterator[tuple[str, str]]:
+        for path in sorted(inside.iterdir()):
+            if (name := _name(path, folder)) in served or path.name.startswith(_LITTER):
+                continue
+            if path.name.startswith("."):
+                yield name, _HIDDEN
+            elif path.is_symlink():
+                yield name, _LINK
+            elif not path.is_dir():
+                yield name, _NOT_COPIED if path.is_file() else _SPECIAL
+            elif name in entered or (os.access(path, os.R_OK) and next(_walk(path), None) is None):
+                yield from skipped(path)
+            else:
+                yield f"{name}/", _BY_NAME if path.name in names else _NOT_COPIED
+
+    if len(found := list(skipped(folder))) > SKIPPED_MAX:
+        found[SKIPPED_MAX:] = [
+            (f"{len(found) - SKIPPED_MAX:,} more", "links, hidden files or files that are not copied")
+        ]
+    return dict(found)
+
+
+def warnings_of(skipped: Mapping[str, str]) -> list[str]:
+    return [f"skipped {name}: {why}" for name, why in skipped.items()]
 
 
 def _walk(folder: Path) -> Iterator[Path]:

@@ -18,7 +18,7 @@ import yaml
 from ..agent import Agent, Context, capability
 from ..documents import mime_of, read
 from ..documents.encoding import decode
-from ..documents.folder import bytes_of, files_in
+from ..documents.folder import bytes_of, files_in, warnings_of
 from ..documents.mime import HTML, MAIL
 from ..errors import InvalidPayload, NotFound
 from ..model_input.model_tools import KEPT_CHARS_MAX, cut
@@ -83,6 +83,7 @@ class Skills(Agent):
     async def on_start(self, ctx: Context) -> None:
         folder = Home.find().code / self.config["folder"]
         self._skills, self._warnings = await asyncio.to_thread(skills_in, folder)
+        self._warnings += warnings_of(self.config.get("skipped", {}))
         for warning in self._warnings:
             ctx.log.warning("%s", warning)
 

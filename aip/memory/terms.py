@@ -92,6 +92,37 @@ def terms(text: str) -> Sequence[str]:
     return tuple(dict.fromkeys(found))
 
 
+def term_counts(text: str) -> Mapping[str, int]:
+    """The `terms` of a text, with how often it has each."""
+    words = _words(text)
+    language = _language(words)
+    counts: dict[str, int] = {}
+    for word, times in Counter(words).items():
+        is_run = not word.isascii() and _RUN.match(word)
+        for term in (*_run_terms(word), *_korean_start(word)) if is_run else _analyze(word, language).terms:
+            counts[term] = counts.get(term, 0) + times
+    return counts
+
+
+def keywords(text: str, question: str) -> list[str]:
+    """The stems of a text in their order, without the stop words of the question's language."""
+    return list(chain.from_iterable(map(_keywords_in(question), _words(text))))
+
+
+@lru_cache(8)  # A question is compared with many texts.
+def _keywords_in(question: str) -> Callable[[str], Sequence[str]]:
+    language = _language(_words(question)) or _ENGLISH
+
+    @lru_cache(WORDS_MAX // 10)
+    def stems(word: str) -> Sequence[str]:
+        if not word.isascii() and _RUN.match(word):
+            return list(_CHARACTER.findall(word))
+        found = _analyze(word, language)
+        return () if found.stop else found.terms[:1]
+
+    return stems
+
+
 def name_terms(name: str) -> Sequence[str]:
     """The terms that each text with this name has, in whatever language."""
     found = (

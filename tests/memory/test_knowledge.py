@@ -22,8 +22,8 @@ from aip.deployment.folders import with_folder_agents
 from aip.documents import Document, read
 from aip.documents.passages import PASSAGE_CHARS_MAX, SEARCH, citations, passages
 from aip.errors import Denied, NotFound
-from aip.memory import knowledge
-from aip.memory.knowledge import FolderIndex
+from aip.memory import folder_index
+from aip.memory.folder_index import FolderIndex
 from aip.memory.skills import skills_in
 from aip.models.llm_agent import LLMConfig
 from aip.orchestration.parse import parse
@@ -180,7 +180,7 @@ def test_only_changed_files_are_read_again(tmp_path: Path, others: int) -> None:
 def test_indexing_continues_after_kill_9_and_a_damaged_text(tmp_path: Path) -> None:
     folder = write(tmp_path / "docs", {f"{number}.pdf": pdf(f"Rule {number}") for number in range(5)})
     code = """import os, pathlib
-from aip.memory.knowledge import FolderIndex
+from aip.memory.folder_index import FolderIndex
 index = FolderIndex(pathlib.Path("docs"), pathlib.Path.cwd())
 while index.read_next() and index.done < 3: pass
 os.kill(os.getpid(), 9)"""
@@ -195,14 +195,15 @@ os.kill(os.getpid(), 9)"""
 def test_bad_files_are_named_and_links_are_not_followed(
     handbook: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(knowledge, "PASSAGES_MAX", 5)
+    monkeypatch.setattr(folder_index, "PASSAGES_MAX", 5)
     outside = write(handbook.parent / "outside", {"pay.txt": "salaries"})
     write(handbook, {"a.pdf": pdf(""), "b.txt": "long " * 2000, ".env": "KEY=1", "~$leave.docx": "lock"})
     (handbook / "folder").symlink_to(outside)
     (handbook / "file.txt").symlink_to(outside / "pay.txt")
     os.mkfifo(handbook / "pipe")
     index = indexed(handbook)
-    assert [one.partition(":")[0] for one in index.unreadable] == ["cannot read a.pdf", "no room for b.txt"]
+    causes = [one.partition(":")[0] for one in index.unreadable.values()]
+    assert causes == ["cannot read a.pdf", "no room for b.txt"]
     assert {one.file for one in index.passages} == {"rules/travel.pdf", "leave.docx"}
 
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 BEGIN_S_MAX = 5.0  # A run that waits for room has only its log.
 POLL_S = 0.05
-WAIT_S_MAX = 600.0
+WAIT_S_MAX = 3_600.0
 
 
 def show_indexing(session: Session, platform: PlatformAPI, run_id: str) -> None:
@@ -27,13 +27,15 @@ def show_indexing(session: Session, platform: PlatformAPI, run_id: str) -> None:
         time.sleep(POLL_S)
     for name, address in view.get("folders", {}).items():
         part: dict[str, Any] = {}
+        warnings: list[str] = []
         try:
             with progress_bar(session, name) as show:
                 for part in platform.stream(address, "indexing", timeout_s=WAIT_S_MAX):
+                    warnings += part.get("warnings", ())
                     if "done" in part:
                         show(part["done"], part["files"])
         except AIPError as error:
             part = {"summary": f"no report, see `aip logs {run_id}`: {error.message}"}
-        for warning in part.get("warnings", ()):
+        for warning in warnings:
             session.say(text.line(f"warning: {warning}", text.BLOCK_CHARS_MAX))
         session.say(text.line(f"{name}: {part['summary']}", text.BLOCK_CHARS_MAX))

@@ -1,0 +1,232 @@
+"""The index of one version of a folder of `knowledge`. It never changes, so a search sees all of an update or none of it.
+
+Each file is parsed, cut and embedded once, and stored by the digest of its content (`indexed_file.py`), also if the process is
+killed. These records lie beside the bundles, sealed if the home is. Retention removes those that no start has read for
+`code_days`. In memory the files are spread over `SHARDS` by their names, and versions share each shard whose files are the same.
+So a change costs the reading of that file, and a merge of the stored terms of its shard.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import threading
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from ..at_rest import read_file, write_file
+from ..documents import Reader, Unreadable
+from ..documents.folder import documents_in
+from ..documents.passages import Passage
+from ..errors import Corrupt
+from ..settings import Home
+from ..settings.file import section
+from .embedding import StaticModel, embedding_model
+from .indexed_file import FORM, IndexedFile, indexed
+from .passage_search import PassageSearch, Shard
+from .reranker import reranker
+from .settings import NAME, MemorySettings
+
+PASSAGES_MAX = 600_000  # Some 150,000 pages.
+INDEX_BYTES_MAX = 1_400 << 20  # With the models and a file that is being read, that is 2 GiB.
+SHARDS = 64
+TEXT_FORM = 1  # Raise it when a parser reads files differently.
+PASSING = ("time", "crash", "extra")  # Causes that say nothing about the file.
+
+Read = Callable[[], bytes]
+
+
+@dataclass(frozen=True, slots=True, weakref_slot=True)
+class _Group:
+    """The files of one shard."""
+
+    shard: Shard
+    keys: Mapping[str, str]  # Of their records, by name.
+    unreadable: Mapping[str, str]  # The causes, by name.
+
+
+_groups: WeakValueDictionary[tuple[object, ...], _Group] = WeakValueDictionary()
+
+
+class FolderIndex:
+    """`texts` is the folder that keeps the record of each file. All but `read_next` need the last file to be read."""
+
+    def __init__(self, folder: Path, texts: Path | None = None, project: str = "") -> None:
+        self._texts, self._project = texts, project
+        self._lock = threading.Lock()
+        self._steps, self._embedding = self._read(folder), self._embed()
+        self._failure: Exception | None = None
+        self._groups: list[_Group] = []
+        self._passages = self._size_bytes = 0
+        self.documents: Mapping[str, IndexedFile] = {}
+        self.unreadable: dict[str, str] = {}  # The causes, by name.
+        self.files = self.done = self.parsed = 0
+        self.may_improve = False  # Another try may read more.
+
+    def __len__(self) -> int:
+        return self._passages
+
+    def read_next(self) -> bool:
+        """Add one more file, and return False after the last."""
+        with self._lock:
+            if self._failure:  # A part must not pass for the whole.
+                raise self._failure
+            try:
+                return next(self._steps, False)
+            except Exception as error:
+                self._failure, self.may_improve = error, True
+                raise
+
+    def embed(self) -> bool:
+        """Make some vectors of a slow model, and return False after the last. A passage without one is found by its words."""
+        with self._lock:
+            return next(self._embedding, False)
+
+    def search(self, question: str, limit: int, file: str = "") -> list[Passage]:
+        return self._search.search(question, limit, file)
+
+    @property
+    def passages(self) -> list[Passage]:
+        return [one.passage(name, row) for name, one in self.documents.items() for row in range(len(one))]
+
+    def _read(self, folder: Path) -> Iterator[bool]:
+        files, home = documents_in(folder), Home.find()
+        self.files, self._model = len(files), embedding_model(home)
+        self._dimensions = self._model.dimensions if self._model else 0
+        self._model_name = f"{section(home, NAME, MemorySettings).embedding} {self._dimensions}"
+        spread: defaultdict[int, dict[str, Read]] = defaultdict(dict)
+        for name, read in files.items():
+            spread[zlib.crc32(name.encode()) % SHARDS][name] = read
+        with closing(Reader()) as reader:
+            for number in sorted(spread):
+                yield from self._read_group(reader, spread[number])
+        self._search = PassageSearch([one.shard for one in self._groups], self._model, reranker(home))
+        self._search.search("first question", 1)  # It loads the synonyms.
+        self.documents = dict(sorted(self._search.files.items()))
+        self.unreadable = dict(sorted(pair for one in self._groups for pair in one.unreadable.items()))
+
+    def _read_group(self, reader: Reader, files: Mapping[str, Read]) -> Iterator[bool]:
+        keys: dict[str, str] = {}
+        for name, read in files.items():
+            keys[name] = ""
+            with suppress(Unreadable):
+                keys[name] = self._key(name, read())
+        group = _groups.get((self._texts, self._model_name, *keys.items()))
+        if group is not None and self._take_room(len(group.shard), group.shard.size_bytes):
+            for key in keys.values() if self._texts else ():
+                with suppress(OSError):
+                    os.utime(self._path(key))
+            self._groups.append(group)
+            self.done += len(files)
+            yield True
+            return
+        found, unreadable, is_final = dict[str, IndexedFile](), dict[str, str](), True
+        for name, read in files.items():
+            try:
+                keys[name], file = self._file(reader, name, keys[name], read)
+                if not self._take_room(len(file), file.size_bytes + len(file) * self._dimensions):
+                    raise Unreadable(
+                        f"no room for {name}: limit {PASSAGES_MAX:,} passages and {INDEX_BYTES_MAX >> 20:,} MiB of index",
+                        hint="split the folder",
+                    )
+                found[name] = file
+            except Unreadable as error:
+                unreadable[name], cause = f"{error.message}; {error.hint}", error.details.get("cause")
+                self.may_improve |= cause in PASSING
+                is_final &= cause not in (None, *PASSING)
+            self.done += 1
+            yield True
+        self._groups.append(
+            group := _Group(Shard(found, self._model_name, self._dimensions), keys, unreadable)
+        )
+        if is_final:
+            _groups[self._texts, self._model_name, *keys.items()] = group
+
+    def _take_room(self, passages: int, size_bytes: int) -> bool:
+        if (
+            fits := self._passages + passages <= PASSAGES_MAX
+            and self._size_bytes + size_bytes <= INDEX_BYTES_MAX
+        ):
+            self._passages += passages
+            self._size_bytes += size_bytes
+        return fits
+
+    def _file(self, reader: Reader, name: str, key: str, read: Read) -> tuple[str, IndexedFile]:
+        """The record of a file, with its key: the file may have changed since `key` was taken."""
+        outcome = stored = self._load(key)
+        if outcome is None:
+            key = self._key(name, data := read())
+            self.parsed += 1
+            try:
+                outcome = indexed(reader.read(data, name))
+            except Unreadable as error:
+                outcome = str(error.details["cause"])
+        if (
+            isinstance(self._model, StaticModel)
+            and not isinstance(outcome, str)
+            and outcome.model != self._model_name
+        ):
+            outcome = self._with_vectors(outcome, b"".join(outcome.embedded(self._model)))
+        if outcome is not stored and not (isinstance(outcome, str) and outcome in PASSING):
+            self._store(name, key, outcome)
+        if isinstance(outcome, str):
+            raise Unreadable.of(name, outcome)
+        return key, outcome
+
+    def _embed(self) -> Iterator[bool]:
+        for group in self._groups:
+            shard = group.shard
+            for at, name in enumerate(shard.names):
+                if self._model is None or shard.has_vector[shard.starts[at] : shard.starts[at + 1]].all():
+                    continue
+                vectors = []
+                for some in shard.files[at].embedded(self._model):
+                    vectors.append(some)
+                    yield True
+                shard.put_vectors(at, whole := b"".join(vectors))
+                if isinstance(stored := self._load(group.keys[name]), IndexedFile):
+                    self._store(name, group.keys[name], self._with_vectors(stored, whole))
+
+    def _with_vectors(self, file: IndexedFile, vectors: bytes) -> IndexedFile:
+        return msgspec.structs.replace(file, model=self._model_name, vectors=vectors)
+
+    def _key(self, name: str, data: bytes) -> str:
+        digest = hashlib.sha256(f"{TEXT_FORM}.{FORM} {self._project} {Path(name).suffix}\0".encode())
+        digest.update(data)
+        return digest.hexdigest()
+
+    def _path(self, key: str) -> Path:
+        assert self._texts is not None
+        return self._texts / f"{key}.text"
+
+    def _load(self, key: str) -> IndexedFile | str | None:
+        """A record, or the cause for which its file is unreadable. None if it is new, or a power cut has damaged it."""
+        with suppress(OSError, ValueError, Corrupt):
+            if self._texts and key:
+                data = read_file(self._path(key))
+                if data[-4:] == _checksum(body := memoryview(data)[:-4]):
+                    os.utime(self._path(key))
+                    found: IndexedFile | str = msgspec.msgpack.decode(body, type=IndexedFile | str)
+                    return found
+        return None
+
+    def _store(self, name: str, key: str, outcome: IndexedFile | str) -> None:
+        try:
+            if self._texts:
+                body = msgspec.msgpack.encode(outcome)
+                write_file(self._path(key), body + _checksum(body), sync=False)
+        except OSError as error:
+            logging.getLogger("aip.memory").warning("%s will be parsed again: %s", name, error)
+
+
+def _checksum(data: bytes | memoryview) -> bytes:
+    """Packed arrays decode whatever has become of them. It ends a record, whose first byte tells whether it is sealed."""
+    return zlib.crc32(data).to_bytes(4)

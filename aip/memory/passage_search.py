@@ -1,0 +1,329 @@
+"""The search of `knowledge`: finds passages among the files of some shards. Pure.
+
+The index of a memory takes items one by one, and weighs speakers, turns and times. This one is made of whole files that never
+change, in packed arrays, and weighs what documents have. A score is the sum of
+
+    words      BM25 of the passage with its headings, the header of its table and the name of its file
+    page       BM25 of the page around it
+    meaning    the likeness of the vectors, and synonyms
+    phrases    words that follow each other as they do in the question
+    label      a whole cell, line or heading that the question names, such as "Deferred revenue" and not "Revenue, deferred tax"
+    line       the words that one row or sentence has together
+    reranker   the judgement of a cross-encoder, if there is one
+
+The first three choose the candidates, whose texts are then read for the others. The weights were chosen with the development
+split of TAT-QA (`scripts/bench_rows/knowledge.py`).
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+import faiss
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from ..documents.passages import Passage
+from .embedding import EmbeddingModel, Embeddings, StaticModel, question_vector
+from .indexed_file import COUNT_MAX, PLACE, STEPS, IndexedFile, Postings, hashes_of, quantized, searched_text
+from .ranking import MEANING_STATIC, MEANING_TRANSFORMER
+from .reranker import Reranker
+from .search import LOG_ODDS_MAX, RERANKED, RERANKER, STRONG, STRONG_BY_PARTS
+from .synonyms import synonyms
+from .terms import is_foreign, is_matched_by_parts, keywords, question_terms, term_counts
+from .words import LENGTH_SATURATION, LENGTH_WEIGHT, Scores
+
+# Beside the words, which weigh 1.
+PAGE, SYNONYMS, PHRASES, LABEL, LINE = 0.2, 0.3, 1.2, 1.5, 0.3
+VECTORS_STATIC, VECTORS_TRANSFORMER = 0.5, 1.5
+CANDIDATES = 50
+POSTINGS_MAX = 1_000_000  # Read for one question. The terms that tell least are left out beyond it.
+POSTINGS_MIN, POSTINGS_A_SHARE = (
+    20_000,
+    4_000_000,
+)  # So is a term with more than these: "the" tells next to nothing.
+SAMPLED_EVERY = 8
+COMPARED, NEAREST = (
+    4_000,
+    20,
+)  # Vectors count for so many of the best by words, and the nearest ones of each shard.
+
+Rows = npt.NDArray[np.intp]
+
+_LINE = re.compile(r"\n|(?<=[.;!?]) |[。；]")
+_END_OF_CELL, _END_OF_LINE = "0cell0", "0line0"  # As words, so that a text is split only once.
+
+
+class Shard:
+    """Some files with one index of their terms. Only its vectors are ever added to."""
+
+    def __init__(self, files: Mapping[str, IndexedFile], model: str, dimensions: int) -> None:
+        self.names = list(files)
+        self.files = [
+            msgspec.structs.replace(one, postings=Postings(), vectors=b"") for one in files.values()
+        ]
+        self.starts = [0, *accumulate(map(len, self.files))]  # The first row of each file.
+        self.size_bytes = sum(one.size_bytes for one in files.values()) + len(self) * dimensions
+        self.has_vector = np.zeros(len(self), np.bool_)
+        if dimensions and len(self):
+            kind = faiss.ScalarQuantizer.QT_8bit_direct_signed
+            self._index = faiss.IndexScalarQuantizer(dimensions, kind, faiss.METRIC_INNER_PRODUCT)
+            self._index.add_sa_codes(np.full((len(self), dimensions), 128, np.uint8))
+            self._codes = faiss.rev_swig_ptr(self._index.codes.data(), len(self) * dimensions).reshape(
+                len(self), -1
+            )
+        for at, one in enumerate(files.values()):
+            if one.vectors and one.model == model:
+                self.put_vectors(at, one.vectors)
+        self._merge(files)
+
+    def __len__(self) -> int:
+        return self.starts[-1]
+
+    def _merge(self, files: Mapping[str, IndexedFile]) -> None:
+        hashes, terms, rows = [np.zeros(0, np.uint64)], [np.zeros(0, np.int64)], [np.zeros(0, np.uint32)]
+        counts, known = [np.zeros(0, np.uint8)], 0
+        for (name, file), start in zip(files.items(), self.starts, strict=False):
+            own, title = file.postings, hashes_of(term_counts(os.path.splitext(name)[0]))
+            hashes += [np.frombuffer(own.hashes, "<u8"), title]
+            terms.append(np.frombuffer(own.terms, "<u4").astype(np.int64) + known)
+            known += len(hashes[-2]) + len(title)
+            terms.append(np.arange(known - len(title), known).repeat(len(file)))
+            every = np.arange(start, start + len(file), dtype=np.uint32)
+            rows += [np.frombuffer(own.rows, "<u4") + np.uint32(start), np.tile(every, len(title))]
+            counts += [np.frombuffer(own.counts, np.uint8), np.ones(len(rows[-1]), np.uint8)]
+        self.hashes, merged = np.unique(np.concatenate(hashes), return_inverse=True)
+        # One number for term, row and count sorts several times as fast as three columns.
+        packed = (merged[np.concatenate(terms)] * len(self) + np.concatenate(rows)) << 8 | np.concatenate(
+            counts
+        )
+        packed.sort()
+        firsts = np.flatnonzero(np.diff(packed >> 8, prepend=-1))  # A name may repeat a term of its text.
+        self.counts = np.minimum(np.add.reduceat(packed & COUNT_MAX, firsts), COUNT_MAX).astype(np.uint8)
+        term, row = np.divmod(packed[firsts] >> 8, max(1, len(self)))
+        self.rows = row.astype(np.min_scalar_type(len(self)))
+        self.offsets = np.searchsorted(term, np.arange(len(self.hashes) + 1)).astype(np.uint32)
+
+    def put_vectors(self, file: int, data: bytes) -> None:
+        rows = slice(self.starts[file], self.starts[file + 1])
+        self._codes[rows] = np.frombuffer(data, np.uint8).reshape(self._codes[rows].shape)
+        self.has_vector[rows] = True
+
+    def likeness(self, vector: Embeddings, wanted: npt.NDArray[np.bool_]) -> Scores:
+        """The likeness of the `wanted` rows and of the most alike ones; 0 for the others."""
+        found, asked = np.zeros(len(self), np.float32), quantized(vector)
+        if not wanted.all():
+            products, rows = self._index.search(asked[None], min(NEAREST, len(self)))
+            found[rows[0]] = products[0]
+        found[wanted] = (self._codes[wanted].astype(np.float32) - 128) @ asked
+        return np.asarray(np.maximum(found, 0) / STEPS**2, np.float32)
+
+
+class _Found(NamedTuple):
+    """The postings of some terms: for each shard and term, where they begin and end."""
+
+    ranges: npt.NDArray[np.int64]
+    places: Mapping[str, int]
+    counts: Mapping[str, int]
+
+
+class PassageSearch:
+    """Any number of threads may search."""
+
+    def __init__(
+        self, shards: Sequence[Shard], model: EmbeddingModel | None, reranker: Reranker | None
+    ) -> None:
+        self._shards, self._model, self._reranker = [one for one in shards if len(one)], model, reranker
+        self.files = {name: file for one in shards for name, file in zip(one.names, one.files, strict=True)}
+        self._first_rows = np.cumsum([0, *map(len, self._shards)])[:-1]
+        self._names, files = list(self.files), self.files.values()
+        self._starts = [0, *accumulate(map(len, files))]
+        places = np.frombuffer(b"".join(one.places for one in files), PLACE)
+        first_parts = np.cumsum([0, *(len(one.parts) for one in files)])[:-1]
+        self._parts = first_parts.repeat(np.diff(self._starts)) + places["part"]
+        self._damping = _damping(places["terms"])
+        self._part_damping = _damping(np.bincount(self._parts, places["terms"]))
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def passage(self, row: int) -> Passage:
+        at = bisect_right(self._starts, row) - 1
+        return self.files[self._names[at]].passage(self._names[at], row - self._starts[at])
+
+    def search(self, question: str, limit: int, file: str = "") -> list[Passage]:
+        """The best hits, the best one first. `file` is one of `files`."""
+        if not len(self):
+            return []
+        words, page, similar, information = self._by_words(question)
+        at = self._names.index(file) if file else 0
+        among = slice(self._starts[at], self._starts[at + 1] if file else len(self))
+        scores = words + PAGE * page + SYNONYMS * similar
+        likeness, trust = self._by_meaning(question, _best(scores, among, COMPARED))
+        is_static = isinstance(self._model, StaticModel)
+        scores += (VECTORS_STATIC if is_static else VECTORS_TRANSFORMER) * likeness
+        rows = _best(scores, among, max(CANDIDATES, limit))
+        hits = {int(row): self.passage(int(row)) for row in rows if scores[row] > 0}
+        wording = _Wording(question, information)
+        totals = {row: float(scores[row]) + wording.score(searched_text(hit)) for row, hit in hits.items()}
+
+        def ranked() -> list[int]:
+            return sorted(hits, key=lambda row: (-round(totals[row], 5), hits[row].file, row))
+
+        if self._reranker is not None and (best := ranked()[:RERANKED]):
+            odds = self._reranker(question, [searched_text(hits[row]) for row in best])
+            for row, lift in zip(best, np.clip(1 + odds / LOG_ODDS_MAX, 0, 2).tolist(), strict=True):
+                totals[row] += RERANKER * lift
+        # A hit is weak by the measure of a memory.
+        meaning = MEANING_STATIC if is_static else MEANING_TRANSFORMER
+        least = STRONG_BY_PARTS if round(trust) == 0 and is_matched_by_parts(question) else STRONG
+
+        def is_weak(row: int) -> bool:
+            return bool((1 - trust * meaning) * (words[row] + similar[row]) + meaning * likeness[row] < least)
+
+        return [msgspec.structs.replace(hits[row], weak=is_weak(row)) for row in ranked()[:limit]]
+
+    def _by_words(self, question: str) -> tuple[Scores, Scores, Scores, dict[str, float]]:
+        """The shares of the question's information in each passage, its page and its synonyms; and that of each term."""
+        alike = {} if self._model is None or is_foreign(question) else synonyms(question)
+        possible: list[str] = []
+        question_terms(question, possible.append)
+        found = self._look_up(
+            [*possible, *question_terms(question), *(one for some in alike.values() for one in some)]
+        )
+        weights = question_terms(question, found.counts.get)
+        information = {
+            term: weight * self._information(found.counts.get(term, 0)) for term, weight in weights.items()
+        }
+        total = sum(information.values()) or 1
+        information = {
+            term: part / total for term, part in sorted(information.items(), key=lambda one: -one[1])
+        }
+        words, similar = np.zeros(len(self), np.float32), np.zeros(len(self), np.float32)
+        pages, room = np.zeros(len(self._part_damping), np.float32), POSTINGS_MAX
+        having = {}
+        for term, share in information.items():
+            if 0 < found.counts.get(term, 0) <= min(room, max(POSTINGS_MIN, share * POSTINGS_A_SHARE)):
+                having[term], counts = rows, _ = self._postings(found, [term])
+                room -= len(rows)
+                np.add.at(words, rows, share * _saturated(counts, self._damping.take(rows)))
+                firsts = np.flatnonzero(np.diff(parts := self._parts.take(rows), prepend=-1))
+                parts, counts = parts.take(firsts), np.add.reduceat(counts, firsts)
+                np.add.at(pages, parts, share * _saturated(counts, self._part_damping.take(parts)))
+        for term, others in alike.items():
+            if rare := [one for one in others if one != term and 0 < found.counts[one] <= POSTINGS_MIN]:
+                best = np.zeros(len(self), np.float32)
+                ranges = found.ranges[:, :, [found.places[one] for one in rare]]
+                likeness = np.tile(np.array([others[one] for one in rare], np.float32), len(ranges))
+                np.maximum.at(
+                    best,
+                    self._postings(found, rare)[0],
+                    likeness.repeat((ranges[:, 1] - ranges[:, 0]).ravel()),
+                )
+                best[having.get(term, [])] = 0
+                similar += information.get(term, 0) * best
+        return words, pages.take(self._parts), similar, information
+
+    def _look_up(self, terms: Sequence[str]) -> _Found:
+        places = {term: at for at, term in enumerate(dict.fromkeys(terms))}
+        hashes = hashes_of(places)
+        sides = [
+            [
+                one.offsets[one.hashes.searchsorted(hashes)],
+                one.offsets[one.hashes.searchsorted(hashes, "right")],
+            ]
+            for one in self._shards
+        ]
+        ranges = np.array(sides, np.int64)
+        return _Found(
+            ranges, places, dict(zip(places, (ranges[:, 1] - ranges[:, 0]).sum(0).tolist(), strict=True))
+        )
+
+    def _postings(self, found: _Found, terms: Sequence[str]) -> tuple[Rows, Scores]:
+        """The rows and counts of some terms that the index has, by shard, then by term, then by row."""
+        ranges = found.ranges[:, :, [found.places[one] for one in terms]]
+        slices = [
+            (shard, slice(start, end))
+            for shard, (starts, ends) in zip(self._shards, ranges.tolist(), strict=True)
+            for start, end in zip(starts, ends, strict=True)
+            if start < end
+        ]
+        rows = np.concatenate([one.rows[some] for one, some in slices], dtype=np.intp)
+        rows += self._first_rows.repeat((ranges[:, 1] - ranges[:, 0]).sum(1))
+        return rows, np.concatenate([one.counts[some] for one, some in slices], dtype=np.float32)
+
+    def _information(self, having: int) -> float:
+        return math.log1p((len(self) - having + 0.5) / (having + 0.5))
+
+    def _by_meaning(self, question: str, rows: Rows) -> tuple[Scores, float]:
+        """The likeness of these rows and the most alike ones, and how well the model reads the question."""
+        has_vector = np.concatenate([one.has_vector for one in self._shards])
+        if self._model is None or not has_vector.any():
+            return np.zeros(len(self), np.float32), 0.0
+        vector, wanted = question_vector(self._model, question), np.zeros(len(self), np.bool_)
+        wanted[rows] = True
+        faiss.omp_set_num_threads(1)  # For this thread; see `vectors.py`.
+        by_shard = zip(self._shards, np.split(wanted, self._first_rows[1:]), strict=True)
+        likeness = np.concatenate([shard.likeness(vector, some) for shard, some in by_shard])
+        if (known := wanted & has_vector).any():  # A vector that is still missing counts as the mean.
+            likeness[wanted & ~has_vector] = likeness[known].mean()
+        return likeness, float(np.linalg.norm(vector))
+
+
+def _best(scores: Scores, among: slice, count: int) -> Rows:
+    """The rows with the highest scores, in no order."""
+    if len(some := scores[among]) <= count:
+        return np.arange(among.start, among.stop)
+    # A sample gives a bound that few scores reach. To partition many equal ones is slow.
+    sample = np.sort(some[:: min(SAMPLED_EVERY, len(some) // count)])
+    rows = np.flatnonzero(some >= max(sample[-count], np.finfo(np.float32).tiny))
+    return np.asarray(among.start + rows[np.argsort(some[rows])[-count:]], np.intp)
+
+
+def _damping(lengths: npt.ArrayLike) -> Scores:
+    sizes = np.asarray(lengths, np.float32)
+    relative = sizes * (len(sizes) / max(1.0, float(sizes.sum())))
+    return np.asarray(LENGTH_SATURATION * (1 - LENGTH_WEIGHT + LENGTH_WEIGHT * relative), np.float32)
+
+
+def _saturated(counts: Scores, damping: Scores) -> Scores:
+    return np.asarray(counts * (LENGTH_SATURATION + 1) / (counts + damping), np.float32)
+
+
+class _Wording:
+    """Scores how closely a text words what a question asks: its phrases, its best label and its best line."""
+
+    def __init__(self, question: str, information: Mapping[str, float]) -> None:
+        self._question, asked = question, keywords(question, question)
+        self._shares = shares = {term: information.get(term, 0.0) for term in asked}
+        self._pairs = {pair: min(shares[pair[0]], shares[pair[1]]) for pair in pairwise(asked)}
+
+    def score(self, text: str) -> float:
+        marked = _LINE.sub(f" {_END_OF_LINE} ", text).replace("|", f" {_END_OF_CELL} ")
+        found, shares = keywords(marked, self._question), self._shares
+        label = best = 0.0
+        cell, line = list[str](), set[str]()
+        for term in (*found, _END_OF_LINE):
+            if term not in (_END_OF_CELL, _END_OF_LINE):
+                cell.append(term)
+                continue
+            if common := shares.keys() & cell:
+                line |= common
+                while cell[-1].isdigit() and not cell[0].isdigit():  # The row of a table without rules.
+                    cell.pop()
+                if common.issuperset(cell):
+                    label = max(label, sum(map(shares.__getitem__, set(cell))))
+            cell = []
+            if line and term == _END_OF_LINE:
+                best, line = max(best, sum(map(shares.__getitem__, line))), set()
+        phrases = sum(
+            map(self._pairs.__getitem__, self._pairs.keys() & pairwise(filter(_END_OF_LINE.__ne__, found)))
+        )
+        return PHRASES * phrases + LABEL * label + LINE * best
