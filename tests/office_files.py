@@ -223,3 +223,33 @@ def compound(streams: Mapping[str, bytes]) -> bytes:
     fields = (0x3E, 3, 0xFFFE, 9, 6, 1, directory, 4096, listed, len(table) - listed, _END, 0, 0)
     header = pack("<8s16x5H10x2I4x6I", bytes.fromhex("d0cf11e0a1b11ae1"), *fields)
     return header.ljust(512, b"\xff") + pack(f"<{len(table)}I", *table).ljust(512, b"\xff") + sectors
+
+
+def doc(*runs: tuple[str, str], header: str = "") -> bytes:
+    """A file of Word 97. A run has its modifiers in hexadecimal form; one that ends a paragraph has that paragraph's."""
+
+    def page(items: list[tuple[int, bytes]], entry_bytes: int) -> bytes:
+        head, tail = pack(f"<{len(items) + 1}I", 2048, *(end for end, _ in items)), b""
+        start = -(-(len(head) + len(items) * entry_bytes) // 2) * 2
+        for _, properties in items:
+            head += bytes([(start + len(tail)) // 2]).ljust(entry_bytes, b"\0")
+            tail += properties + bytes(len(properties) % 2)
+        return (head.ljust(start, b"\0") + tail).ljust(511, b"\0") + bytes([len(items)])
+
+    text, characters, paragraphs = "", [], []
+    for part, modifiers in [*runs, (f"{header}\r", "")]:
+        text, data = text + part, bytes.fromhex(modifiers)
+        if part.endswith(("\r", "\x07")):
+            data = bytes(2) + data + bytes(len(data) % 2)
+            paragraphs.append((2048 + 2 * len(text), bytes([0, len(data) // 2]) + data))
+            data = b""
+        characters.append((2048 + 2 * len(text), bytes([len(data)]) + data))
+    size, font = len(header) + 1, bytes(39) + "Symbol\0".encode("utf-16-le")
+    structures = {11: pack("<9I", *[0] * 7, size, size), 12: pack("<3I", 0, 0, 2), 13: pack("<3I", 0, 0, 3)}
+    structures |= {15: pack("<HHB", 1, 0, len(font)) + font, 33: pack("<B3I2xI2x", 2, 16, 0, len(text), 2048)}
+    main, table = bytearray(pack("<HH72x3I", 0xA5EC, 0xC1, len(text) - size, 0, size).ljust(1024, b"\0")), b""
+    for number, data in structures.items():
+        main[0x9A + 8 * number : 0xA2 + 8 * number] = pack("<II", len(table), len(data))
+        table += data
+    stream = bytes(main) + page(characters, 1) + page(paragraphs, 13) + text.encode("utf-16-le")
+    return compound({"WordDocument": stream, "0Table": table})

@@ -33,8 +33,7 @@ STREAMS = {
     "EncryptedPackage": "application/x-ole-storage",
     "PowerPoint Document": "application/vnd.ms-powerpoint",
     "WordDocument": "application/msword",
-    "Workbook": "application/vnd.ms-excel",
-    "Book\0": "application/vnd.ms-excel",
+    **dict.fromkeys(("Workbook", "WORKBOOK", "Book\0", "BOOK\0"), "application/vnd.ms-excel"),
 }
 _TEXT_SUFFIXES = {"csv": "text/csv", "md": "text/markdown", "htm": HTML, "html": HTML, "xhtml": HTML}
 _HEADERS = re.compile(r"(?:From .*\n)?(?:[!-9;-~]+:.*\n(?:[ \t].*\n)*)+")
@@ -61,7 +60,9 @@ def mime_of(data: bytes, name: str = "") -> str:
     controls = len(re.findall(r"[\x00-\x06\x0e-\x19]", head))
     if controls > min(_STRAY_CONTROLS_MAX, len(head) // 30):
         return UNKNOWN
-    return _kind_of_text(head.lstrip(), name.rpartition(".")[2].lower() if "." in name else "")
+    return _kind_of_text(
+        re.sub("\r\n?", "\n", head.lstrip()), name.rpartition(".")[2].lower() if "." in name else ""
+    )
 
 
 def _kind_of_text(head: str, suffix: str) -> str:

@@ -38,6 +38,7 @@ _CAUSES = {
     ),
     "scan": ("it has no text, like a scan", "run OCR on it first, for example with ocrmypdf"),
     "encrypted": ("it is encrypted", "save a copy without a password"),
+    "old": ("it is of Word 95 or earlier", "save it as .docx"),
     "damaged": ("it is damaged", "save or download it again"),
     "bomb": ("it is too large or too deeply nested when unpacked, like a zip bomb", _SPLIT),
     "time": (f"its parser reached the time limit of {PARSE_S_MAX:g} s", _SPLIT),
@@ -61,7 +62,7 @@ class Unreadable(InvalidPayload):
 
 
 def _has_pictures(document: Document) -> bool:
-    return any("picture" in one.what for one in document.left_out)
+    return any(one.what.partition(" ")[2].startswith(("picture", "floating")) for one in document.left_out)
 
 
 def read(data: bytes, name: str) -> Document:

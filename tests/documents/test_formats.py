@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import random
 import re
+import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from decimal import Decimal
@@ -14,7 +16,7 @@ import pytest
 from aip.documents import Document, Reader, Unreadable, mime_of
 from aip.documents.formats.cell_values import cell_text
 from tests import office_files as office
-from tests.document_files import pdf
+from tests.document_files import docx, pdf
 from tests.office_files import Cell, excel, word
 
 Read = Callable[..., Document]
@@ -332,6 +334,50 @@ def test_merged_and_inner_tables_keep_their_columns(read: Read) -> None:
         *("| Rent | 5 | [merged with left] |", "| Rent |  | [see the inner table of row 3, column 3] |", ""),
         *("[inner table of row 3, column 3]", "", "| a | b |", "| --- | --- |", "| 1 | 2 |"),
     ]
+
+
+OLD_WORD = (
+    "[page header: No. 7]\n\n10-15 days, 50 µg, 10³, pay 60\n\n| Debit | Credit |\n| --- | --- |\n|  | 5 |"
+)
+
+
+def test_word_97_is_read_like_a_later_version(read: Read) -> None:
+    cell, row_end = ("\x07", "162401"), ("\x07", "162401 172401")
+    document = read(
+        office.doc(
+            *(
+                ("10\x1e15 days, 50 ", ""),
+                ("(", "096a 0000 6df0"),
+                ("g, 10", ""),
+                ("3", "482a01"),
+                (", pay ", ""),
+            ),
+            *(("30", "000801"), ("\x13 = 2*30 \x1460\x15\x01\r", "")),
+            *(("Debit", ""), cell, ("Credit", ""), cell, row_end, cell, ("5", ""), cell, row_end),
+            header="No. 7",
+        )
+    )
+    assert document.pages == (OLD_WORD,)
+    assert [one.what[:9] for one in document.left_out] == ["1 tracked", "1 picture"]
+
+
+def test_rtf_is_read_like_word(read: Read) -> None:
+    start = rb"{\rtf1\ansi{\fonttbl{\f0 Arial;}{\f1\fcharset2 Symbol;}{\f2\fcharset238 Arial;}}"
+    body = rb"""{\header No. 7\par}10\_15 days, 50 {\f1 m}g, 10{\super 3}, pay {\deleted 30}{\*\unknown 1}
+{\field{\*\fldinst = 2*30}{\fldrslt 60}}{\pict 00ff}\par
+\trowd\cellx9\cellx99\intbl Debit\cell Credit\cell\row\cell 5\cell\row}"""
+    assert read(start + body).pages == (OLD_WORD,)
+    box = rb"{\field{\*\fldinst FORMCHECKBOX{\*\formfield{\fftype1\ffres1}}}{\fldrslt}}"
+    document = read(start + box + rb"{\f2 z\'b3} \'80\u8722?5{\footnote Net}")
+    assert (document.pages[0], lacks(document)) == ("☒zł €−5[^1]\n\n[^1]: Net", "The file is cut short.")
+
+
+def test_an_irregular_file_is_read_with_a_warning(read: Read) -> None:
+    with zipfile.ZipFile(io.BytesIO(docx("Total 900"))) as file:
+        parts = {name: file.read(name) for name in file.namelist()}
+    document = read(office.archive({**parts, "word/numbering.xml": "<broken"}))
+    assert document.pages == ("Total 900",)
+    assert "read only roughly" in lacks(document)
 
 
 def test_a_slide_has_its_title_chart_and_notes(read: Read) -> None:

@@ -2,7 +2,7 @@
 
 A format has `parse(data: bytes, mime: str) -> Document`, which raises `Refusal` with a cause. Any other error means `damaged`.
 
-The formats of XML are read here and not by a converter, since converters give what a cell or a run looks like and drop the rest
+Most formats are read here and not by a converter, since converters give what a cell or a run looks like and drop the rest
 without a sign. Whatever a module does not read, it names in `left_out`.
 """
 
@@ -23,11 +23,11 @@ _MODULES = {
     types.POWERPOINT: "powerpoint",
     types.HTML: "web_page",
     types.MAIL: "mail",
-    types.RTF: "converted",
+    types.RTF: "rtf",
     **dict.fromkeys(types.OPEN_DOCUMENTS, "open_document"),
     **dict.fromkeys(types.STREAMS.values(), "compound"),
 }
-_OFFICE = ("word", "xlsx", "powerpoint", "open_document", "compound")
+_OFFICE = ("word", "xlsx", "powerpoint", "open_document", "compound", "rtf")
 
 
 def parse(data: bytes, mime: str) -> Document:
@@ -40,6 +40,8 @@ def parse(data: bytes, mime: str) -> Document:
         if _MODULES[mime] not in _OFFICE:
             raise
         document = import_module(f"{__name__}.converted").parse(data, mime)
+        if not document.pages[0]:
+            raise
     return document
 
 

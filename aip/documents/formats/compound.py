@@ -7,7 +7,7 @@ import io
 import olefile
 
 from aip.documents.document import Document, Refusal
-from aip.documents.formats import converted, outlook, xls
+from aip.documents.formats import converted, doc, outlook, xls
 
 
 def parse(data: bytes, mime: str) -> Document:
@@ -16,6 +16,8 @@ def parse(data: bytes, mime: str) -> Document:
             raise Refusal("encrypted")
         if file.exists("__properties_version1.0"):
             return outlook.parse(file, mime)
+        if file.exists("WordDocument"):
+            return doc.parse(file, mime)
         for name in ("Workbook", "Book"):
             if file.exists(name):
                 return xls.parse(file.openstream(name).read(), mime)

@@ -127,6 +127,9 @@ class Grid:
                 gap = at
             if row not in lone:
                 is_header = gap and not self._has_amount(row) and self._has_amount(rows[at + 1])
+                is_header = is_header and all(
+                    one in self.rows[row] for one in sorted(self.rows[rows[at + 1]])[1:]
+                )
                 if is_header and not lone.issuperset(rows[start:gap]):
                     yield rows[start:gap]
                     start = gap
@@ -138,7 +141,7 @@ class Grid:
 
     def _pipes(self, rows: list[int], columns: list[int], spans: dict[int, set[int]]) -> str:
         header, body = dict(self.rows[rows[0]]), rows[1:]
-        if rows[0] in spans and body[1:] and not self._has_amount(body[0]):
+        if rows[0] in spans and body and not self._has_amount(body[0]) and any(map(self._has_amount, body)):
             below = self.rows[body[0]]
             others = ((header.get(one), below.get(one)) for one in columns if one not in spans[rows[0]])
             if all(

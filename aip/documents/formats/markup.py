@@ -25,6 +25,7 @@ _FONTS: dict[str, Mapping[int, str | int]] = {
     "wingdings 3": str.maketrans(" pqtu", " ▲▼◀▶"),
     "webdings": str.maketrans(" acr", " ✓☐✗"),
 }
+_FONTS["symbolmt"] = _FONTS["symbol mt"] = _FONTS["symbol"]
 _PRIVATE = re.compile("[\uf020-\uf0ff]")  # Where Windows keeps the signs of such fonts.
 _SHIFTABLE = "0123456789+-−–=() "
 _SHIFTED = {

@@ -33,7 +33,11 @@ _DELETED = "tracked deletion", "left out: the text is read with all changes acce
 
 def parse(data: bytes, mime: str) -> Document:
     package = Package(data)
-    return _Word(package, package.first("", "officeDocument") or "word/document.xml").document(mime)
+    return document(package, package.first("", "officeDocument") or "word/document.xml", mime)
+
+
+def document(package: Package, main: str, mime: str) -> Document:
+    return _Word(package, main).document(mime)
 
 
 @dataclass(slots=True)
@@ -42,6 +46,7 @@ class _Field:
 
     instruction: str = ""
     is_result: bool = False
+    has_result: bool = False
 
 
 class _Word:
@@ -98,11 +103,8 @@ class _Word:
             if id not in notes:
                 self._omissions.count(kind, "missing from the file")
             elif blocks := self._story(part, notes[id]):
-                by = (
-                    f"Comment by {notes[id].get('author') or 'an unknown author'}: "
-                    if kind == "comment"
-                    else ""
-                )
+                author = notes[id].get("author") if kind == "comment" else ""
+                by = f"Comment by {author}: " if author else ""
                 yield from (
                     [f"{mark}: {by}", *blocks]
                     if blocks[0].startswith("|")
@@ -219,6 +221,8 @@ class _Word:
             elif self._fields and not all(field.is_result for field in self._fields):
                 self._fields[-1].instruction += one.text or ""
             elif one.tag == "t":
+                if self._fields and one.text:
+                    self._fields[-1].has_result = True
                 yield one.text or "", style
             elif one.tag in _SIGNS:
                 yield _SIGNS[one.tag], style._replace(font="")
@@ -252,7 +256,7 @@ class _Word:
                 return
             if name == "HYPERLINK" and (found := re.match(r'\s*"(https?:[^"]+)"', rest)):
                 yield f" <{found[1]}>", PLAIN
-            elif field.is_result:
+            elif field.has_result or (field.is_result and name != "SYMBOL"):
                 return
             elif name == "SYMBOL" and (
                 found := re.match(r'\s*(0x[0-9a-fA-F]{1,4}|\d{1,5})(?:.*\\f\s*"([^"]*)")?', rest)
@@ -289,6 +293,8 @@ class _Word:
                 yield drawing.picture(child(element, "docPr").get("descr", ""))
             case "object":
                 self._omissions.count("embedded object")
+            case "floating":  # Of a `.doc`, which keeps the text of its boxes apart.
+                self._omissions.count("floating object", "not read, apart from the text in boxes")
             case "imagedata":
                 self._omissions.count("picture")
             case "textpath" if element.get("string"):  # Such as a watermark.

@@ -149,7 +149,7 @@ class _Workbook:
         if kind == "b":
             return "TRUE" if is_on(stored) else "FALSE"
         if kind == "e" and cell.get("vm"):
-            self._omissions.count("picture or linked value", "in a cell, and not read")
+            self._omissions.count("cell", "a picture or linked data, and not read")
             return "[not read]"
         if kind == "n" and not (
             len(stored) > 15 and stored.lstrip("-").isdigit()
