@@ -72,6 +72,11 @@ class Root:
     def has_broker(self) -> bool:
         return stores.MESSAGES.at(self.home).exists()
 
+    async def forget_in_rules(self, **which: Any) -> None:
+        """As `RuleMemoryClient.forget_conversations`."""
+        if stores.RULE_MEMORY.at(self.home).exists():
+            await self.rule_memory.forget_conversations(**which)
+
 
 class InUse(msgspec.Struct, frozen=True):
     """The runs and types that the broker's messages and subscriptions name."""
@@ -236,7 +241,7 @@ class Remover:
             async with self._keeper.entering:
                 await self._keeper.call(self._delete_files, runs)
         if removal.runs:
-            await root.rule_memory.forget_conversations(runs=removal.runs)
+            await root.forget_in_rules(runs=removal.runs)
         root.write(Kind.REMOVED, b"")
         await root.durable()
         return gone
@@ -246,7 +251,7 @@ class Remover:
         gone = await self._root.broker.expire_chats(list(removal.conversations), removal.before_s)
         if held := (await self._root.shard.forget(conversations=gone))["held"]:
             self._root.write(Kind.TO_FORGET, _encode(held))
-        await self._root.rule_memory.forget_conversations(chats=gone)
+        await self._root.forget_in_rules(chats=gone)
         return len(gone)
 
     def _delete_files(self, runs: Sequence[str]) -> None:

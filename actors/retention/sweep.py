@@ -119,7 +119,7 @@ class Sweeper:
     async def _chats(self, report: SweepReport, before_s: float, by: str) -> None:
         if not report.dry_run:
             report.conversations = await self._remover.remove_conversations(before_s, by)
-            await self._root.rule_memory.forget_conversations(idle_since_s=before_s)
+            await self._root.forget_in_rules(idle_since_s=before_s)
         elif self._root.has_broker:
             report.conversations = len(await self._root.broker.idle_chats(before_s))
 

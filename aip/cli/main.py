@@ -190,7 +190,7 @@ SECTIONS = {
         "guard": Listed("guard:guard", "Run any program with a budget, kill switch, policy and transcript."),
         "policy": Listed(
             "policy:policy",
-            "Manage the policies that allow or deny actions: check, explain, diff, sign, reload, rollback, show.",
+            "Manage the policies that allow or deny actions: draft, check, explain, diff, sign, reload, rollback, show.",
         ),
         "effects": Listed(
             "effects:effects",

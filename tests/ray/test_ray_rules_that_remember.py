@@ -25,7 +25,7 @@ untrusted: {{then: allow, sources: [look_up]}}
 rules:
   - name: daily
     capability: [pay, wire]
-    total: {{of: args.usd, by: args.customer, per: day}}
+    total: {{of: args.usd, by: args.customer}}
     when: total > {LIMIT_USD}
     then: deny
   - name: parts
