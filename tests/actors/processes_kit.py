@@ -33,10 +33,11 @@ from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.ipc import peers
 from aip.actors.ipc.link import Connection
 from aip.actors.ipc.paths import NodePaths
-from aip.actors.ipc.request import handles
+from aip.actors.ipc.request import handlers_of, handles
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.actors.registry import process as registry
+from aip.actors.root.rule_memory import RuleMemoryKeeper
 from aip.actors.runs import run
 from aip.actors.runs.host import RunProcess
 from aip.actors.shard.process import CheckpointShard
@@ -227,6 +228,7 @@ class Root(Process):
 
     def __init__(self, site: NodePaths, cells: int) -> None:
         super().__init__(site, "orchestrator", 1)
+        self.methods |= handlers_of(RuleMemoryKeeper(site.home, time.time))
         members = tuple(CellRecord(f"cell-{POOL}-{number}", POOL, site.node, 1) for number in range(cells))
         self.membership = Membership(1, {POOL: members}, dict.fromkeys(TYPES, POOL))
 
