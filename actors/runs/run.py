@@ -666,7 +666,7 @@ class ActiveRun:
                 "plan_file": self.spec.plan_file,
                 "version": version,
             }
-            if not self.driver.over and (folders := self.spec.folders()):
+            if not self.machine.run.has_ended and (folders := self.spec.folders()):
                 shown["folders"] = folders
             if self.spec.rehearsal:
                 shown["rehearsal"] = self.spec.rehearsal.view

@@ -82,7 +82,8 @@ SECTIONS = {
         "submit": Listed("submit:submit", "Run a plan and follow it."),
         "chat": Listed("chat:chat", "Chat with an agent, or list those that can chat."),
         "run": Listed(
-            "run:run", "Inspect and remove runs: list, show, events, files, trace, diff, replay, rm."
+            "run:run",
+            "Inspect and remove runs: list, show, events, files, documents, trace, diff, replay, rm.",
         ),
         "logs": Listed("run.show:logs", "Print the logs of a run's agents."),
         "transcript": Listed(

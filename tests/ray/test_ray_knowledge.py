@@ -1,5 +1,6 @@
 """`knowledge` and `skills` on the real platform (semantics M6)."""
 
+import json
 import re
 import shutil
 import time
@@ -124,6 +125,18 @@ def test_an_update_replaces_passages_and_kill_9_loses_none(platform, plan, typed
     kill9(pids(platform)[platform.agent(address)["cell"]])
     *_, end = platform.chat.events(turn["conversation"], turn["turn"])
     assert hit in end["answer"]
+    platform.cancel(run)
+
+
+def test_what_is_left_out_is_named_at_submission_and_later(platform, plan, typed):
+    edit(plan, "name: library", "name: gaps")
+    (plan.parent / "handbook/empty.txt").touch()
+    (plan.parent / "handbook/link").symlink_to(plan)
+    shown = typed("submit", plan)
+    run = re.search(r"r-[0-9a-z]{18}", shown)[0]
+    (report,) = json.loads(typed("run", "documents", run, "-o", "json"))
+    assert [one.partition(":")[0] for one in report["warnings"]] == ["cannot read empty.txt", "skipped link"]
+    assert all(one in shown and one in typed("run", "documents", run) for one in report["warnings"])
     platform.cancel(run)
 
 

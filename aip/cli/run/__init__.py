@@ -3,6 +3,7 @@
 show       aip run list, show, events, files; aip logs
 control    aip cancel, pause, resume, retry
 approve    aip approve
+indexing   aip run documents
 diff       aip run diff
 remove     aip run rm
 trace      aip run trace
@@ -20,6 +21,7 @@ COMMANDS = {
     "show": "show:show",
     "events": "show:events",
     "files": "show:files",
+    "documents": "indexing:documents",
     "trace": "trace:trace",
     "diff": "diff:diff",
     "replay": "replay.command:replay",
@@ -37,7 +39,7 @@ COMMANDS = {
     """,
 )
 def run() -> None:
-    """Inspect and remove runs: list, show, events, files, trace, diff, replay, rm.
+    """Inspect and remove runs: list, show, events, files, documents, trace, diff, replay, rm.
 
     RUN is an id, the beginning of one, or `last`.
     """

@@ -1,41 +1,105 @@
-"""Shows how the folders of a new run or version are read: `knowledge` and `skills`."""
+"""`aip run documents`, and the same report at a submission: how the folders of `knowledge` and `skills` are read."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ...errors import AIPError
+import click
+
+from ...errors import AIPError, NotFound
 from ..framework import text
-from ..framework.output import progress_bar
+from ..framework.arguments import RUN, RunAddress
+from ..framework.command import Command
+from ..framework.output import progress_bar, show_value
 from ..framework.session import Session
 
 if TYPE_CHECKING:
     from ...client.interface import PlatformAPI
 
-BEGIN_S_MAX = 5.0  # A run that waits for room has only its log.
+BEGIN_S_MAX = 5.0  # A run may wait for room.
+BEGIN_WITH_FOLDERS_S_MAX = 30.0
 POLL_S = 0.05
 WAIT_S_MAX = 3_600.0
 
 
 def show_indexing(session: Session, platform: PlatformAPI, run_id: str) -> None:
-    until_s = time.monotonic() + BEGIN_S_MAX
+    if (folders := _folders(platform, run_id, BEGIN_S_MAX)) is None and _has_folders(platform, run_id):
+        folders = _folders(platform, run_id, BEGIN_WITH_FOLDERS_S_MAX)
+        if folders is None:
+            session.say(f"warning: its documents are not read yet; see aip run documents {run_id}")
+    for name, address in (folders or {}).items():
+        try:
+            report = _report(session, platform, name, address)
+        except AIPError as error:
+            summary = f"no report, see `aip run documents {run_id}`: {error.message}"
+            report = {"name": name, "summary": summary, "warnings": []}
+        _print(session.say, report)
+
+
+@click.command(
+    "documents",
+    cls=Command,
+    examples="""
+    aip run documents last
+    aip run documents last -o json
+    """,
+)
+@click.argument("address", metavar="RUN", type=RUN)
+def documents(session: Session, address: RunAddress) -> None:
+    """Show what a service or an unfinished run has read of its knowledge and skills, and each file or page that is left out."""
+    with session.platform() as platform:
+        run_id = address.find(platform)
+        if not (folders := _folders(platform, run_id, BEGIN_WITH_FOLDERS_S_MAX)):
+            raise NotFound(
+                f"{run_id} serves no folder now",
+                hint=f"name a running plan with `knowledge` or `skills`; for one that has ended: aip logs {run_id}",
+            )
+        reports = [_report(session, platform, name, agent) for name, agent in folders.items()]
+
+    def render() -> None:
+        for report in reports:
+            _print(session.write, report)
+
+    show_value(session, reports, render)
+
+
+def _folders(platform: PlatformAPI, run_id: str, wait_s: float) -> Mapping[str, str] | None:
+    """The addresses of a run's folders by their names; None if it has not begun."""
+    until_s = time.monotonic() + wait_s
     # Only a view from the run's own process names the folders.
     while "fsyncs" not in (view := platform.run(run_id)):
-        if view["state"] not in ("accepted", "running", "serving") or time.monotonic() > until_s:
-            return
+        if view["state"] not in ("accepted", "running", "serving"):
+            return {}
+        if time.monotonic() > until_s:
+            return None
         time.sleep(POLL_S)
-    for name, address in view.get("folders", {}).items():
-        part: dict[str, Any] = {}
-        warnings: list[str] = []
-        try:
-            with progress_bar(session, name) as show:
-                for part in platform.stream(address, "indexing", timeout_s=WAIT_S_MAX):
-                    warnings += part.get("warnings", ())
-                    if "done" in part:
-                        show(part["done"], part["files"])
-        except AIPError as error:
-            part = {"summary": f"no report, see `aip logs {run_id}`: {error.message}"}
-        for warning in warnings:
-            session.say(text.line(f"warning: {warning}", text.BLOCK_CHARS_MAX))
-        session.say(text.line(f"{name}: {part['summary']}", text.BLOCK_CHARS_MAX))
+    return view.get("folders", {})
+
+
+def _has_folders(platform: PlatformAPI, run_id: str) -> bool:
+    """False too behind a gateway, where that is not known."""
+    from aip.actors.records.run_spec import read_spec
+
+    home = getattr(platform, "home", None)
+    return home is not None and bool(read_spec(home, run_id).folders())
+
+
+def _report(session: Session, platform: PlatformAPI, name: str, address: str) -> dict[str, Any]:
+    summary, warnings = "", []
+    with progress_bar(session, name) as show:
+        for part in platform.stream(address, "indexing", timeout_s=WAIT_S_MAX):
+            summary = part.get("summary", "")
+            warnings += part.get("warnings", ())
+            if "done" in part:
+                show(part["done"], part["files"])
+    return {"name": name, "summary": summary, "warnings": warnings}
+
+
+def _print(write: Callable[[str], None], report: Mapping[str, Any]) -> None:
+    for line in (
+        *(f"warning: {one}" for one in report["warnings"]),
+        f"{report['name']}: {report['summary']}",
+    ):
+        write(text.line(line, text.BLOCK_CHARS_MAX))
