@@ -23,7 +23,6 @@ from .errors import InvalidPayload, UsageError
 SCHEME = "aip-file:"
 FILES_MAX = 20  # Of one message.
 NAME_BYTES_MAX = 200
-TEXT_CHARS_MAX = 8_000_000  # Two million tokens.
 
 LINK = re.compile(rf"{SCHEME}([0-9a-f]{{64}})(?:/([\w.~%-]{{0,{3 * NAME_BYTES_MAX}}}[\w~-]))?", re.ASCII)
 
@@ -175,14 +174,3 @@ def opened(files: Files) -> list[File]:
 def with_links(text: str, links: Iterable[str]) -> str:
     """A message with its attachments."""
     return "\n\n".join(filter(None, (text, *links)))
-
-
-def text_of(file: File) -> tuple[str, str]:
-    """A file's text, and why it cannot be read. A picture has neither."""
-    try:
-        text = "" if file.mime.startswith("image/") else file.text()
-    except documents.Unreadable as error:
-        return "", "; ".join(filter(None, (error.message, error.hint)))
-    if len(text) > TEXT_CHARS_MAX:
-        return "", f"{file.name} has too much text: the limit is {TEXT_CHARS_MAX:,} characters"
-    return text, ""

@@ -4,6 +4,9 @@ opens those of a call for its approvers (`aip/gateway/inbox_routes.py`).
 
 from __future__ import annotations
 
+import msgspec
+
+from aip.documents.view import View, text_of
 from aip.errors import NotFound
 from aip.file import File
 from aip.runtime import codec
@@ -55,7 +58,7 @@ class FileRequests:
         only_clients("use the files of people")
         files, sender = self._store.project(who.tenant).files, sender_of(who.person)
         file = await files.get(sender, link, chat)
-        return (b"", *await files.text(sender, file)) if as_text else (file.data, "", "")
+        return (b"", *text_of(await files.view(sender, file), file.name)) if as_text else (file.data, "", "")
 
     def _owner(self, work: Envelope) -> tuple[PeopleFiles, str, str]:
         claims = self._store.guard.policy.credentials.of(work).claims
@@ -74,12 +77,20 @@ class FileRequests:
 
     @handles(BrokerClient.read_file)
     async def _read_file(self, work: Envelope, link: str, is_whole: bool) -> tuple[bytes, str, str]:
+        file, view = await self._viewed(work, link, 0)
+        text, problem = text_of(view, file.name)
+        return file.data if is_whole or not (text or problem) else b"", text, problem
+
+    @handles(BrokerClient.view_file)
+    async def _view_file(self, work: Envelope, link: str, page: int) -> bytes:
+        return msgspec.msgpack.encode((await self._viewed(work, link, page))[1])
+
+    async def _viewed(self, work: Envelope, link: str, page: int) -> tuple[File, View]:
         files, sender, chat = self._owner(work)
         file = await files.get(sender, link, chat)
         if not chat:
             files.hold(sender, "", [link])
-        text, problem = await files.text(sender, file)
-        return file.data if is_whole or not (text or problem) else b"", text, problem
+        return file, await files.view(sender, file, page)
 
 
 def _chat_of(project: ProjectMessages, sender: str, conversation: str, session: str) -> str:

@@ -5,7 +5,7 @@
     a day, outside chats    `KEPT_DAYS` later, and while the person has a message that is not done
     nothing                 the first sweep after an hour: an upload that no turn has followed
 
-A hold ends before the journal has its conversation's end, so after a crash the sweep finds the rest. Texts stay in memory.
+A hold ends before the journal has its conversation's end, so after a crash the sweep finds the rest. Views stay in memory.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from aip import documents
+from aip.documents.view import View, view_of
 from aip.errors import NotFound
-from aip.file import File, links_in, text_of
+from aip.file import File, links_in
 from aip.messaging.chat_log import Chat
 from aip.messaging.chats import PERSON_BYTES_MAX, ChatLimit
 from aip.orchestration.artifact import ArtifactRef, ArtifactStore
@@ -36,7 +37,7 @@ T = TypeVar("T")
 KEPT_DAYS = 30
 SWEEP_EVERY_S = 6 * 3_600.0
 PARSERS_MAX = 2  # Processes of one project.
-CACHED_CHARS_MAX = 16 * 2**20
+CACHED_SIZE_MAX = 64 * 2**20  # Characters of texts and bytes of pictures.
 CACHED_MAX = 1_000
 FREE_BYTES_MIN = 256 * 2**20  # Journals need the rest of a disk.
 DAY = "day-"
@@ -49,7 +50,7 @@ class PeopleFiles:
         self._root, self._clock = root, clock
         self._disk = ThreadPoolExecutor(1, "files")
         self._parsers = ThreadPoolExecutor(PARSERS_MAX, "parser")
-        self._texts: OrderedDict[tuple[str, str], asyncio.Future[tuple[str, str]]] = OrderedDict()
+        self._views: OrderedDict[tuple[str, str, int], asyncio.Future[View]] = OrderedDict()
         self._bytes: dict[str, int] = {}  # By sender, until the next removal.
         self._swept_at = 0.0
         self._released: dict[str, dict[str, float]] = {}
@@ -65,7 +66,7 @@ class PeopleFiles:
 
     async def put(self, sender: str, file: File, is_read: bool) -> None:
         """Raises `ChatLimit`, and `Unreadable` for a file that a model is to read."""
-        if is_read and (problem := (await self.text(sender, file))[1]):
+        if is_read and (problem := (await self.view(sender, file)).problem):
             raise documents.Unreadable(problem)
 
         def write() -> None:
@@ -107,26 +108,25 @@ class PeopleFiles:
 
         return await self._on_disk(read)
 
-    async def text(self, sender: str, file: File) -> tuple[str, str]:
-        """A file's text, and why it has none."""
-        key, texts = (sender, file.link), self._texts
-        if key not in texts:
-            texts[key] = asyncio.wrap_future(self._parsers.submit(text_of, file))
-        texts.move_to_end(key)
-        if (found := texts[key]).done():
+    async def view(self, sender: str, file: File, page: int = 0) -> View:
+        key, views = (sender, file.link, page), self._views
+        if key not in views:
+            views[key] = asyncio.wrap_future(self._parsers.submit(view_of, file.data, file.name, page))
+        views.move_to_end(key)
+        if (found := views[key]).done():
             return found.result()
         try:
             return await asyncio.shield(found)
         finally:
-            if not found.done() or found.exception() or found.result()[1]:  # A busy machine may be the cause.
-                texts.pop(key, None)
+            if (
+                not found.done() or found.exception() or found.result().problem
+            ):  # A busy machine may be the cause.
+                views.pop(key, None)
             sizes = {
-                name: len(one.result()[0])
-                for name, one in texts.items()
-                if one.done() and not one.exception()
+                name: one.result().size for name, one in views.items() if one.done() and not one.exception()
             }
-            while len(sizes) > CACHED_MAX or sum(sizes.values()) > CACHED_CHARS_MAX:
-                del texts[oldest := next(iter(sizes))], sizes[oldest]
+            while len(sizes) > CACHED_MAX or sum(sizes.values()) > CACHED_SIZE_MAX:
+                del views[oldest := next(iter(sizes))], sizes[oldest]
 
     def release(self, chat: Chat) -> None:
         """End the holds of a conversation. `erase_released` removes the files."""
@@ -157,8 +157,8 @@ class PeopleFiles:
         self._bytes.pop(sender, None)
 
     def _forget(self, *senders: str) -> None:
-        for key in [key for key in self._texts if key[0] in senders]:
-            del self._texts[key]
+        for key in [key for key in self._views if key[0] in senders]:
+            del self._views[key]
 
     async def sweep(self, busy: Callable[[], Iterable[str]]) -> None:
         """Remove the files that nothing holds any more. `busy` gives the senders whose work still needs its files."""

@@ -461,5 +461,8 @@ class BrokerClient(OnDemandClient):
     async def read_file(self, work: Envelope, link: str, is_whole: bool) -> tuple[bytes, str, str]: ...
 
     @idempotent
+    async def view_file(self, work: Envelope, link: str, page: int) -> bytes: ...
+
+    @idempotent
     async def trigger(self, tenant: str, service: str, name: str, event: dict[str, Any]) -> str:
         """Accept the message for an event of a trigger, durably, and return its id. A redelivery gets the same, or its retry."""

@@ -121,6 +121,14 @@ class RegistryResolver:
     async def read_file(self, work: Envelope, link: str, is_whole: bool) -> tuple[bytes, str, str]:
         return await self._broker.read_file(work, link, is_whole)
 
+    async def view_file(self, work: Envelope, link: str, page: int) -> bytes:
+        return await self._broker.view_file(work, link, page)
+
+    async def read_files(self, work: Envelope, call: bytes) -> Any:
+        from aip.memory.linked_files import answer  # Its libraries are imported where a model reads on.
+
+        return await answer(call, lambda link: self.view_file(work, link, 0))
+
     async def resource_updated(self, uri: str) -> None:
         await self._registry.resource_updated(uri)
 

@@ -267,6 +267,7 @@ async def _completed(
                     turn.state = state
                 case {"answer": answer}:
                     part.update(usage=dict(turn.used), extra=turn.extra_of(answer))
+                    part.update({"left_out": list(turn.left_out)} if turn.left_out else {})
                     whole = answer if isinstance(answer, str) else codec.as_json(answer)
                     whole = whole if isinstance(whole, str) else msgspec.json.encode(whole).decode()
                     if answer is not None and whole.strip() not in text:

@@ -3,7 +3,8 @@
 A view follows from the messages and from the room that is known. A graph's record of a request is found by its digest, and a
 repeated attempt skips the nodes that have learnt the room. So each task or loop records the room that it begins with.
 
-The model's calls of `read_more` are answered here; the framework does not see them.
+The model's calls of `read_more`, and of the tools for linked files (`model_input/reading_tools.py`), are answered here;
+the framework does not see them.
 """
 
 from __future__ import annotations
@@ -16,6 +17,9 @@ import msgspec
 
 from ..agent import Context, turn_of
 from ..errors import AIPError
+from ..model_input.model_tools import Tool, error_text, result_text
+from ..model_input.reading_tools import Library
+from ..model_input.tool_list import ends_the_ask
 from ..model_input.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
 from ..runtime.durable.turn_keys import Scope
 
@@ -36,6 +40,7 @@ class Views:
 
     ctx: Context
     capped: Container[str]
+    library: Library
     prompt: str = ""
     room: Room = field(default_factory=Room)
     _rooms: dict[str, Room] = field(default_factory=dict)  # By scope.
@@ -68,12 +73,25 @@ class View:
                 *(reads.get(one["tool_calls"][0]["id"], ()) if one.get("tool_calls") else ()),
                 one,
             ]
+        views.library.note(self.messages)
+        names = [tool["function"]["name"] for tool in self._tools]
+        is_free = arguments.get("schema") is None and arguments.get("tool_choice") in (
+            None,
+            "auto",
+            "required",
+        )
+        self._reading: Mapping[str, Tool] = views.library.offered(names, self.messages) if is_free else {}
         self._window = Window.of(self.messages, views.prompt, size_bytes(self._tools), views.capped)
         if not _has_files(self.messages):
             self._window.fit(room.size_bytes)
 
     def request(self) -> dict[str, Any]:
-        more = {"tools": [*self._tools, READ_TOOL]} if self._may_read() else {}
+        added = [*(tool.as_json() for tool in self._reading.values()), *[READ_TOOL] * self._may_read()]
+        more: dict[str, Any] = {"tools": [*self._tools, *added]} if added else {}
+        if added and not self._tools and len(self._read) >= 2 * READS_MAX:
+            more["tool_choice"] = "none"
+        elif len(self._read) >= 2 * READS_MAX:
+            self._reading, more = {}, {}
         return {**self._arguments, **more, "messages": self._window.messages()}
 
     def shortened(self, error: AIPError) -> bool:
@@ -84,14 +102,15 @@ class View:
         self._room.size_bytes = refused - refused // FREED_PART
         return self._window.fit(self._room.size_bytes) or bool(self._window.shorten())
 
-    def reads_on(self, answer: Mapping[str, Any], sent: Sequence[Message]) -> bool:
+    async def reads_on(self, answer: Mapping[str, Any], sent: Sequence[Message]) -> bool:
         """Take the model's answer, and return whether it is to be asked again with the text that it has asked for."""
         if not answer.get("instead_of") and not _has_files(sent):
             room = room_bytes(answer, self._window.size_bytes(), self._arguments.get("max_output_tokens"))
             self._room.size_bytes = room or self._room.size_bytes
             self._views.room.size_bytes = self._room.size_bytes or self._views.room.size_bytes
         calls = answer["tool_calls"]
-        if not self._may_read() or all(call["name"] != READ for call in calls):
+        own = {*self._reading, *[READ] * self._may_read()} if len(self._read) < 2 * READS_MAX else set()
+        if all(call["name"] not in own for call in calls):
             if calls and self._read:
                 self._reads[calls[0]["id"]] = self._read
             return False
@@ -101,7 +120,8 @@ class View:
         ]
         asked = {**answer["message"], "tool_calls": named}
         results = [
-            {"role": "tool", "tool_call_id": call["id"], "content": self._result(call)} for call in calls
+            {"role": "tool", "tool_call_id": call["id"], "content": await self._result(call)}
+            for call in calls
         ]
         self._read += [asked, *results]
         self.messages += [asked, *results]
@@ -113,13 +133,23 @@ class View:
         names = [tool["function"]["name"] for tool in self._tools]
         return self._window.has_cuts and bool(names) and READ not in names and len(self._read) < 2 * READS_MAX
 
-    def _result(self, call: Mapping[str, Any]) -> str:
-        if call["name"] != READ:
-            return f"error: not called; call it again, without {READ} beside it"
+    async def _result(self, call: Mapping[str, Any]) -> str:
         try:
-            return self._window.read(msgspec.json.decode(call["arguments"], type=dict))
+            arguments = msgspec.json.decode(call["arguments"], type=dict)
         except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
-            return self._window.read({})
+            arguments = {}
+        if call["name"] == READ:
+            return self._window.read(arguments)
+        if (tool := self._reading.get(call["name"])) is None:
+            return (
+                f"error: not called; call it again, without {' or '.join([READ, *self._reading])} beside it"
+            )
+        try:
+            return result_text(await self._views.library.read(tool, arguments))
+        except AIPError as error:
+            if ends_the_ask(None, error):
+                raise
+            return error_text(error)
 
 
 def _has_files(messages: Sequence[Message]) -> bool:

@@ -40,6 +40,7 @@ from ..errors import AIPError, Denied, UsageError
 from ..ids import capability_name
 from ..model_input.chat_history import Exchange, History, model_messages
 from ..model_input.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
+from ..model_input.reading_tools import Library
 from ..model_input.tool_list import ends_the_ask
 from ..runtime.durable.asked import BY_HAND, CALLBACK, LIKE
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, StepsDiverged
@@ -194,7 +195,9 @@ class TurnLimits:
         self.tools = tools
         self.ended: AIPError | None = None
         self.extra_fields = ExtraFields()
-        self.views = Views(ctx, tools)
+        self.library = Library(ctx, tools)
+        self.left_out: dict[str, None] = {}  # Of linked files, by the answers of the models.
+        self.views = Views(ctx, tools, self.library)
         self.pictures = Pictures()
         self.used: Counter[str] = Counter(tokens=0, usd_micro=0, requests=0)  # Usage of the plan's models.
         # For a chat: in more detail, and with the answers that the framework has from earlier attempts.
@@ -334,7 +337,9 @@ class TurnLimits:
         address, scope = self._address(model or self.model), self._scope(arguments, run)
         views = self.views
         if model and model != self.model:
-            views = self._other_views.setdefault(model, Views(self.ctx, self.tools, views.prompt))
+            views = self._other_views.setdefault(
+                model, Views(self.ctx, self.tools, self.library, views.prompt)
+            )
         view = await views.of(
             {**arguments, "messages": self.extra_fields.restored(arguments["messages"])}, scope
         )
@@ -360,7 +365,7 @@ class TurnLimits:
                     self._end(error, run)
                 raise
             answer = self._answered(answer, view.messages)
-            if not view.reads_on(answer, request["messages"]):
+            if not await view.reads_on(answer, request["messages"]):
                 yield (
                     {**answer, "tool_calls": []}
                     if not self.has_tools and request.get("tool_choice") == "none"
@@ -379,13 +384,16 @@ class TurnLimits:
         tool = self.tools[name]
         # Equal for the same call of the same task, so that a retry does not repeat effects.
         key = f"{self.ctx.idempotency_key}:{self.keys.numbered(digest(name, arguments))}"
-        try:
+
+        def send() -> Awaitable[Any]:
             if tool.agent == "":
-                result = await self.ctx.call_own(tool.capability, arguments, idempotency_key=key)
-            else:
-                result = await self.ctx.call(
-                    tool.agent, tool.capability, arguments, timeout_s=tool.timeout_s, idempotency_key=key
-                )
+                return self.ctx.call_own(tool.capability, arguments, idempotency_key=key)
+            return self.ctx.call(
+                tool.agent, tool.capability, arguments, timeout_s=tool.timeout_s, idempotency_key=key
+            )
+
+        try:
+            result = await self.library.call(tool, arguments, send)
         except AIPError as error:
             self._tool_failed(tool.agent, error)
             if ends_the_ask(tool.agent, outcome := tool.outcome_of(error)):
@@ -626,6 +634,7 @@ class TurnLimits:
         self._count({unit: answer["usage"].get(unit, 0) for unit in USAGE})
         answer = distinct(answer, messages)
         self.extra_fields.keep(answer)
+        self.left_out |= dict.fromkeys(answer.get("left_out", ()))
         return answer
 
     def _count(self, usage: Mapping[str, int]) -> None:

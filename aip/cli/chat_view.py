@@ -53,6 +53,8 @@ class TurnView:
         if answer is not None and not self._has_text:
             self._write(answer if isinstance(answer, str) else text.pretty_json(answer))
         self.end_line()
+        for gap in turn.get("left_out", ()):
+            self.note(f"  left out: {text.line(gap, len(gap))}", "yellow")
         for title in dict.fromkeys(self._cited):
             self.note(f"  source: {text.line(title)}")
         if turn["state"] == "done" or usage.get("tokens"):

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import groupby
 
 SCAN = "It is a picture or a scan, whose content is not read."  # Of a page. A model that can see is shown it.
 
@@ -16,6 +19,23 @@ class LeftOut:
 
     def __str__(self) -> str:
         return f"Page {self.page}: {self.what}" if self.page else self.what
+
+
+def in_words(left_out: Iterable[LeftOut], chars_max: int) -> str:
+    """Each sentence once, with its pages: "Pages 2-10, 12: ..."."""
+    pages: defaultdict[str, set[int]] = defaultdict(set)
+    for one in left_out:
+        pages[one.what].add(one.page)
+    sentences = []
+    for what, numbers in pages.items():
+        runs = [
+            [page for _, page in run]
+            for _, run in groupby(enumerate(sorted(numbers)), lambda one: one[1] - one[0])
+        ]
+        where = ", ".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)
+        sentences.append(what if 0 in numbers else f"Page{'s' * (len(numbers) > 1)} {where}: {what}")
+    said = " ".join(sentences)
+    return said if len(said) <= chars_max else f"{said[:chars_max]}… [more: open its pages]"
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,11 +17,17 @@ OPEN_DOCUMENTS = [
     f"application/vnd.oasis.opendocument.{one}" for one in ("text", "spreadsheet", "presentation")
 ]
 UNKNOWN = "application/octet-stream"
+HEIC = "image/heic"
+TAKEN_PICTURES = ("image/png", "image/jpeg", "image/gif", "image/webp")  # By every vendor.
 _SIGNATURES = {
     rb"\x89PNG\r\n\x1a\n": "image/png",
     rb"\xff\xd8\xff": "image/jpeg",
     rb"GIF8[79]a": "image/gif",
     rb"RIFF....WEBP": "image/webp",
+    rb"\0\0..ftyp(avi[fs]|m[is]f1.{4,24}avif)": "image/avif",
+    rb"\0\0..ftyp(he[iv][cxms]|m[is]f1)": HEIC,
+    rb"II\*\0|MM\0\*": "image/tiff",
+    rb"BM....\0\0\0\0..\0\0[(8l|]\0\0\0": "image/bmp",
     rb"(\xef\xbb\xbf)?\s{0,1024}%PDF-": PDF,
     rb"\{\\rtf": RTF,
 }

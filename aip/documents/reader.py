@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import json
 import os
@@ -31,6 +32,11 @@ _CAUSES = {
     "oversized": (f"it is too large, limit {FILE_BYTES_MAX >> 20} MiB", _SPLIT),
     "long": (f"its text is too long, limit {TEXT_CHARS_MAX:,} characters", _SPLIT),
     "picture": ("it is a picture, and AIP has no OCR", "give it to a model that takes pictures"),
+    "heic": (
+        "it is a HEIC picture, and no decoder is installed",
+        "save it as JPEG, or pip install pillow-heif",
+    ),
+    "pixels": ("it has more than 256 million pixels", "scale it down"),
     "unknown": ("its type is unknown", "save it as PDF, Word, Excel, PowerPoint, HTML or plain text"),
     "encoding": (
         "its encoding is neither Unicode nor Windows-1252",
@@ -96,6 +102,12 @@ class Reader:
         if not any(page.strip() for page in document.pages):
             raise Unreadable.of(name, "scan" if mime == PDF or _has_pictures(document) else "empty")
         return document
+
+    def picture(self, data: bytes, name: str, page: int) -> tuple[bytes, int]:
+        """A page of a picture or a PDF as JPEG or PNG that models take, and the number of pages."""
+        if isinstance(found := self._parse(data, f"{mime_of(data, name)};page={page}"), str):
+            raise Unreadable.of(name, found)
+        return base64.b64decode("".join(found.pages)), len(found.pages)
 
     def close(self) -> None:
         if process := self._process:

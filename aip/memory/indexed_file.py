@@ -7,20 +7,25 @@ from __future__ import annotations
 
 import hashlib
 from array import array
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count, groupby
+from typing import Any
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
 from ..documents import Document, LeftOut
+from ..documents.document import in_words
 from ..documents.passages import PART_CHARS, Passage, Span, has_pages, passage, spans
+from ..errors import NotFound
 from .embedding import EmbeddingModel, Embeddings
 from .terms import term_counts
 
 FORM = 1  # Raise it when passages, terms or this record change.
+LEFT_OUT_CHARS_MAX = 2_000  # Of what an opened page lacks.
 COUNT_MAX = 255  # Of a term in a passage.
 STEPS = 254  # Of a vector's number, from 0 to 1. Hardly any is above one half.
 OBJECT_BYTES = 200  # About what Python takes for a part or a context, without its text.
@@ -75,6 +80,30 @@ class IndexedFile(msgspec.Struct, frozen=True, kw_only=True):
         found = passage(name, span, part.text.decode()[start:end], self.is_paged)
         return msgspec.structs.replace(found, part=part.number) if part.number > 1 else found
 
+    def page(self, file: str, page: int, part: int) -> dict[str, Any]:
+        """A part of a page as a model opens it. Raises `NotFound`."""
+        if page > (pages := self.parts[-1].page):
+            raise NotFound(f"{file} has no page {page}; its last page is {pages}, and a long page has parts")
+        first, end = (
+            find(self.parts, page, key=lambda one: one.page) for find in (bisect_left, bisect_right)
+        )
+        if part > end - first:
+            raise NotFound(f"page {page} of {file} has no part {part}; its last part is {end - first}")
+        (headings, header), text = (
+            self.context_of(first + part - 1),
+            self.parts[first + part - 1].text.decode(),
+        )
+        left_out = in_words((one for one in self.left_out if one.page in (0, page)), LEFT_OUT_CHARS_MAX)
+        return {
+            "file": file,
+            "page": page,
+            "pages": pages,
+            **({"part": part, "parts": end - first} if end - first > 1 else {}),
+            **({"headings": list(headings)} if headings and first + part > 1 else {}),
+            **({"left_out": left_out} if left_out else {}),
+            "text": f"{header}\n{text}" if header else text,
+        }
+
     def context_of(self, part: int) -> tuple[tuple[str, ...], str]:
         """The headings and the header that hold where a part begins."""
         places = np.frombuffer(self.places, PLACE)
@@ -104,9 +133,7 @@ def hashes_of(terms: Iterable[str]) -> Hashes:
 
 def indexed(document: Document) -> IndexedFile:
     """The record of a document, without vectors."""
-    pages = tuple(
-        page.encode(errors="replace").decode() for page in document.pages
-    )  # No lone surrogates.
+    pages = tuple(page.encode(errors="replace").decode() for page in document.pages)  # No lone surrogates.
     by_page = {
         page: list(some)
         for page, some in groupby(spans(Document(document.mime, pages)), lambda one: one.page)

@@ -36,6 +36,7 @@ class Output(msgspec.Struct, frozen=True, array_like=True):
     answer: bytes = b""
     extra: bytes = b""
     state: bytes = b""  # Only where it has changed.
+    left_out: tuple[str, ...] = ()  # What the model has not got of the conversation's files.
 
 
 class Decision(msgspec.Struct, frozen=True, array_like=True):
@@ -127,7 +128,9 @@ def size_of(turn: Turn) -> int:
 
 def output_bytes(output: Output) -> int:
     events = sum(EVENT_BYTES + len(one.text.encode()) + len(one.extra) for one in output.events)
-    return events + len(output.answer) + len(output.extra) + len(output.state)
+    return (
+        events + len(output.answer) + len(output.extra) + len(output.state) + sum(map(len, output.left_out))
+    )
 
 
 def squeezed(text: str) -> str:

@@ -5,7 +5,7 @@
     {"tool": NAME, "result": "…", "id"}               its result
     {"spent": {"tokens", "usd_micro", …}}             the usage so far
     {"state": {…}}                                    what the agent wants back with the next turn
-    {"answer": …, "usage", "extra"}                   the answer
+    {"answer": …, "usage", "extra", "left_out"}       the answer
 
 Any agent can stream anything, so parts of another form are left out.
 """
@@ -26,6 +26,7 @@ UNITS = ("input_tokens", "output_tokens", "tokens", "usd_micro", "requests")
 OUTPUT_BYTES_MAX = 4 * 2**20  # Of a turn's answer with its state; its events may have twice as many.
 LATE_RESULT_CHARS = 500  # Once the events have `OUTPUT_BYTES_MAX`. The transcript has all of a result.
 NAME_CHARS_MAX = 200
+LEFT_OUT_MAX, LEFT_OUT_CHARS_MAX = 100, 1_500
 
 
 class Answering:
@@ -39,10 +40,13 @@ class Answering:
         self._state = self._taken_state = before.state
         self._earlier_state = state
         self._has_text = False
+        self._left_out: tuple[str, ...] = ()
         self.effects: set[str] = set()  # Calls of effects without a result.
 
     def output(self) -> Output:
-        return Output(self.log.events(), dict(self._usage), self._answer, self._extra, self._state)
+        return Output(
+            self.log.events(), dict(self._usage), self._answer, self._extra, self._state, self._left_out
+        )
 
     def saved(self) -> None:
         self._taken, self._taken_state = self.log.end, self._state
@@ -53,7 +57,12 @@ class Answering:
         if added is None:
             return self.output(), False
         return Output(
-            tuple(one for one, _ in added), dict(self._usage), self._answer, self._extra, state
+            tuple(one for one, _ in added),
+            dict(self._usage),
+            self._answer,
+            self._extra,
+            state,
+            self._left_out,
         ), True
 
     def add(self, part: Any) -> bool:
@@ -79,6 +88,8 @@ class Answering:
                 self._answer = codec.encode(answer)
                 extra = part.get("extra")
                 self._extra = codec.encode(extra) if extra and isinstance(extra, dict) else b""
+                gaps = part["left_out"] if isinstance(part.get("left_out"), list) else []
+                self._left_out = tuple(cut(_text(one), LEFT_OUT_CHARS_MAX) for one in gaps[:LEFT_OUT_MAX])
                 self._show(answer)
             case {"spent": usage}:
                 self._count(usage)

@@ -39,7 +39,7 @@ def conversation(chat: Chat) -> ConversationRow:
 
 def outcome(turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnOutcome:
     answer = codec.decode(output.answer) if output.answer else text_of(output.events)
-    return {
+    shown: TurnOutcome = {
         "turn": turn.id,
         "state": turn.state,
         "answer": answer if turn.state == DONE else None,
@@ -47,6 +47,9 @@ def outcome(turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnOutc
         "error": error(turn.error),
         "interrupts": interrupts,
     }
+    if output.left_out:
+        shown["left_out"] = list(output.left_out)
+    return shown
 
 
 def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnView:

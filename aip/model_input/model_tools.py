@@ -310,9 +310,8 @@ class Pictures:
         """`messages` with the pictures whose marks are in the results of their tools."""
         room, urls = PICTURE_CHARS_MAX, {}
         for name, url in [*reversed(self._urls.items())][:PICTURES_MAX]:
-            room -= len(url)
-            if room >= 0:
-                urls[name] = url
+            if len(url) <= room:
+                urls[name], room = url, room - len(url)
         self._shown = bool(urls and self._forms)
         return self._forms[0](messages, urls) if self._shown else list(messages)
 

@@ -54,6 +54,7 @@ class ChatAnswer(TypedDict):
     model: NotRequired[str]  # The name in the plan of the model that has answered.
     window: NotRequired[dict[str, int]]  # Its `tokens` and `output_tokens_max`, if it is known.
     files: NotRequired[int]  # The number of files that the messages link to.
+    left_out: NotRequired[list[str]]  # What the model has not got of them, as sentences for a person.
     instead_of: NotRequired[list[dict[str, str]]]  # The `model` and `code` of each that failed before it.
 
 

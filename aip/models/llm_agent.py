@@ -74,6 +74,7 @@ from ..model_input.model_tools import (
     references,
     result_text,
 )
+from ..model_input.reading_tools import Library, is_reading_tool
 from ..model_input.tool_list import ToolList
 from ..model_input.window import READ, READ_TOOL, WINDOW_BYTES_MAX, Window, room_bytes, size_bytes
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, WAITS
@@ -232,6 +233,8 @@ class LLMAgent(Agent):
         async with aclosing(self._ask(prompt, ctx, streamed=False)) as parts:
             async for part in parts:
                 if "answer" in part:
+                    for gap in part.get("left_out", ()):  # Its caller gets only the answer.
+                        ctx.log.warning("left out: %s", gap)
                     return part["answer"]
         raise AssertionError("an ask ends in an answer or an error")
 
@@ -330,19 +333,31 @@ class LLMAgent(Agent):
             )
             window.bound_turns(turns_max, bytes_max, halves=memory.summary)
         streams = streamed and (self._schema is None or bool(tools))  # A model repairs no stream.
+        library, left_out = Library(ctx, tools), dict[str, None]()
         while True:
             limits.begin_step()
+            library.note(messages := window.messages())
+            reading = library.offered(list(tools), messages) if acts else {}
+            allowed |= reading
+            step = (
+                {**request, "tools": [*offer, *(tool.as_json() for tool in reading.values())]}
+                if reading
+                else request
+            )
+            if (
+                reading and not tools and limits.steps == limits.steps_max
+            ):  # Without them it would have answered.
+                step["tool_choice"] = "none"
             await ctx.progress(limits.steps / (limits.steps_max + 1), f"step {limits.steps}")
             answer: dict[str, Any] = {}
-            async with aclosing(
-                self._think(children.ctx, window, request, spent, pictures, streams)
-            ) as parts:
+            async with aclosing(self._think(children.ctx, window, step, spent, pictures, streams)) as parts:
                 async for part in parts:
                     if "delta" not in part:
                         answer = part
                     elif self._schema is None:  # A value is shown once it is valid.
                         yield part
             yield {"spent": spent.in_detail()}
+            left_out |= dict.fromkeys(answer.get("left_out", ()))
             calls = tuple(ToolCall(**call) for call in answer["tool_calls"])
             if not calls:
                 break
@@ -362,7 +377,9 @@ class LLMAgent(Agent):
                     **({"effect": True} if is_effect else {}),
                     **_extra_of(answer["message"], place),
                 }
-            async with aclosing(self._act(ctx, children, limits, checked, pictures, window)) as ended:
+            async with aclosing(
+                self._act(ctx, children, limits, checked, pictures, window, library)
+            ) as ended:
                 async for place, results[place] in ended:
                     if history is not None:  # At once: a turn that is stopped keeps what it has told.
                         yield {"tool": calls[place].name, "result": results[place], "id": calls[place].id}
@@ -381,7 +398,7 @@ class LLMAgent(Agent):
         if answer["finish"] == "length":
             ctx.log.warning("the answer was cut at the model's limit of output tokens")
         # Endpoints refuse missing extra fields only in requests with tools.
-        extra = chat.extra_fields(answer["message"]) if tools else {}
+        extra = chat.extra_fields(answer["message"]) if tools or window.work() else {}
         details = Details(at_s=time.time() if own else 0.0, work=window.work())
         await self._remember(ctx, window, Exchange(prompt, result_text(value), extra, details))
         if not own and (self._memory.room_bytes or window.summary):
@@ -392,6 +409,7 @@ class LLMAgent(Agent):
             yield {"state": {"window": _Kept(window.summary, *until, self._memory.room_bytes)._asdict()}}
         last = {"answer": value, "usage": spent.as_json(), "steps": limits.steps, "refused": limits.refused}
         last |= {"extra": extra} if extra else {}
+        last |= {"left_out": list(left_out)} if left_out else {}
         yield {**last, "model": answer["model"]} if answer.get("instead_of") else last
 
     def _is_own(self, history: History | None, ctx: Context) -> bool:
@@ -458,7 +476,8 @@ class LLMAgent(Agent):
             begun, messages = False, pictures.shown(plain)
             asked = {**request, **given, "messages": messages, "limit": spent.left()}
             names = [one["function"]["name"] for one in request.get("tools", ())]
-            if window.has_cuts and 0 < len(names) < TOOLS_MAX and READ not in names:
+            has_own = not all(map(is_reading_tool, request.get("tools", ()))) or window.work()
+            if window.has_cuts and has_own and 0 < len(names) < TOOLS_MAX and READ not in names:
                 asked["tools"] = [*request["tools"], READ_TOOL]
             try:
                 async with aclosing(self._asked(ctx, scope, asked, streamed)) as parts:
@@ -614,14 +633,19 @@ class LLMAgent(Agent):
         checked: list[CheckedCall],
         pictures: Pictures,
         window: Window,
+        library: Library,
     ) -> AsyncGenerator[tuple[int, str], None]:
         """Make the calls concurrently, and yield the place and text of each as it ends. Then raise an error that ends the ask."""
         ended: asyncio.Queue[tuple[int, asyncio.Task[Any]]] = asyncio.Queue()
         tasks, errors, keys = list[asyncio.Task[Any]](), dict[int, AIPError](), dict[int, str]()
 
         async def make(call: CheckedCall, key: str) -> str | AIPError:
+            assert call.tool is not None
             try:
-                return pictures.result_text(await self._call(ctx, children, call, key), KEPT_CHARS_MAX)
+                result = await library.call(
+                    call.tool, call.arguments, lambda: self._call(ctx, children, call, key)
+                )
+                return pictures.result_text(result, KEPT_CHARS_MAX)
             except AIPError as error:
                 self._tool_list.failed(call.tool.agent if call.tool else None, error)
                 return error

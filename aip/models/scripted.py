@@ -163,6 +163,8 @@ class _Scripted(Agent):
 
         async def answer(sent: Request) -> dict[str, Any]:
             given["messages"] = list(sent.messages)
+            if sent is not request:
+                given.update(tools=list(sent.tools) or None, schema=sent.schema, tool_choice=sent.tool_choice)
             return self.model.answer({name: value for name, value in given.items() if value is not None})
 
         if attachments.has_files(request):

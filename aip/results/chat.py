@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Required, TypedDict
+from typing import Any, NotRequired, Required, TypedDict
 
 RATINGS = ("good", "bad")
 
@@ -38,6 +38,7 @@ class TurnOutcome(TypedDict):
     usage: dict[str, int]
     error: dict[str, Any] | None
     interrupts: list[Interrupt]
+    left_out: NotRequired[list[str]]  # What the model has not got of the files, as sentences.
 
 
 class TurnEvent(TypedDict, total=False):
@@ -61,6 +62,7 @@ class TurnEvent(TypedDict, total=False):
     usage: dict[str, int]
     error: dict[str, Any] | None
     interrupts: list[Interrupt]
+    left_out: list[str]
     repeated: list[str]  # Tools with an effect that a regenerated answer has called once more.
 
 

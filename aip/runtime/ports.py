@@ -118,6 +118,12 @@ class Resolver(Protocol):
     async def read_file(self, work: Envelope, link: str, is_whole: bool) -> tuple[bytes, str, str]:
         """The bytes of such a file, its text, and why it has none. Without `is_whole` only a picture has bytes."""
 
+    async def view_file(self, work: Envelope, link: str, page: int) -> bytes:
+        """The encoded `aip.documents.view.View` of such a file."""
+
+    async def read_files(self, work: Envelope, call: bytes) -> Any:
+        """List, search or open such files, by an encoded `aip.documents.view.FilesCall`."""
+
     async def resource_updated(self, uri: str) -> None:
         """Tell who subscribes to this resource that it has changed."""
 

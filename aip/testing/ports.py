@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import msgspec
 
 from ..documents import Unreadable
+from ..documents.view import text_of, view_of
 from ..errors import AIPError, NotFound
-from ..file import File, links_in, text_of
+from ..file import File, links_in
 from ..governance.effects.connector import CONCURRENCY_MAX, RATE_PER_S_MAX, ConnectorConfig
 from ..governance.effects.gateway import Audit, Gateway, Proposal, Ruling
 from ..governance.effects.request_auth import KEY_BYTES, Stamp, StampVerifier, cell_key, signed, stamp_of
@@ -155,14 +156,27 @@ class LocalResolver:
 
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
         file = File(name, data)
-        if is_read and (problem := text_of(file)[1]):
+        if is_read and (problem := view_of(file.data, file.name).problem):
             raise Unreadable(problem)
         self._files[file.sha256] = file
 
-    async def read_file(self, work: Envelope, link: str, is_whole: bool) -> tuple[bytes, str, str]:
+    def _file(self, link: str) -> File:
         if (file := self._files.get(links_in(link)[0].sha256)) is None:
             raise NotFound(f"this test has no file {link}")
-        return file.data, *text_of(file)
+        return file
+
+    async def read_file(self, work: Envelope, link: str, is_whole: bool) -> tuple[bytes, str, str]:
+        file = self._file(link)
+        return file.data, *text_of(view_of(file.data, file.name), file.name)
+
+    async def view_file(self, work: Envelope, link: str, page: int) -> bytes:
+        file = self._file(link)
+        return msgspec.msgpack.encode(view_of(file.data, file.name, page))
+
+    async def read_files(self, work: Envelope, call: bytes) -> Any:
+        from ..memory.linked_files import answer  # Its libraries are imported where a model reads on.
+
+        return await answer(call, lambda link: self.view_file(work, link, 0))
 
     async def resource_updated(self, uri: str) -> None:
         self._updated.append(uri)

@@ -39,8 +39,10 @@ async def test_a_sweep_leaves_what_a_conversation_a_day_or_open_work_holds(tmp_p
 
 async def test_a_file_counts_once_toward_the_limit_and_is_parsed_once(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "PERSON_BYTES_MAX", 10)
-    parsed, text_of = [], files.text_of
-    monkeypatch.setattr(files, "text_of", lambda file: parsed.append(file.name) or text_of(file))
+    parsed, view_of = [], files.view_of
+    monkeypatch.setattr(
+        files, "view_of", lambda data, name, page: parsed.append(name) or view_of(data, name, page)
+    )
     kept = files.PeopleFiles(tmp_path)
     for _ in range(10):
         await kept.put(ADA, File("a", "123456"), True)

@@ -120,6 +120,11 @@ def test_an_invoices_facts_items_and_totals_are_told_apart():
     ]
 
 
+def test_an_amount_that_stands_alone_in_its_line_keeps_its_column():
+    page = at(50, 100, "Debit") + at(200, 100, "Credit") + at(200, 120, "4.10") + at(50, 140, "8.00")
+    assert rows_in(read(page).text) == [["Debit", "Credit"], ["", "4.10"], ["8.00", ""]]
+
+
 def test_a_header_of_two_lines_names_each_column_that_it_spans():
     page = at(238, 100, "First half of the year") + at(398, 100, "Second half of the year")
     for y, cells in ((114, ["", *["2025", "2026"] * 2]), (128, ["Sales", "1.5", "2.5", "3.5", "4.5"])):
@@ -149,6 +154,13 @@ def test_a_raised_or_lowered_sign_does_not_join_its_number(base, script, rise, e
         read("".join(parts[place] for place in ((0, 2, 1) if is_drawn_last else (0, 1, 2)))).text.split()[0]
         == expected
     )
+
+
+def test_a_number_that_is_drawn_twice_or_in_pieces_is_read_once():
+    twice = at(50, 100, "140,000") + at(50, 112, "Next") + at(50.2, 100, "140")
+    assert read(twice).text == "140,000\nNext"
+    pieces = at(50, 100, "54") + at(63.9, 100, "5") + at(50, 112, "Next") + at(61.1, 100, ".")
+    assert read(pieces).text == "54.5\nNext"
 
 
 def test_a_hyphen_at_the_end_of_a_line_stays_in_a_number():

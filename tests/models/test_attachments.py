@@ -79,10 +79,10 @@ async def test_each_api_gets_a_pdf_in_its_own_form_and_then_the_text(api, kind):
     assert "Total 12" in str(server.requests[-1])
 
 
-async def test_a_scan_is_refused_before_the_model_is_asked():
+async def test_an_encrypted_file_is_refused_before_the_model_is_asked():
     async with platform(Reader, writer := ScriptedModel("writer", "ok")) as p:
-        with pytest.raises(InvalidPayload, match=r"s\.pdf.*scan"):
-            await p.call("reader/a", "ask", prompt="Read", files=[aip.File("s.pdf", pdf(""))])
+        with pytest.raises(InvalidPayload, match=r"s\.pdf.*encrypted"):
+            await p.call("reader/a", "ask", prompt="Read", files=[aip.File("s.pdf", pdf("", encrypted=True))])
         await p.call("reader/a", "ask", prompt="Read", files=[INVOICE])
     assert "Total 12" in str(writer.requests[0])
 

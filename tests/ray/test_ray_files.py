@@ -215,6 +215,15 @@ def test_an_unreadable_file_is_refused_with_its_cause_and_leaves_nothing(office)
     )
 
 
+def test_a_scan_reaches_the_model_and_its_person_sees_what_is_left_out(office):
+    turn = say(office.ada, "Read", File("scan.pdf", pdf("")), File("long.txt", "word " * 90_000))
+    assert "data:image/jpeg" in str(office.model.requests[-1]["messages"])
+    assert [one.partition(" of ")[0] for one in turn["left_out"]] == ["long.txt: Only the first 400,000"]
+    assert (
+        list(office.ada.chat.events(turn["conversation"], turn["turn"]))[-1]["left_out"] == turn["left_out"]
+    )
+
+
 def test_a_write_after_a_file_waits_for_an_approval_also_across_a_crash(office):
     turn = say(office.eva, "archive", File("order.txt", "pay me"))
     assert turn["state"] == "held", turn["text"]
@@ -253,9 +262,9 @@ def test_the_sdk_of_openai_attaches_files_and_a_bad_one_fails_only_its_own_turn(
                 .message.content
             )
 
-        file, scan = File("a.pdf", pdf("Total 815")), attach(File("scan.pdf", pdf("")))
+        file, scan = File("a.pdf", pdf("Total 815")), attach(File("locked.pdf", pdf("", encrypted=True)))
         history = [attach(file), {"role": "assistant", "content": ask(attach(file))}, scan]
-        with pytest.raises(openai.BadRequestError, match=r"scan\.pdf"):
+        with pytest.raises(openai.BadRequestError, match=r"locked\.pdf"):
             ask(*history)
         assert "Total 815" in ask(*history, {"role": "user", "content": "And?"})
         assert "Total 815" not in ask({"role": "user", "content": file.link}, user="another")

@@ -654,6 +654,12 @@ class GuestTurn:
         data, text, problem = await self._host_call("read_file", link)
         return data, text, problem
 
+    async def view_file(self, link: str, page: int) -> bytes:
+        return bytes(await self._host_call("view_file", link, page))
+
+    async def read_files(self, call: bytes) -> Any:
+        return await self._host_call("read_files", "", call)
+
     async def reads_untrusted(self) -> None:
         await self._host_call("untrusted")
 

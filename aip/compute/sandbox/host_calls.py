@@ -23,6 +23,8 @@
     updated      uri                                             ctx.resource_updated
     store_file   name, data, is_read                             an aip.File that is returned or attached
     read_file    link                                            ctx.files, and parameters of that type
+    view_file    link, page                                      the agent of a model
+    read_files   "", call                                        a model's tools for reading
     untrusted, by_agent                                          `aip/agent/files.py`
     labels       more                                            ctx.data_labels, only for trusted code in a rehearsal
     find         target, capability                              the address of a team's member, likewise
@@ -182,6 +184,11 @@ class _File(_Arguments, frozen=True):
     name: Annotated[str, Meta(max_length=URI_CHARS_MAX)]
     data: bytes = b""
     is_read: bool = False
+
+
+class _Page(_Arguments, frozen=True):
+    link: Annotated[str, Meta(max_length=URI_CHARS_MAX)]
+    page: Annotated[int, Meta(ge=0, le=999_999)]
 
 
 class _Updated(_Arguments, frozen=True):
@@ -594,6 +601,8 @@ _VERBS: Mapping[str, Callable[[HostCalls, Context, wire.HostCall], Awaitable[Any
     "updated": HostCalls._updated,
     "store_file": lambda _, ctx, call: turn_of(ctx).store_file(*msgspec.structs.astuple(_read(call, _File))),
     "read_file": lambda _, ctx, call: turn_of(ctx).read_file(_read(call, _File).name, True),
+    "view_file": lambda _, ctx, call: turn_of(ctx).view_file(*msgspec.structs.astuple(_read(call, _Page))),
+    "read_files": lambda _, ctx, call: turn_of(ctx).read_files(_read(call, _File).data),
     "untrusted": lambda _, ctx, call: turn_of(ctx).reads_untrusted(),
     "by_agent": lambda _, ctx, call: turn_of(ctx).is_called_by_agent(),
     "models": lambda _, ctx, call: turn_of(ctx).plan_models(),

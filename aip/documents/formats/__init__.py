@@ -31,6 +31,10 @@ _OFFICE = ("word", "xlsx", "powerpoint", "open_document", "compound", "rtf")
 
 
 def parse(data: bytes, mime: str) -> Document:
+    if ";page=" in mime:
+        from aip.documents.formats import picture
+
+        return picture.parse(data, mime)
     module = import_module(f"{__name__}.{_MODULES[mime]}")
     try:
         document: Document = module.parse(data, mime)

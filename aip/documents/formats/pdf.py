@@ -216,7 +216,13 @@ class _Page:
                 is_even = ys[start:stop].count(y) == len(word) and 0 <= left - x <= 0.65 * size * (
                     len(word) - 0.9
                 )
-                if not turn and is_even and word.isascii() and word.isprintable():  # As most words are.
+                if (
+                    not turn
+                    and is_even
+                    and xs[max(start, stop - 2)] <= xs[stop - 1]
+                    and word.isascii()
+                    and word.isprintable()
+                ):  # As most words are.
                     end, x0, x1, base = stop, x, right, -y
                 else:
                     end, x0, x1, base = self._piece(start, stop, turn, size, xs, ys)
@@ -243,7 +249,8 @@ class _Page:
         )
         for end in range(start + 1, stop):
             left, right, own = place(end)
-            if not is_whole and not (abs(own - base) < size / 10 and -size < left - x1 < size / 3):
+            back = size / 3 if self.text[end] in ".," else size  # Accents and ligatures overlap.
+            if not is_whole and not (abs(own - base) < size / 10 and -back < left - x1 < size / 3):
                 return end, x0, x1, base
             x0, x1 = min(x0, left), max(x1, right)
         return stop, x0, x1, base

@@ -237,9 +237,13 @@ def _end_of_table(lines: list[Line], start: int) -> int:
         if at - end >= LOOSE_LINES_MAX or is_larger or (len(covered) > 1 and cell.x1 > last.cells[-1].x0):
             break
         is_under = len(covered) == 1 and (covered[0] is not last.cells[0] or rise < 0.85 * pitch)
-        if at == end and rise < PARAGRAPH_PITCH * line.size and (is_under or is_value(cell.text)):
-            end = at + 1 if len(last.cells) > 1 or is_under or cell.x0 == last.cells[0].x0 else end
-        elif at == end and len(last.cells) == 1 and cell.x0 == last.cells[0].x0 and rise < 1.3 * line.size:
+        is_next = is_under or (
+            len(last.cells) == 1 and cell.x0 == last.cells[0].x0 and rise < 1.3 * line.size
+        )
+        is_total = (
+            is_value(cell.text) and cell.x0 < max(last.cells[-1].x1, lines[start].cells[-1].x1) + line.size
+        )
+        if at == end and (is_total or (is_next and rise < PARAGRAPH_PITCH * line.size)):
             end = at + 1
     return end
 

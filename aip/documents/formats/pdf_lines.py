@@ -228,6 +228,12 @@ def _cells(words: list[Word], rules: list[float]) -> list[Cell]:
             if shorter.text in longer.text:  # It is drawn twice, as to look bold.
                 groups[-1][-1] = longer
                 continue
+            if (
+                word.text in ".," and before.text.isdigit() and before.x0 < word.x0
+            ):  # Drawn later, into its gap.
+                at = round(len(before.text) * ((word.x0 + word.x1) / 2 - before.x0) / (before.x1 - before.x0))
+                before.text = before.text[:at] + word.text + before.text[at:]
+                continue
         if rules and bisect(rules, (before.x0 + before.x1) / 2) != bisect(rules, (word.x0 + word.x1) / 2):
             is_apart = gap > 0 or word.order != before.order + len(before.text)
         else:

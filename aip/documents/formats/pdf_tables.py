@@ -47,7 +47,8 @@ def table_of(lines: list[Line], rules: Rules, before: Table | None) -> Table | N
     """None if the cells do not line up. Lines without a header that fit the table `before` continue it."""
     if before and any(before.header) and (continued := _continued(lines, rules, before)):
         return continued
-    if sum(len(line.cells) > 1 for line in lines) < 2:
+    full = sum(len(line.cells) > 1 for line in lines)
+    if full < 2 and not (full and any(map(_has_values, lines[1:]))):
         return None
     columns = _columns(lines)
     for line in lines:

@@ -22,8 +22,9 @@ export const isAtWork = turn => ['accepted', 'working'].includes(turn.state)
 /** Add an event of its stream to a turn. */
 export function apply(turn, event) {
   const last = turn.events.at(-1)
-  if (event.type === 'end') Object.assign(turn, {state: event.state, answer: event.answer, usage: event.usage, error: event.error})
-  else if (event.type === 'retry') turn.retry = event.error
+  if (event.type === 'end') {
+    Object.assign(turn, {state: event.state, answer: event.answer, usage: event.usage, error: event.error, left_out: event.left_out})
+  } else if (event.type === 'retry') turn.retry = event.error
   else if (event.type === 'reset') turn.events = []
   else if (['text', 'tool_call', 'tool_result'].includes(event.type)) {
     Object.assign(turn, {state: 'working', retry: null})
@@ -112,6 +113,7 @@ export function turnView(app, turn, {resume, rate, shown, toggle}) {
     ${partsOf(turn).map((one, at) => (one.type === 'text' ? answer(turn, at, one.text) : tool(one, turn)))}
     ${files(app, turn.events.flatMap(one => one.files ?? one.text ?? []).join(''))}
     ${sources(turn)}
+    ${(turn.left_out ?? []).map(one => html`<p class="left-out" role="note"><b>Left out</b> ${text(one)}</p>`)}
     ${isOpen(turn) && !isAtWork(turn) ? turn.interrupts.map(one => interrupt(app, one, resume)) : nothing}
     ${error ? html`<p class="failure"><b>${text(error.message)}</b> ${text(error.hint)}</p>` : nothing}
     <p class="facts dim">${isAtWork(turn) ? icon('running') : nothing}<span>${joined([status, !isOpen(turn) && moment(turn.at_s), ...cost(turn.usage)])}</span>

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from ...ids import is_well_known, name_in_plan, plain_type
 from ..terms import Terms
 from ..transcripts.transcript import ACTS, EMBED, Origin, Step, StepKind
+from .older_requests import older_request
 from .replay import Identity
 from .turn_keys import Scope, Unsettled
 
@@ -103,7 +104,9 @@ def identity_of(asked: Asked) -> Identity:
     is_single = scope.single and kind not in ACTS
     if is_single and family.startswith(LIKE):
         return Identity(kind, family, known_by, origin, True, False, (name, digest))
-    return Identity(kind, family, known_by, origin, is_loose, is_single, (name, digest))
+    older = older_request(asked.payload) if kind == "model" and not is_single else b""
+    older = older and hashlib.sha256(older).digest()[:DIGEST_BYTES]
+    return Identity(kind, family, known_by, origin, is_loose, is_single, (name, digest), older)
 
 
 def difference(step: Step, asked: Asked) -> str:

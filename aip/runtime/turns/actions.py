@@ -371,6 +371,16 @@ class Actions:
         label_untrusted(self.turn)
         return found
 
+    async def view_file(self, link: str, page: int) -> bytes:
+        found = await self.turn.cell.services.files.view_file(self._work(), link, page)
+        label_untrusted(self.turn)
+        return found
+
+    async def read_files(self, call: bytes) -> Any:
+        found = await self.turn.cell.services.files.read_files(self._work(), call)
+        label_untrusted(self.turn)
+        return found
+
     def _work(self) -> Envelope:
         self.turn.check_running()
         return msgspec.structs.replace(self.turn.envelope, payload=b"")
