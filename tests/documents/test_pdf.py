@@ -234,3 +234,15 @@ def test_a_very_long_file_keeps_its_text_and_says_that_columns_are_lost(monkeypa
     document = read(at(50, 100, "First page"), at(50, 100, "Second page"))
     assert document.pages == ("First page", "Second page")
     assert "tables after page 1 lose their columns" in document.text
+
+
+def test_red_numbers_and_words_that_a_line_strikes_through_are_named():
+    page = (
+        at(50, 100, "Profit 800.00 or 700.00") + "1 0 0 rg\n" + at(50, 120, "Loss 1,200.00 or -5") + "0 g\n"
+    )
+    page += at(50, 140, "Price") + at(100, 140, "990.00") + at(150, 140, "890.00")
+    page += "100 705 m 131 705 l S 150 700 m 181 700 l S\n"  # The second one underlines.
+    assert [one.what for one in read(page).left_out] == [
+        "These numbers are red, which may mean a loss: 1,200.00. The text does not show that.",
+        "A line strikes through: 990.00. The text does not show that.",
+    ]

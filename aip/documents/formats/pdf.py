@@ -9,8 +9,9 @@ import ctypes
 import math
 import re
 from array import array
+from bisect import bisect
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from itertools import count as steps
 from itertools import pairwise, repeat
@@ -33,12 +34,14 @@ NESTING_MAX = 8
 PICTURE_SHARE_MIN = 0.005  # Of a page. Smaller pictures are icons.
 SCAN_CHARS_MAX = 300  # A scanner's stamp or a header, on a page that is mostly a picture.
 RULE_WIDTH_MAX = 3.0
+NAMED_MAX = 40  # Words in one note.
 
 Box = tuple[float, float, float, float]  # Left, bottom, right and top, as in the file.
 Matrix = tuple[float, float, float, float, float, float]
 
 _ASKEW = 4  # Beside the four quarter turns.
 _WORD = re.compile(r"[^\s\0]+")
+_UNSIGNED = re.compile(r"[$€£¥]?\d[\d.,'’]*[%$€£]?")
 _BOLD = re.compile(rb"(?i)bold|black|heavy|demi|cmbx|-medi$")
 _UNKNOWN = re.compile("[\x01-\x08\x0e-\x1f\x7f-\x9f\ue000-\uf8ff\ufffd\uffff]")
 # PDFium marks a hyphen at the end of a line. Word writes the signs of the fonts Symbol and Wingdings as private characters.
@@ -112,6 +115,20 @@ def _turned(box: Box, turn: int) -> tuple[float, float, float, float]:
     return ((x0, -y1, x1, -y0), (y0, x0, y1, x1), (-x1, y0, -x0, y1), (-y1, -x1, -y0, -x0))[turn % _ASKEW]
 
 
+def _struck(words: list[Word], strokes: Iterable[tuple[float, float, float, float]]) -> Iterator[Word]:
+    """The words through whose middle a level line runs."""
+    lines = sorted(
+        ((top + bottom) / 2, left, right)
+        for left, top, right, bottom in strokes
+        if right - left > bottom - top
+    )
+    for word in words if lines else ():
+        near = lines[bisect(lines, (word.y - 0.5 * word.size,)) : bisect(lines, (word.y - 0.15 * word.size,))]
+        edge = (word.x1 - word.x0) / 4
+        if any(left <= word.x0 + edge and right >= word.x1 - edge for _, left, right in near):
+            yield word
+
+
 def _clean(text: str) -> str:
     whole = text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
     return _UNKNOWN.sub("\ufffd", whole)
@@ -150,6 +167,10 @@ class _Page:
             key=lambda one: (len(words.get(one, ())), one == -self._page.get_rotation() // 90 % 4),
         )
         found = words.pop(turn, [])
+        self._note_words("These numbers are red, which may mean a loss", filter(self._is_red_number, found))
+        self._note_words(
+            "A line strikes through", _struck(found, (_turned(box, turn) for box in self._strokes))
+        )
         if layout is None or _is_vertical_writing(found):
             lines = _clean(self.text.replace("\r\n", "\n")).strip()
             blocks = [Block(text) for text in (lines, *(text for text, _ in self._typed)) if text]
@@ -170,6 +191,18 @@ class _Page:
         if self._fields:
             blocks.append(Block(pipe_table([["Form field", "Value"], *self._fields])))
         return blocks + [Block(f"[comment: {text}]") for text in self._comments]
+
+    def _is_red_number(self, word: Word) -> bool:
+        if not _UNSIGNED.fullmatch(word.text):
+            return False
+        red, green, blue, _ = colour = [ctypes.c_uint() for _ in range(4)]
+        raw.FPDFText_GetFillColor(self._text.raw, word.order, *colour)
+        return red.value > 2.5 * max(green.value, blue.value, 50)
+
+    def _note_words(self, note: str, words: Iterable[Word]) -> None:
+        if texts := [word.text for word in words]:
+            more = f" and {len(texts) - NAMED_MAX} more" * (len(texts) > NAMED_MAX)
+            self._notes.append(f"{note}: {' '.join(texts[:NAMED_MAX])}{more}. The text does not show that.")
 
     def left_out(self, logos: set[tuple[int, ...]]) -> list[str]:
         """`logos` has the places of earlier pages' small pictures: one that each page repeats is named once."""
