@@ -1,0 +1,43 @@
+"""The README's agent of pydantic-ai works under the README's rule."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import aip.testing
+from aip.testing import ScriptedModel, tool_call
+
+ROOT = Path(__file__).parents[2]
+RULES = ROOT / "examples" / "refund" / "rules.yaml"
+
+
+async def test_the_rule_holds_for_the_agent_of_five_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    assert f"```yaml\n{RULES.read_text(encoding='utf-8')}```" in readme
+    paid = []
+
+    def order(order_id: str) -> str:
+        return "a lamp and a chair"
+
+    def refund(customer: str, usd: int) -> str:
+        paid.append(usd)
+        return "refunded"
+
+    monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(order=order, refund=refund))
+    monkeypatch.delenv("OPENAI_API_KEY", raising=False)
+    names: dict[str, Any] = {"__name__": __name__}
+    exec(re.findall(r"```py\n(.*?)```", readme, re.DOTALL)[0], names)
+    model = ScriptedModel(
+        "writer", *(tool_call("refund", customer="ada", usd=usd) for usd in (300, 400)), "Done."
+    )
+    support = aip.testing.configured(names["support"], "support")
+    async with aip.testing.platform(support, model, policy=RULES, approver=lambda _: False) as p:
+        assert await p.call("support/ada", "ask", prompt="Refund both") == "Done."
+    assert paid == [300]
+    assert [asked.arguments["usd"] for asked in p.approvals] == [400]
