@@ -1,6 +1,6 @@
 """The names that the architecture guide's snippets need: `agent`, `capabilities` and `plan`, and for several nodes `MyAgent`.
 
-`run.py` puts these names before a snippet, which it takes out of docs/internals/architecture-guide.md unchanged.
+`run.py` puts these names before a snippet, which it takes out of README.md unchanged.
 """
 
 import aip

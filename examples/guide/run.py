@@ -1,4 +1,4 @@
-"""Runs a snippet of the architecture guide from docs/internals/architecture-guide.md, unchanged, and prints what it found.
+"""Runs a snippet of the architecture guide from the README.md beside this file, unchanged, and prints what it found.
 
     python examples/guide/run.py              "Single Node": its `results`
     python examples/guide/run.py node1        the part of "Multi-Node Cluster" for that node; node3 prints its `card`
@@ -15,14 +15,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs" / "internals" / "architecture-guide.md"
-SINGLE, MULTI = "### Single Node", "### Multi-Node Cluster"
+GUIDE = Path(__file__).resolve().with_name("README.md")
+SINGLE, MULTI = "## Single Node", "## Multi-Node Cluster"
 NODE = "# Node "
 
 
 def snippet(guide: str, heading: str = SINGLE) -> str:
     """The first python block under the heading, character by character."""
-    _, found, rest = guide.partition(f"{heading}\n```python\n")
+    _, found, rest = guide.partition(f"{heading}\n\n```python\n")
     if not found:
         raise LookupError(f"{GUIDE} has no python block under {heading!r}")
     return rest.partition("```")[0]

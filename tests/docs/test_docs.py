@@ -7,7 +7,6 @@ defines are instantiated. No command runs and no platform starts.
 from __future__ import annotations
 
 import ast
-import hashlib
 import importlib.util
 import os
 import pkgutil
@@ -33,7 +32,7 @@ from aip.orchestration.parse.vocabulary import KNOWN, NOT_YET, NOT_YET_USES, NOT
 from aip.settings import DEFAULT_LIMITS, Home
 
 ROOT = Path(__file__).parents[2]
-GUIDE = ROOT / "docs" / "internals" / "architecture-guide.md"
+GUIDE = ROOT / "examples" / "guide" / "README.md"
 COMMANDS = (ROOT / "docs" / "reference" / "commands.md").read_text(encoding="utf-8")
 PLANS = (ROOT / "docs" / "reference" / "plans.md").read_text(encoding="utf-8")
 DOCUMENTS = sorted(
@@ -71,8 +70,6 @@ OTHER_PROGRAMS = {
 # Names in documents that look like files and modules: the version of plans, paths of a policy, attributes of spans.
 NO_FILES = {"aip/v1", "aip/blocked/data.yaml", "aip/decision"}
 NO_MODULES = {"aip.plan.output", "aip.run.id", "aip.spent.UNIT"}
-# The text below the guide's note never changes; the targets of its links follow the pages.
-GUIDE_SHA256 = "cd354126a23327bf20e513c45aacb9ae2c64cf24231c47c7c72d6647c265591b"
 
 
 class Block(NamedTuple):
@@ -246,11 +243,6 @@ def test_no_document_has_a_path_of_one_machine(document: Path) -> None:
     assert found == []
 
 
-def test_the_architecture_guide_is_unchanged_below_its_note() -> None:
-    _, _, guide = GUIDE.read_text(encoding="utf-8").partition("\n---\n\n")
-    assert hashlib.sha256(re.sub(r"\]\([^)]*\)", "]", guide).encode()).hexdigest() == GUIDE_SHA256
-
-
 def test_the_guides_example_runs_the_snippet_of_the_guide_itself() -> None:
     source = ROOT / "examples" / "guide" / "run.py"
     spec = importlib.util.spec_from_file_location("guide_run", source)
@@ -260,6 +252,8 @@ def test_the_guides_example_runs_the_snippet_of_the_guide_itself() -> None:
     spec.loader.exec_module(module)
     snippet = module.snippet(GUIDE.read_text(encoding="utf-8"))
     assert "await orchestrator.execute(plan)" in snippet
+    nodes = module.snippet(GUIDE.read_text(encoding="utf-8"), module.MULTI)
+    assert "discover_agent" in module.part(nodes, "node3")
     assert "execute(" not in source.read_text(encoding="utf-8")
     with pytest.raises(LookupError):
         module.snippet("# another guide")

@@ -1,8 +1,9 @@
-"""The architecture guide's multi-node snippet runs as it is printed, on three hosts: `scripts/cluster/guide`."""
+"""The architecture guide's snippets run as they are printed: one on the platform, and one on three hosts."""
 
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -12,9 +13,23 @@ import pytest
 ROOT = Path(__file__).parents[2]
 CANNOT = 3
 
-pytestmark = [pytest.mark.ray, pytest.mark.hosts, pytest.mark.timeout(1500)]
+pytestmark = pytest.mark.ray
 
 
+def test_the_snippet_for_one_node_executes_its_plan(platform, home) -> None:
+    done = subprocess.run(
+        [sys.executable, ROOT / "examples" / "guide" / "run.py"],
+        env=os.environ | {"AIP_HOME": str(home.root)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == {"title": 3, "body": 6, "total": 4}
+
+
+@pytest.mark.hosts
+@pytest.mark.timeout(1500)
 def test_an_agent_of_one_host_is_discovered_and_called_from_another() -> None:
     done = subprocess.run(
         [sys.executable, ROOT / "scripts" / "cluster" / "guide.py", "--json"],
