@@ -62,9 +62,11 @@ class A2AProtocol:
 
 
 class ANPProtocol:
-    """The registry of agents on this machine, or a client of the one at `registry_url`.
+    """The registry of agents on this machine, or a client of another one.
 
-    Searches and announcements there need a `key`.
+    Args:
+        registry_url: The URL of the other registry's gateway.
+        key: An access key of that gateway. Searches and announcements there need one.
     """
 
     def __init__(self, registry_url: str = "", key: str = "", home: Home | None = None) -> None:
@@ -113,10 +115,11 @@ class ANPProtocol:
         return await asyncio.to_thread(self._registry.heartbeat, agent)
 
     async def discover_agent(self, url: str, owner: str = "") -> Json:
-        """The A2A card of the agent at `url`, or of a host's first public agent. Raises `NotFound`, `ProofRefused`.
+        """The A2A card of an agent, read from its host and not from the registry. Raises `NotFound`, `ProofRefused`.
 
-        The card is read from there, not from the registry. With an `owner`, the `did:key` of the agent's platform, it must be
-        signed by it.
+        Args:
+            url: The agent's URL, or that of a host for its first public agent.
+            owner: The `did:key` of the agent's platform, by which the card must be signed. Without it no signature is checked.
         """
         from .identity.did import keys_of
         from .identity.outside_agents import CARD_BYTES_MAX

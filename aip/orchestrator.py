@@ -39,7 +39,12 @@ class Orchestrator:
     def register_agent(
         self, agent: type[Agent] | Agent | Callable[..., Any], capabilities: Sequence[str] = ()
     ) -> str:
-        """Make an agent available to plans, and return its name in them. Raises `UsageError` if it lacks a capability."""
+        """Make an agent available to plans, and return its name in them. Raises `UsageError` if it lacks a capability.
+
+        Args:
+            agent: A class or a function, in a module that is not the main script. Of an instance, only its class is used.
+            capabilities: Names that the agent must have. They are checked, and do not restrict it.
+        """
         given = type(agent) if isinstance(agent, Agent) else agent
         kind = agent_of(given)
         missing = sorted(set(capabilities) - kind.capabilities.keys())
@@ -60,7 +65,13 @@ class Orchestrator:
     async def execute(
         self, plan: str | Path | Mapping[str, Any], inputs: Mapping[str, Any] | None = None
     ) -> Any:
-        """Run a plan and return its outputs. Raises the error that made it fail."""
+        """Run a plan and return its outputs. Raises the error that made it fail.
+
+        Args:
+            plan: The path of a plan's file, or a plan as a map. A map may have only `tasks`: a task without an `agent` goes to
+                the first registered one with its capability, and the outputs are those of all tasks, by name.
+            inputs: Values for the plan's `inputs`, by name.
+        """
         return await asyncio.to_thread(self._execute, plan, dict(inputs or {}))
 
     def _execute(self, plan: str | Path | Mapping[str, Any], inputs: dict[str, Any]) -> Any:

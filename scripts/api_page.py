@@ -7,6 +7,9 @@ import inspect
 import re
 import textwrap
 from collections.abc import Iterator
+from enum import Enum
+from fnmatch import fnmatchcase
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
@@ -37,6 +40,16 @@ INTERNAL = {
     "aip.testing.LocalTransport.transmit",
 }
 CLIENTS = ("AsyncPlatform", "RemotePlatform")  # Their methods are described at `Platform`.
+WITHOUT_METHODS = (*CLIENTS, "Server")  # Only the routes of `opa.app` call those of a server.
+MADE_BY_RUNTIME = (
+    "AgentRef",
+    "ChatAPI",
+    "Context",
+    "Platform",
+    "Reservation",
+    "TestPlatform",
+)  # No public constructor.
+ITEM = re.compile(r"(?m)^- `(\w+)`:.*(?:\n .+)*")  # One name of a list, with its description.
 
 
 def members(kind: type) -> dict[str, Any]:
@@ -67,7 +80,7 @@ def entries() -> Iterator[tuple[str, Any]]:
                 continue
             seen.add(value)
             yield f"{module}.{name}", value
-            if inspect.isclass(value) and name not in CLIENTS:
+            if inspect.isclass(value) and name not in WITHOUT_METHODS:
                 for member, one in members(value).items():
                     if (path := f"{module}.{name}.{member}") not in INTERNAL:
                         yield path, getattr(one, "fget", None) or getattr(one, "func", one)
@@ -88,7 +101,7 @@ def declaration(value: Any) -> str:
         return "\n".join(one for one in head if not one.lstrip().startswith("#")).rstrip() + " ..."
     bases = [one for one in value.__mro__[:0:-1] if one.__module__ == value.__module__]
     body = [line for kind in (*bases, value) for line in fields(kind)]
-    if any(getattr(one, "name", "") == "__init__" for one in node.body):
+    if parameters(value) and any(getattr(one, "name", "") == "__init__" for one in node.body):
         body.append(textwrap.indent(declaration(value.__init__), "    "))
     return "\n".join([f"class {node.name}:", *(body or ["    ..."])])
 
@@ -129,11 +142,44 @@ def prose(value: Any) -> str:
     return "\n\n".join(parts)
 
 
+@cache
+def sections(file: str) -> list[tuple[str, str]]:
+    """The headings of a Markdown file beside this one, each with its text."""
+    _, *parts = re.split(r"(?m)^## (.+)\n", Path(__file__).with_name(file).read_text(encoding="utf-8"))
+    return [(heading, text.strip()) for heading, text in zip(parts[::2], parts[1::2], strict=True)]
+
+
 def examples() -> dict[str, str]:
     """The sections of api_examples.md, by the entry that each follows."""
-    text = Path(__file__).with_name("api_examples.md").read_text(encoding="utf-8")
-    _, *parts = re.split(r"(?m)^## (.+)\n", text)
-    return {path: section.strip() for path, section in zip(parts[::2], parts[1::2], strict=True)}
+    return dict(sections("api_examples.md"))
+
+
+def parameters(value: Any) -> list[str]:
+    """The names that a user can pass to a function or a constructor."""
+    if inspect.ismodule(value) or value.__name__ in MADE_BY_RUNTIME:
+        return []
+    if inspect.isclass(value) and issubclass(value, Enum | dict):  # A `TypedDict` is a result.
+        return []
+    return [name for name in inspect.signature(value).parameters if name not in ("self", "cls")]
+
+
+def described(path: str, value: Any) -> str:
+    """The prose of an entry, with its `Args` completed from api_parameters.md and in the order of the signature."""
+    text, names = prose(value), parameters(value)
+    own = re.search(r"\*\*Args\*\*\n\n.+(?:\n.+)*", text)
+    items = {
+        item[1]: item[0]
+        for patterns, section in sections("api_parameters.md")
+        if any(fnmatchcase(path, pattern) for pattern in patterns.split())
+        for item in ITEM.finditer(section)
+    } | {item[1]: item[0] for item in ITEM.finditer(own[0] if own else "")}
+    if not (lines := [items[name] for name in names if name in items]):
+        return text
+    listed = "\n".join(["**Args**\n", *lines])
+    if own:
+        return text.replace(own[0], listed)
+    before, raises, after = text.partition("\n\n**Raises**")
+    return f"{before}\n\n{listed}{raises}{after}"
 
 
 def shared_methods(client: type) -> str:
@@ -149,12 +195,12 @@ def shared_methods(client: type) -> str:
 
 
 def page() -> str:
-    parts, sections = [HEAD.strip()], examples()
+    parts, shown = [HEAD.strip()], examples()
     for path, value in entries():
         owner, _, name = path.rpartition(".")
         level = "##" if owner in MODULES and owner not in RESULTS else "###"
-        body = [f"```py\n{declaration(value)}\n```", prose(value)]
-        parts += [f"{level} `{path}`", *(reversed(body) if path in RESULTS else body), sections.get(path, "")]
+        body = [f"```py\n{declaration(value)}\n```", described(path, value)]
+        parts += [f"{level} `{path}`", *(reversed(body) if path in RESULTS else body), shown.get(path, "")]
         if name in CLIENTS:
             parts.append(shared_methods(value))
     return "\n\n".join(filter(None, parts)) + "\n"

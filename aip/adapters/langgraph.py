@@ -334,10 +334,16 @@ def agent_of(
 ) -> type[LangGraphAgent]:
     """The class of AIP agents that run a graph; a plan names it as `use: "module:name"`.
 
-    `graph` is compiled, or a function of `model` and `tools` that returns one. `model` is
-    one of the plan's; None for nodes with models of their own, with an `own_model` that limits a run. `context` makes the
-    value of the graph's `context_schema` from the turn's `aip.Context`.
-    `approval` names those who decide what the framework wants approved.
+    Args:
+        graph: A compiled graph, or a function of `model` and `tools` that returns one.
+        model: The name of one of the plan's `models`. None lets the code use models of its own, which needs `own_model`.
+        tools: More tools: functions, capabilities such as `library.book.find`, or MCP servers such as `tools.git`.
+        steps_max: The limit on the steps of a run (25), in place of `recursion_limit`. A question to a model and its tool calls
+            are two steps.
+        context: A function that makes the value of the graph's `context_schema` from the turn's `aip.Context`.
+        own_model: With `model=None`, the most that one run may use, and the prices.
+        name: The name of the agent's type is made from it; by default from that of the graph or the function.
+        approval: The people who decide what the framework wants approved; by default `role:operator`.
     """
     try:
         from langgraph.pregel import Pregel

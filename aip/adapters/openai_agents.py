@@ -152,9 +152,13 @@ def agent_of(
 ) -> type[OpenAIAgentsAgent]:
     """The class of AIP agents that answer with an `agents.Agent`; a plan names it as `use: "module:name"`.
 
-    `model` is one of the plan's; None for an agent with a model of its own, with an `own_model` that limits a run. `tools`
-    are capabilities of other agents. `context` makes `wrapper.context` from the turn's `aip.Context`, which is the default.
-    `approval` names those who decide what the framework wants approved.
+    Args:
+        agent: The SDK's agent. Its `name` names the type, and its `handoff_description` describes it.
+        model: The name of one of the plan's `models`. None lets the code use models of its own, which needs `own_model`.
+        tools: More tools: functions, capabilities such as `library.book.find`, or MCP servers such as `tools.git`.
+        context: A function that makes `wrapper.context` from the turn's `aip.Context`, which is the default.
+        own_model: With `model=None`, the most that one run may use, and the prices.
+        approval: The people who decide what the framework wants approved; by default `role:operator`.
     """
     expected(agent, sdk().Agent, "an agents.Agent")
     return adapted_class(

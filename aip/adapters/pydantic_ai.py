@@ -124,10 +124,14 @@ def agent_of(
 ) -> type[PydanticAIAgent]:
     """The class of AIP agents that answer with a `pydantic_ai.Agent`; a plan names it as `use: "module:name"`.
 
-    `model` is one of the plan's; None for an agent with a model of its own, with an `own_model` that limits a run. `tools`
-    are capabilities of other agents. `deps` makes the dependencies of a run. `context` does too, and their changes last
-    through the turns of a chat.
-    `approval` names those who decide what the framework wants approved.
+    Args:
+        agent: The framework's agent, with its own tools and output type. Its `name` names the type.
+        model: The name of one of the plan's `models`. None lets the code use models of its own, which needs `own_model`.
+        tools: More tools: functions, capabilities such as `library.book.find`, or MCP servers such as `tools.git`.
+        deps: A function that makes the dependencies of a run from the turn's `aip.Context`.
+        context: In place of `deps`: the same, but changes of the dependencies last through the turns of a chat.
+        own_model: With `model=None`, the most that one run may use, and the prices.
+        approval: The people who decide what the framework wants approved; by default `role:operator`.
     """
     try:
         from pydantic_ai.agent import AbstractAgent

@@ -74,9 +74,13 @@ class Agent:
         cls.capabilities = found
 
     async def on_upgrade(self, state: Any, version: str) -> Any:
-        """Migrate a checkpoint of an older `version` (its digest). Called after `aip upgrade`, before `on_start`.
+        """Migrate a checkpoint of an older version, and return the new state. Called after `aip upgrade`, before `on_start`.
 
         It is called at each start until there is a checkpoint of this version; it is given the same state every time.
+
+        Args:
+            state: The last checkpoint, as the older code has written it.
+            version: The digest of that code.
         """
         return state
 

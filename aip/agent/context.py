@@ -274,18 +274,22 @@ class Context:
             await ctx.send("archive", {"text": report}, "store")
             await ctx.send("reviewer", "Please look at chapter 2")      # a text, for the one text parameter
 
-        Without `capability` it goes to the agent's only one, else to `ask`. The answer is stored with the message, not returned.
+        The answer is stored with the message, not returned.
 
-        With a time the message is a timer (docs/guides/messages.md), which replaces this agent's timer with the same `key`:
+        With a time the message is a timer (docs/guides/messages.md):
 
             await ctx.send(ctx.agent, {"order": "A17"}, "remind", after="3d", key="A17")
             await ctx.send(ctx.agent, {}, "tidy", every="1h", key="tidy")       # also in `on_start`: it keeps its schedule
 
         Args:
+            target: An address (`type/key`), a name in this run's plan, `queue/NAME` or `topic/NAME`.
+            message: The arguments by name, or a text for the capability's one text parameter.
+            capability: By default the receiver's only one, else `ask`.
             at: A datetime with a time zone, or seconds since the Unix epoch.
             after: Seconds, a `timedelta` or a text such as `3d`, up to 366 days.
             every: The period, written like `after`. Then `at` or `after` is the first time. Whole days keep the local
                 hour of an `at` with a `ZoneInfo`.
+            key: Names the timer for `cancel_timer`. It replaces this agent's timer with the same key.
             cron: In place of those, such as `0 9 * * 1-5`.
             timezone: Of `cron`, such as `Europe/Zurich`; UTC without it.
 
@@ -326,7 +330,10 @@ class Context:
         attempt, runs again, so side effects belong in `effect`.
 
         Args:
+            name: Names the step in the record, so keep it while work waits. Several steps may have the same name.
+            function: The function itself, async or not, and not its result.
             args: With `kwargs`, the arguments of the function. They are recorded, and a replay with other ones stops.
+            kwargs: The function's keyword arguments.
 
         Raises:
             InvalidPayload: An argument cannot be recorded.
@@ -371,10 +378,13 @@ class Context:
         return Random(await self.step("aip.random", _random_hex))
 
     async def sleep(self, duration: str | float | timedelta) -> None:
-        """Wait in durable work, for seconds or a text such as `3d`: the time is recorded, and survives restarts.
+        """Wait in durable work: the time is recorded, and survives restarts.
 
         A short wait is spent here. A longer one ends the turn with `Sleeping`, and holds no process: the run or the broker sends
         the message again when it is due, and the work continues after its recorded steps.
+
+        Args:
+            duration: Seconds, a `timedelta` or a text such as `3d`.
 
         Raises:
             UsageError: The capability is not durable, or the duration is not from 0 to 366 days.
@@ -398,6 +408,7 @@ class Context:
         within a project, and each event ends one wait.
 
         Args:
+            name: The name under which the event is sent: 1 to 200 visible characters.
             schema: A type or a pydantic model, as which the data is returned.
             timeout: Seconds, or a text such as `3d`, from the beginning of the wait.
 
@@ -419,9 +430,13 @@ class Context:
         return validated(TypeAdapter(schema), found[0], f"the event {name}")
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
-        """Report this turn's progress (0 to 1, or None for unknown) to its caller. Cheap; may be coalesced.
+        """Report this turn's progress to its caller. Cheap; may be coalesced.
 
-        The report is made when this returns, so `await` is optional. `text` is cut after 500 characters.
+        The report is made when this returns, so `await` is optional.
+
+        Args:
+            fraction: The part that is done, from 0 to 1, or None if that is unknown.
+            text: A line about the current work. It is cut after 500 characters.
         """
         return self._turn.progress(fraction, text)
 
@@ -438,6 +453,8 @@ class Context:
         before you act, or give effects a key. Questions that are asked at the same time (`asyncio.gather`) are put together.
 
         Args:
+            text: The question as the person reads it. After an answer that does not fit, it is asked again with the reason.
+            schema: The type of the answer, a pydantic model, or a JSON Schema.
             name: The name under which callers can answer in advance. Any caller can, so use an `Approval` for authorisation.
 
         Raises:
@@ -480,6 +497,12 @@ class Context:
         """Ask the caller's model (MCP sampling), as `question` asks a person. Callers without a model decline.
 
         For a model of your own, name it in the plan: `ctx.model`.
+
+        Args:
+            prompt: The message that the caller's model answers.
+            system: The system prompt to ask for; none by default.
+            tokens_max: The limit on the length of the answer that the caller is asked to keep.
+            name: The name under which callers can answer in advance.
         """
         from ..runtime.guard.question import Question
 
@@ -499,12 +522,13 @@ class Context:
         return answer
 
     async def spawn(self, kind: type | str, key: str | None = None) -> str:
-        """Start an agent of a type of the same code (its class, or its name) and return its address.
+        """Start an agent of a type of the same code, and return its address.
 
         Its `on_start` has succeeded when this returns. It inherits this agent's run, so a kill of the run reaches it.
         An agent of this agent's own class gets the same `config`, unless that class is also deployed without one.
 
         Args:
+            kind: The new agent's class, or the name of its type, such as `counter`.
             key: The key in its address; by default a new one.
 
         Raises:
@@ -513,16 +537,21 @@ class Context:
         return await self._turn.spawn(kind if isinstance(kind, str) else type_name(kind), key)
 
     async def kill(self, target: str, reason: str = "") -> None:
-        """Stop this agent (`ctx.agent`) or one that descends from it: a kill order, in force and on disk when this returns.
+        """Issue a kill order, which is in force and on disk when this returns. Only people can revoke it.
 
-        Raises `Denied` for any other target. Only people can revoke a kill order; agents cannot.
+        Args:
+            target: This agent (`ctx.agent`), or the address of one that descends from it. Any other raises `Denied`.
+            reason: A text for the operators, which is kept with the order.
         """
         await self._turn.kill(target, reason)
 
     async def checkpoint(self, state: Any) -> None:
-        """Persist `state` (a value as in messages) for the next activation; returns when it is in the journal.
+        """Persist the agent's state for the next activation; returns when it is in the journal.
 
         In durable work it is a step, which a replay does not make again.
+
+        Args:
+            state: Any value that a message can carry. It replaces the last checkpoint, and comes back as `ctx.restored`.
 
         Raises:
             InvalidPayload: The state cannot be serialised, or exceeds `limits.payload_bytes_max` or `checkpoint_bytes_max`.
@@ -558,11 +587,14 @@ class Context:
         sync and run in a thread) the agent does it itself.
 
         Args:
+            name: The connector of a request. With a function, a name of your choice, under which people see the effect.
+            action: The request for the connector, or the function that performs the effect.
             args: With `kwargs`, the arguments of the function. They are recorded, and a repeat with other ones stops.
             key: Names this effect for its agent, which does not do it again for 90 days. Without one it is known by its
                 place in the work. An equal one is done again, except as the retry of a failure (docs/concepts/effects.md).
             idempotent: Whether the function may run again when its outcome is unknown.
             timeout_s: Seconds. By default a function has the rest of this turn, and a request `limits.call_timeout_s` (60).
+            kwargs: The function's keyword arguments. A request takes none.
 
         Raises:
             EffectInDoubt: This attempt or an earlier one began the effect, and its outcome is unknown, as after a timeout.
@@ -619,7 +651,10 @@ class Context:
                 answer = await ...
                 held.settle(tokens=answer.tokens)             # the rest is free again
 
-        A reservation that is not settled counts as spent in full, because its cost is unknown. Amounts are as in `spend`.
+        A reservation that is not settled counts as spent in full, because its cost is unknown.
+
+        Args:
+            amounts: The most that the work may cost, in whole numbers by unit, such as `tokens` and `usd_micro`.
         """
         return Reservation(self._turn, amounts)
 
@@ -632,6 +667,10 @@ class Context:
         The parts may add up to more than the budget, but the budget itself is never overspent. Unspent amounts stay available.
         A part lasts for one piece of work: the next attempt gets its remainder. Kill orders and cancellation apply to it too.
 
+        Args:
+            name: Names the part within this work: a lower-case letter, then up to 31 of these, digits, `_` and `-`.
+            amounts: The part's limits, in whole numbers by unit, such as `tokens` and `usd_micro`.
+
         Raises:
             UsageError: The name or amounts are invalid, the turn has 256 parts, or the work has no budget and is no task.
         """
@@ -643,8 +682,11 @@ class Context:
             careful = ctx.only("tools.git.git_log", "models.*")
             await careful.call("historian", "explain", {...})      # `Denied`: it is not among them
 
-        A name is AGENT.CAPABILITY, AGENT as the plan or its type calls it; `effects.CONNECTOR` is a connector. The restriction
-        also applies to the calls that those agents make. Narrowing twice leaves what both allow.
+        The restriction also applies to the calls that those agents make. Narrowing twice leaves what both allow.
+
+        Args:
+            capabilities: Each is `AGENT.CAPABILITY`, with the agent's name in the plan or its type, or `effects.CONNECTOR`. A
+                pattern such as `models.*` allows several.
         """
         return NarrowedContext(self._turn.only(capabilities))
 
@@ -663,13 +705,16 @@ class Context:
         await self._turn.resource_updated(uri)
 
     async def add_tasks(self, tasks: Mapping[str, Mapping[str, Any]]) -> None:
-        """Add tasks to the run that this turn works for, in the language of a plan's `tasks:`, by name.
+        """Add tasks to the run that this turn works for.
 
             await ctx.add_tasks({"part_1": {"agent": "writer", "capability": "draft", "with": {"chapter": 1}}})
 
         They are durable when this returns. Tasks that depend on this turn's task wait for them too, and see their outcomes as
         `tasks.NAME.added`. Up to `limits.dynamic_tasks` of the plan; adding the same tasks again changes nothing. Raises
         `PlanInvalid` with every mistake, `UsageError` where the run takes no more.
+
+        Args:
+            tasks: The new tasks by name, each written as in a plan's `tasks:`.
         """
         await self._turn.add_tasks(tasks)
 
@@ -693,9 +738,13 @@ class Context:
 
             await ctx.note("mail.sent", {"template": "welcome"}, person="ada@example.org", personal={"name": "Ada Lovelace"})
 
-        Its kind is `note.mail.sent`. Put personal data into `personal`: it is encrypted with that person's key, which `aip audit
-        erase ada@example.org` destroys. A note has up to 16 KiB, and a sustained rate above ten a second is throttled
-        (docs/operate/audit.md).
+        A note has up to 16 KiB, and a sustained rate above ten a second is throttled (docs/operate/audit.md).
+
+        Args:
+            kind: A short name in lower case. `mail.sent` gives an entry of the kind `note.mail.sent`.
+            detail: The entry's values. They cannot be erased, so keep personal data out of them.
+            person: The person whom `personal` is about, by the name that `aip audit erase` takes.
+            personal: Values that are encrypted with that person's key, which `aip audit erase` destroys.
 
         Raises:
             UsageError: `kind` is no short name in lower case, or only one of `person` and `personal` is given.
@@ -712,10 +761,11 @@ class Context:
         return ModelRef(self, f"models.{name}")
 
     def memory(self, name: str | None = None) -> AgentRef:
-        """A persistent memory, by its name: `await ctx.memory("ada").recall(query="where does Ada live?")`.
+        """A persistent memory: `await ctx.memory("ada").recall(query="where does Ada live?")`.
 
-        Without a name it is this agent's own: `guestbook/ada` has the memory `ada`. An agent of a run has that of its name in the
-        plan, which other runs use as well.
+        Args:
+            name: The memory's name. Without one it is this agent's own: `guestbook/ada` has the memory `ada`. An agent of a run
+                has that of its name in the plan, which other runs use as well.
         """
         return AgentRef(self, memory_address(self._turn.agent, name))
 

@@ -63,10 +63,14 @@ def _iterated(
 
 
 class AsyncPlatform:
-    """A platform for `async with`: behind the gateway at a `Place`, or else that of a home, as for `aip.connect`.
+    """A platform for `async with`, on this machine or behind a gateway.
 
     Read `stream`, `watch`, `events`, `logs` and `chat.events` with `async for`, and await the other methods. Cancelling `call` or
     `stream` cancels the agent's work. A cancelled `send` or `submit` may still happen (docs/guides/python.md).
+
+    Args:
+        place: The `Place` of a gateway, or a data directory as for `aip.connect`; by default `AIP_HOME`.
+        start: Start a platform if none runs. With a `Place` it raises `UsageError`.
     """
 
     def __init__(self, place: Place | Home | Path | str | None = None, *, start: bool = False) -> None:

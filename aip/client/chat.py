@@ -42,7 +42,9 @@ class ChatAPI(Protocol):
         """Add a turn to a conversation, or begin one with an `agent`. The turn is on disk when this returns it.
 
         Args:
+            text: The person's message.
             agent: A name from `agents`; `PLAN.AGENT` in a service.
+            conversation: The id of the conversation to continue. Without it a new one begins.
             history: Earlier messages as `{"role", "content"}`. Without a `conversation`, the turn continues the one that has
                 this history, or else begins one.
             key: An idempotency key: for seven days the same key is the same turn.
@@ -73,7 +75,11 @@ class ChatAPI(Protocol):
         """
 
     def resume(self, conversation: str, answers: Maps) -> TurnView:
-        """Answer interrupts, each with `id`, `approve`, and perhaps `answer`, `arguments` and `comment`. It is safe to repeat."""
+        """Answer the interrupts of a conversation, so that its turn continues. It is safe to repeat.
+
+        Args:
+            answers: A map for each interrupt, with its `id`, `approve`, and perhaps `answer`, `arguments` and `comment`.
+        """
 
     def stop(self, conversation: str, turn: str = "") -> ConversationRow:
         """Cancel one turn, or all that have not ended."""
@@ -81,7 +87,13 @@ class ChatAPI(Protocol):
     def conversations(
         self, *, agent: str = "", limit: int = LISTED, before: str = ""
     ) -> list[ConversationRow]:
-        """The conversation that was used last first. `before` is the last one of the page before."""
+        """This person's conversations, the one that was used last first.
+
+        Args:
+            agent: Only those with this agent.
+            limit: The most rows of the page; by default 100.
+            before: The id of the last conversation of the page before.
+        """
 
     def conversation(self, conversation: str, *, last: int = TURNS) -> ConversationView:
         """A conversation with its last turns."""
@@ -90,7 +102,12 @@ class ChatAPI(Protocol):
         """Set the title. Raises `UsageError` unless it has 1 to 200 characters."""
 
     def rate(self, conversation: str, turn: str, rating: str, comment: str = "") -> None:
-        """Rate a turn as `good` or `bad`, in place of an earlier rating; "" removes it. Raises `UsageError`."""
+        """Rate a turn, in place of an earlier rating. Raises `UsageError`.
+
+        Args:
+            rating: `good` or `bad`; "" removes the rating.
+            comment: The reason, up to 2,000 characters, which the turn's transcript shows.
+        """
 
     def delete(self, conversation: str) -> None:
         """Remove a conversation from the disk, with its transcripts and its agent's state."""

@@ -118,10 +118,20 @@ class RunReader(Protocol):
         """The whole view of a run: its state, tasks, open gates and spending. Raises `NotFound`."""
 
     def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[RunEvent]:
-        """The events of a run's journal after index `after`; with `follow` until the run ends."""
+        """The events of a run's journal, oldest first.
+
+        Args:
+            after: The `index` of the last event that was read; 0 gives all.
+            follow: Wait for new events until the run ends.
+        """
 
     def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[LogLine]:
-        """Log lines of a run's agents, or of one task."""
+        """Log lines of a run's agents.
+
+        Args:
+            task: Only the lines of the task with this name.
+            follow: Keep yielding new lines as they are written.
+        """
 
     def files(self, run_id: str) -> dict[str, str]:
         """The files that tasks have answered so far: text by name."""
@@ -134,7 +144,12 @@ class TaskReader(RunReader, Protocol):
         """A short view of each run, newest first."""
 
     def task(self, run_id: str, task: str, unit: int | None = None) -> TaskDetail:
-        """Attempts, the source of the error, and input and output of one unit, by default of the first that failed."""
+        """The attempts of a task, the source of its error, and the input and output of one of its units.
+
+        Args:
+            task: The task's name in the plan.
+            unit: The number of an item of a `for_each`, or of a vote; by default the first that failed.
+        """
 
 
 class TranscriptSource(Protocol):
@@ -153,10 +168,27 @@ class TranscriptSource(Protocol):
         state: str = "",
         person: str = "",
     ) -> TranscriptPage:
-        """A page of summaries in `transcripts`, the latest first. Its `next` is the `before` of the following page, or None."""
+        """A page of summaries in `transcripts`, the latest first.
+
+        Args:
+            run: Only those of the run with this id.
+            task: Only those of the task with this name.
+            agent: Only those of this agent of a plan, or of this type.
+            limit: The most rows of the page.
+            before: The `next` of the page before, which is None on the last page.
+            search: Words to find in prompts, answers, errors or tool calls.
+            rating: Only the turns that were rated `good`, or `bad`.
+            state: Only those that are `running`, `waiting`, `interrupted`, `succeeded`, `failed` or `tool_failed`.
+            person: Only the work for this person.
+        """
 
     def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
-        """Attempts and steps of a piece of work. A request to a model has only what is new, unless it is `whole`."""
+        """The attempts and steps of a piece of work.
+
+        Args:
+            id: The `id` of a row of `transcripts`.
+            whole: Give each request to a model in full. Otherwise it has only what is new since the one before.
+        """
 
 
 class RunWatcher(RunReader, Protocol):
@@ -248,7 +280,11 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """Run the plan's latest recorded turns again with this folder, without any effect. Returns the run's id.
 
         Args:
+            since_s: The age in seconds of the oldest turn to take; by default seven days.
             budget: As in a plan: `{"usd": 3}`. Each other unit has the plan's limit, or that of its day or month.
+            agent: Only the turns of this agent of the plan.
+            rating: Only the turns that were rated `good`, or `bad`.
+            limit: The most turns to take, the latest first.
             noise: So many turns also run with the unchanged version.
             rules_only: Models answer from the record. So they do if only `rules.yaml` has changed.
             allow_side_effects: The code runs in no sandbox, so all that it does outside of tools and effects happens.
@@ -295,9 +331,11 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def resume(
         self, run_id: str, budget: dict[str, int] | None = None, by: str = "", *, current_code: bool = False
     ) -> None:
-        """Continue a paused run, with new budget limits if any are given.
+        """Continue a paused run.
 
-        With `current_code` its agents use the code that is in the plan's folder now.
+        Args:
+            budget: New limits by unit, such as `{"usd_micro": 5_000_000}`. Other units keep theirs.
+            current_code: Let the agents use the code that is in the plan's folder now. A gateway refuses this.
         """
         self._act(run_id, "resume", by, current_code=current_code, budget=budget or {})
 
@@ -316,9 +354,10 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         id: str = "",
         limit: int | None = None,
     ) -> list[ApprovalRow]:
-        """This person's open approvals and questions, and with `all` those of others (docs/guides/approvals.md).
+        """This person's open approvals and questions (docs/guides/approvals.md).
 
         Args:
+            all: List those that other people have to decide, too.
             failed: Whether a row follows for each of `failed_messages`.
             kinds: Only rows of these kinds, such as `approval`, `login` or `event`. Waits for events are listed only so.
             agent: Only the rows of this agent.
@@ -338,9 +377,11 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         answer: Any = None,
         arguments: Json | None = None,
     ) -> Decided:
-        """Approve or deny what waits under an id of `approvals`, or give the `answer` to its question.
+        """Approve or deny what waits for a person, or answer its question.
 
-        With `arguments`, the call is approved with these in place of all that it had.
+        Args:
+            id: The `id` of a row of `approvals`.
+            arguments: Corrected arguments. The call is approved with these in place of all that it had.
 
         Raises:
             InvalidPayload: The `arguments` are invalid. The approval stays open.
@@ -358,11 +399,14 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         current_code: bool = False,
         fresh: bool = False,
     ) -> None:
-        """Run a task again, and all tasks that depend on it; `current_code` as in `resume`.
+        """Run a task again, and all tasks that depend on it.
 
-        Work that has failed with `steps.diverged` continues under its keys, unless it is to start `fresh`.
-
-        In a `for_each` task, only unfinished items run again. With `all`, or if all have finished, every item does.
+        Args:
+            task: The task's name in the plan.
+            all: Run every item of a `for_each` again. Without it only unfinished items run, or every item if all have finished.
+            current_code: Let the agents use the code that is in the plan's folder now. A gateway refuses this.
+            fresh: Start work that has failed with `steps.diverged` anew, which repeats its effects. Otherwise it continues under
+                its keys.
         """
         self._act(run_id, "retry", by, current_code=current_code, task=task, all=all, fresh=fresh)
 
@@ -498,7 +542,10 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def send_event(self, name: str, data: Any = None, *, idempotency_key: str = "") -> str:
         """Deliver an outside event to one wait of `ctx.wait_for_event`, and return its id once it is on disk.
 
-        The wait may also begin within the next seven days (docs/guides/durable.md). `data` is any JSON value.
+        The wait may also begin within the next seven days (docs/guides/durable.md).
+
+        Args:
+            idempotency_key: A repeated send with this key returns the first event's id, and delivers nothing.
         """
         from ..ids import event_queue
 
@@ -550,7 +597,13 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """Answer the questions of a message's agent, by their ids or names."""
 
     def take_messages(self, queue: str, count: int = 1, lease_s: float = 60.0) -> list[TakenMessage]:
-        """Take messages from a queue. Each is reserved for this consumer until it is settled or its lease expires."""
+        """Take messages from a queue. Each is reserved for this consumer until it is settled or its lease expires.
+
+        Args:
+            queue: Its address, `queue/NAME`.
+            count: The most messages to take. One request gives at most 100.
+            lease_s: Seconds for which they are reserved, at most 43,200.
+        """
 
     def settle_message(self, id: str, lease: str, error: str = "") -> MessageView:
         """End a lease: the message is done, or with an `error` waits for another consumer. Raises `LeaseEnded`."""
@@ -602,7 +655,14 @@ class KillSwitch(Protocol):
     def reset_of(
         self, target: str, reason: str, life_s: int = 3_600, level: str | None = None, rate: int = 0
     ) -> ResetView:
-        """The document that lowers an order, for operators to sign."""
+        """The document that lowers an order, for operators to sign.
+
+        Args:
+            reason: Why the order is lowered. It is signed and recorded.
+            life_s: Seconds for which the document can be submitted, at most 86,400.
+            level: The milder level that remains, such as `pause`. None revokes the order.
+            rate: Turns a second, if `throttle` remains.
+        """
 
     def submit_reset(self, signed: SignedReset) -> OrderView:
         """Lower an order by a signed document."""

@@ -475,7 +475,12 @@ class Platform(PlatformAPI):
         *,
         answer: Any = None,
     ) -> None:
-        """Decide a gate, or give the `answer` to a question. `role`, the person's in the project, is by default looked up."""
+        """Decide a gate of a run, or answer its question.
+
+        Args:
+            task: The `task` of one of the run's `gates`.
+            role: The role of `by` in the project. By default it is looked up.
+        """
         self._act(run_id, "decide", by, task=task, approve=approve, comment=comment, role=role, answer=answer)
 
     def approvals(
@@ -710,7 +715,15 @@ class Platform(PlatformAPI):
     # Money and councils ---------------------------------------------------------------------------------------------
 
     def transfer(self, source: str, target: str, usd_micro: int, purpose: str = "", id: str = "") -> Receipt:
-        """Move money between accounts of the bank, durably: the payer's balance. The same `id` is the same payment."""
+        """Move money between accounts of the bank, durably, and return the payer's balance.
+
+        Args:
+            source: The project that pays.
+            target: The project that is paid.
+            usd_micro: The amount in millionths of a dollar.
+            purpose: A text that both statements show.
+            id: An id of your own. The same id is the same payment, so keep it in a retry.
+        """
 
         async def pay() -> Receipt:
             return await self.bank.pay(source, target, usd_micro, by=whoami(), purpose=purpose, id=id)
@@ -742,7 +755,13 @@ class Platform(PlatformAPI):
     # Deployment -----------------------------------------------------------------------------------------------------
 
     def deploy(self, folder: Path | str, target: str, isolation: Isolation | None = None) -> str:
-        """Deploy `module:Class` of a folder; the address of one of its agents."""
+        """Deploy an agent outside of any plan, and return the address of one of its agents.
+
+        Args:
+            folder: The folder with its code, which is shipped as it is now.
+            target: `module:Class` in that folder, or `module:Class/key` for another key than `any`.
+            isolation: Where its agents run, as `isolation` in a plan; by default in a cell that they share with others.
+        """
         from ..deployment.build import single
         from ..orchestration.plan import Isolation
 
@@ -763,17 +782,21 @@ class Platform(PlatformAPI):
         state: Literal["now", "before"] = "now",
         project: str = "",
     ) -> list[UpgradeRow]:
-        """Move agents outside of runs to the code that is in a folder now: those of `module:Class`, or of every class there.
-        Instead of a folder, the URL of a repository gives its current signed release.
+        """Move agents outside of runs to the code that is in a folder now.
 
-        `share` makes a canary of that percentage of them. With `watch_s` that is 10 by default, and for so many seconds their
-        turns are compared with those of the others: then the version gets all agents, or is rolled back (`trial`). `back` rolls
-        back the last upgrade. After a rollback the agents keep their current `state`, or get the one from before the upgrade.
+        One row for each class: `agent`, `from` (older versions), `to`, `share`, `moved` (agents), `kept` (agents that already had
+        a state in the new version), `at_work` (agents that move after their turn).
 
-        `project` has its agents upgraded instead of the platform owner's.
-
-        One row for each class: `agent`, `from` (older versions), `to`, `share`, `moved` (agents), `kept` (agents that already
-        had a state in the new version), `at_work` (agents that move after their turn; `drain` waits for them).
+        Args:
+            folder: The folder with the new code, or the URL of a repository, which gives its current signed release.
+            entry: `module:Class`; by default every class there.
+            drain: Wait until the agents that are at work have moved too.
+            share: The percentage of the agents that move, as a canary. By default 100, or 10 with `watch_s`.
+            watch_s: Seconds for which the canary's turns are compared with those of the others. Then the version gets all agents,
+                or is rolled back (`trial`).
+            back: Roll back the last upgrade.
+            state: After a rollback the agents keep their state (`now`), or get the one from `before` the upgrade.
+            project: Upgrade the agents of this project instead of the platform owner's.
         """
         from ..deployment import upgrade
         from ..deployment.releases.source import code_of

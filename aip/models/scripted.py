@@ -53,8 +53,13 @@ class ScriptedModel(AgentType):
         any other value                      is the answer as JSON, for an output schema
         for `embed`, a list of vectors       has one for each text
 
-    Requests and answers are checked as those of a real model are. They use no tokens and no money. `serves` and
-    `web_search` are as in a plan.
+    Requests and answers are checked as those of a real model are. They use no tokens and no money.
+
+    Args:
+        name: The name by which agents ask it, as in a plan's `models`.
+        script: One entry for each request, in their order.
+        serves: Patterns of the model names in a framework's code that it answers for, such as `gpt-*`.
+        web_search: Whether requests may ask for the vendor's search.
     """
 
     def __init__(self, name: str, *script: Any, serves: Sequence[str] = (), web_search: bool = False) -> None:

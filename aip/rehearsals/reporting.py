@@ -46,6 +46,7 @@ def report(cases: Sequence[RehearsalCase], scorers: Mapping[str, Any] | None = N
     """Compare each rehearsed turn with its record.
 
     Args:
+        cases: The result of `Platform.rehearsal_cases`.
         scorers: By name: evaluators of pydantic-evals, or functions of a case and one of its sides that return a number, a
             bool, a dict of those, or None for no score. With an async one, an asyncio program needs `asyncio.to_thread`.
     """
@@ -212,6 +213,7 @@ def violations(
     """The reasons why a report does not pass. One without a compared turn never passes.
 
     Args:
+        found: The result of `report`.
         at_most: Turns (`3`, `"5%"`) for `skipped` and each kind of change beyond its noise, by default 0 for all but
             `wording` and `answers`. Growth (`"20%"`) for `cost` and `tokens`.
         at_least: The lowest mean of a score.

@@ -27,6 +27,7 @@ class Approval:
     Args:
         approvers: 1 to 64 of `user:NAME` and `role:NAME`. One of them is enough.
         when: A condition on the arguments in CEL. Where it cannot be evaluated, the approval is needed.
+        question: The text that approvers read, up to 400 characters. The call and its arguments are shown after it.
         expires: Seconds, a `timedelta` or a text, up to 366 days. After that the call counts as denied.
         exclude_requester: The person for whom the call is made may not decide it.
 

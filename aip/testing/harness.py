@@ -77,7 +77,14 @@ class TestPlatform(LocalPlatform):
 
 
 def configured(thing: Any, name: str = "", config: Mapping[str, Any] | None = None, **more: Any) -> AgentType:
-    """An agent class or function under a name and with a configuration, like an entry in `agents` of a plan."""
+    """An agent class or function under a name and with a configuration, like an entry in `agents` of a plan.
+
+    Args:
+        thing: The agent's class or function.
+        name: The type in its addresses; by default that of the class or function.
+        config: The values of its `Config`, by name.
+        more: Further values of the configuration, which override those in `config`.
+    """
     kind, given = agent_of(thing), {**(config or {}), **more}
     if (kind.__module__, kind.__name__) == ("aip.models.agent", "ModelAgent"):
         given = with_listed(with_defaults(given), time.time())
@@ -100,10 +107,12 @@ async def platform(
     ungoverned: Literal["allow", "refuse"] = "allow",
     repeat_framework_tools: Sequence[str] | None = None,
 ) -> AsyncIterator[TestPlatform]:
-    """A platform with these agents: classes, functions or `configured` ones. At the end each agent's `on_stop` runs.
+    """A platform with these agents, in this process. At the end each agent's `on_stop` runs.
 
     Args:
+        things: Agent classes, functions, `configured` agents and scripted models.
         cells: The number of cells over which the agents are spread, all in this process.
+        limits: The runtime's limits; by default those of a platform without settings.
         checks: Further checks for the guard.
         budget: Limits by unit for all calls together, such as `{"tokens": 1_000}`.
         effects: A function for each connector, which gets the request. If it raises `EffectFailed`, nothing has happened; any

@@ -33,13 +33,21 @@ async def play(
     answers: Mapping[str, Any] | None = None,
     block_io: bool = False,
 ) -> Any:
-    """Replay a transcript against an agent (a class, or `configured`), without models and tools. Returns its answer.
+    """Replay a transcript against an agent, without models and tools. Returns its answer.
 
     Raises `AssertionError` if it calls other tools, sends its model other instructions or results, or ends differently from the
-    transcript. `live` names own capabilities that really run. Without `exact` the model may be sent other texts.
+    transcript.
 
     Nodes of graphs and the code around the steps run too. If they use the network, start a program or write outside of the
-    temporary folder, that gives a warning; with `block_io` it is refused, and fails the test.
+    temporary folder, that gives a warning.
+
+    Args:
+        agent: Its class, or a `configured` one.
+        transcript: The path of a saved transcript, or its content as a map.
+        live: The names of the agent's own capabilities that really run.
+        exact: With False, the model may be sent other texts than the transcript has.
+        answers: Answers to `ctx.question`, by its `name`.
+        block_io: Refuse what would give that warning, and fail the test.
     """
     saved = _read(transcript)
     kind = agent if isinstance(agent, AgentType) else configured(agent)

@@ -69,7 +69,7 @@ class State:
 
 
 class Server:
-    """Takes and returns plain values, and raises `Rejected`. `labels` name the server in its answers."""
+    """The policies and data behind the routes of `app`. It takes and returns plain values, and raises `Rejected`."""
 
     def __init__(self, bundle: Bundle | None, labels: Mapping[str, str], compile: Compile = Regorus) -> None:
         self._compile = compile
