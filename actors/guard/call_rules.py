@@ -409,6 +409,10 @@ def time_text(at_s: float) -> str:
     return datetime.fromtimestamp(at_s, UTC).isoformat()
 
 
+def is_knowledge(address: str) -> bool:
+    return plain_type(address).partition("-")[0] == KNOWLEDGE
+
+
 def _allows(concern: Concern, name: str) -> bool:
     return any(one.name == name for one in concern.exemptions)
 

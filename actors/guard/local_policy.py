@@ -78,7 +78,17 @@ from aip.runtime.guard.sessions import sessions_of, state_session
 from aip.settings import Home
 
 from ..ipc.platform_keys import credentials_of
-from .call_rules import NO_FINDINGS, CallRules, Findings, Note, is_met, is_of_rule
+from .call_rules import (
+    LIKE_SEARCH,
+    NO_FINDINGS,
+    SEARCH,
+    CallRules,
+    Findings,
+    Note,
+    is_knowledge,
+    is_met,
+    is_of_rule,
+)
 from .principal import PERSONS
 from .seen_labels import SeenLabels
 
@@ -273,7 +283,8 @@ class LocalPolicy:
         sender_type = sender.partition("/")[0]
         is_person = sender_type in PERSONS
         depth = children = 0
-        if envelope.capability == BIRTH and not is_person:
+        capability = envelope.capability
+        if capability == BIRTH and not is_person:
             kind = "spawn"
             if self._reads_descent:
                 depth, children = self._descent.of(sender)
@@ -305,7 +316,7 @@ class LocalPolicy:
             recipient,
             recipient_facts,
             foreign,
-            envelope.capability,
+            SEARCH if capability in LIKE_SEARCH and is_knowledge(envelope.recipient) else capability,
             envelope.run,
             envelope.tenant,
             _data_of(labels) if labels else "",

@@ -306,6 +306,15 @@ async def test_a_central_rule_applies_in_the_stored_and_in_the_sent_spelling_of_
         assert (await policy.rule(effect(1, credential=credential))).allow == allow
 
 
+@pytest.mark.parametrize("capability", ["search_knowledge", "open_page", "list_documents"])
+async def test_a_policy_on_the_search_covers_the_other_ways_to_read_knowledge(
+    policy: LocalPolicy, home: Home, capability: str
+) -> None:
+    await serving(policy, home, '{"allow": input.capability != "search_knowledge"}')
+    assert not passes(policy, recipient="knowledge-handbook.0a1b2c3d@0123456789ab/any", capability=capability)
+    assert passes(policy, capability="open_page")
+
+
 async def test_an_effect_that_obliges_to_a_label_is_decided_and_labelled_every_time(
     policy: LocalPolicy, home: Home, asked: list[Any]
 ) -> None:

@@ -21,10 +21,16 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def tool(agent, name, *arguments, **more):
-    return KnownTool((agent,), name, {"input": {"properties": {one: {"type": "number"} for one in arguments}}, **more})
+    return KnownTool(
+        (agent,), name, {"input": {"properties": {one: {"type": "number"} for one in arguments}}, **more}
+    )
 
 
-TOOLS = [tool("support", "refund", "usd", "order"), tool("support", "get_order", "id"), tool("tools.mail", "send", "to")]
+TOOLS = [
+    tool("support", "refund", "usd", "order"),
+    tool("support", "get_order", "id"),
+    tool("tools.mail", "send", "to"),
+]
 
 
 def book_of(text):
@@ -37,10 +43,22 @@ def book_of(text):
         ("capability: [refund, tools.mail.*], when: 'has(args.to) && args.to == person.id'", ""),
         ("capability: close", "`close` of the rule rule_1 matches no known capability"),
         ("capability: refund, when: has(args.uds)", "`uds`, which refund does not have; did you mean `usd`?"),
-        ("capability: [refund, tools.mail.send], when: args.usd > 5", "`usd`, which send does not have; it has to"),
-        ("capability: refund, total: {by: args.customer}, when: total > 5", "`customer`, which refund does not have"),
-        ("capability: refund, when: size(denied.refunds) > 0", "`denied.refunds` of the rule rule_1 matches no known"),
-        ("capability: refund, when: 'earlier.get_order.exists(o, o.args.order == args.order)'", "`order`, which get_order"),
+        (
+            "capability: [refund, tools.mail.send], when: args.usd > 5",
+            "`usd`, which send does not have; it has to",
+        ),
+        (
+            "capability: refund, total: {by: args.customer}, when: total > 5",
+            "`customer`, which refund does not have",
+        ),
+        (
+            "capability: refund, when: size(denied.refunds) > 0",
+            "`denied.refunds` of the rule rule_1 matches no known",
+        ),
+        (
+            "capability: refund, when: 'earlier.get_order.exists(o, o.args.order == args.order)'",
+            "`order`, which get_order",
+        ),
     ],
 )
 def test_unknown_tools_and_arguments_are_named(rule, said):
@@ -51,12 +69,16 @@ def test_unknown_tools_and_arguments_are_named(rule, said):
 @given(st.text(min_size=1, max_size=30), st.text(), st.lists(st.text(max_size=12), max_size=3))
 def test_whatever_a_server_says_the_draft_only_logs_and_allows_nothing(name, doc, arguments):
     hinted = tool("tools.x", "look", doc=doc, annotations={"readOnlyHint": True})
-    drafted = yaml.safe_load("\n".join(lines_of(doc, [hinted, tool("tools.x", name, "usd", *arguments, doc=doc)])))
+    drafted = yaml.safe_load(
+        "\n".join(lines_of(doc, [hinted, tool("tools.x", name, "usd", *arguments, doc=doc)]))
+    )
     assert drafted["untrusted"] == {"then": "approval", "mode": "log"}
     assert [(one["then"], one["mode"]) for one in drafted["rules"]] == [("approval", "log")]
 
 
-def test_a_draft_has_the_tools_of_servers_and_loads_and_a_wrong_name_does_not(typed, tmp_path, platform, monkeypatch):
+def test_a_draft_has_the_tools_of_servers_and_loads_and_a_wrong_name_does_not(
+    typed, tmp_path, platform, monkeypatch
+):
     plan, rules = str(EXAMPLES / "support" / "plan.yaml"), tmp_path / "rules.yaml"
     monkeypatch.setattr(platform, "inspect_code", inspect_code, raising=False)
     drafted = typed("policy", "draft", plan).stdout
