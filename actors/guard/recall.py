@@ -27,6 +27,7 @@ from aip.governance.policy.origin import Demand, digest, written
 from aip.governance.policy.rule_memory import (
     ITEMS_MAX,
     KNOWN,
+    SUM_MAX,
     TYPED,
     Change,
     Lookup,
@@ -59,7 +60,6 @@ from .rule_needs import Listed, Needs, list_name
 
 MILLIONTHS = 10**6
 AMOUNT_MAX = 10**12  # Of one call.
-TOTAL_MAX = 9 * 10**12  # In millionths it fits 63 bits.
 VALUE_BYTES_MAX = (
     64 * 1024
 )  # Of the arguments of an earlier call, and of its result. A condition on a larger one fails.
@@ -237,7 +237,7 @@ class CallRecall:
             if rule.total:
                 total = Decimal(totals[self._sums[rule.name].key]) / MILLIONTHS
                 scope["total"], note = float(total), f"the total would be {total.normalize():,f}"
-                failure = failure if total <= TOTAL_MAX - AMOUNT_MAX else UsageError("its total is too large")
+                failure = failure if total * MILLIONTHS < SUM_MAX else UsageError("its total is too large")
             if (before := self._recalled.verdicts.get(self._needs.of(rule).digest)) is not None:
                 verdict = Verdict(before)
             elif failure:

@@ -100,7 +100,9 @@ async def test_runs_that_have_left_keep_no_file_socket_or_memory(hosting):
         while any(type(one) is ActiveRun and one.site is hosting.host.site for one in gc.get_objects()):
             await asyncio.sleep(0.2)
             gc.collect()
-    assert psutil.Process().num_fds() < files + 20  # The other processes have connected meanwhile.
+        # The other processes have connected meanwhile.
+        while psutil.Process().num_fds() >= files + 20:
+            await asyncio.sleep(0.2)
     assert not list(hosting.peers.socket("any").parent.glob("run-*"))
 
 

@@ -113,6 +113,14 @@ def test_an_erasure_takes_only_that_persons_items_and_renews_no_sum():
     assert memory.recall(Query(name, "", "other", False, reserve.sums, (), ()), 0).totals == {"s": 10}
 
 
+def test_a_sum_that_no_rule_stops_can_still_be_stored():
+    memory = RuleMemory()
+    for number in range(20):
+        totals = memory.change(Reserve(str(number), "1", False, (Sum("s", 10**18, ""),), {}, {}), 0)
+    RuleMemory().restore(memory.snapshot())
+    assert totals == {"s": rule_memory.SUM_MAX}
+
+
 def test_a_period_has_a_limit_of_sums(monkeypatch):
     monkeypatch.setattr(rule_memory, "SUMS_MAX", 1)
     memory = RuleMemory()

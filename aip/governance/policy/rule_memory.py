@@ -31,6 +31,7 @@ FORM = Form()
 CHANGE = 1
 TYPED, KNOWN = "typed", "known"  # Lists. The others are `earlier.TOOL` and `denied.TOOL`.
 SUMS_MAX = 1_000_000  # Of one period, at some 100 bytes each.
+SUM_MAX = 9 * 10**18  # It fits 63 bits. A rule cannot be evaluated on a sum that has reached it.
 RESERVATIONS_MAX = 100_000  # The repetition of an older call counts again.
 ITEMS_MAX = 1_000  # Of a list of calls.
 ITEMS_MAX_OF = {TYPED: 200, KNOWN: 10_000}
@@ -224,7 +225,8 @@ class RuleMemory:
         )
 
     def _with(self, one: Sum, now: float) -> int:
-        return self._sums.get(period_end_s(one.period, now), {}).get(one.key, 0) + one.amount
+        before = self._sums.get(period_end_s(one.period, now), {}).get(one.key, 0)
+        return min(before + one.amount, SUM_MAX)
 
     def _continued(self, reservation: str, attempt: str, acts_once: bool) -> Reservation | None:
         found = self._reservations.get(reservation)
