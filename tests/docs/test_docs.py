@@ -282,8 +282,8 @@ def test_every_exit_code_is_listed(code: ExitCode) -> None:
 def test_every_key_of_a_plan_is_in_the_reference_plan() -> None:
     plan = max((block.text for block in blocks("yaml") if block.document.name == "plans.md"), key=len)
     # That plan runs another, so it cannot have limits by period.
-    plan += next(block.text for block in blocks("yaml") if block.document.name == "budgets.md")
-    plan += next(block.text for block in blocks("yaml") if block.document.name == "deploy.md")  # A service.
+    plan += "".join(block.text for block in blocks("yaml") if block.document.name == "budgets.md")
+    plan += "".join(block.text for block in blocks("yaml") if block.document.name == "schedules.md")
     plan += "".join(block.text for block in blocks("yaml") if block.document.name == "triggers.md")
     used = set(re.findall(r"([\w$]+):", re.sub(r" #.*", "", plan)))
     assert {key for keys in KNOWN.values() for key in keys} - used == set()
