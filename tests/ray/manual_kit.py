@@ -27,6 +27,7 @@ VARYING = re.compile(
     r"""\b[rmc]-[0-9a-z]{18}(?:/[0-9a-f]+)?  # ids
       | (?:\d{4}-\d\d-\d\d\ )?\d+(?::\d\d)+  # times
       | [\d.,]+\ (?:ms|s|tokens|entries)\b
+      | \bin\ [\d.]+s\b(?:\ \([\d:]+\))?  # pytest's duration
       | \$?0\.\d{3,}  # costs
     """,
     re.VERBOSE,

@@ -26,8 +26,19 @@ EXAMPLES = {
     for page in sorted((ROOT / "docs" / "guides").glob("*.md"))
     if (found := EXAMPLE.search(page.read_text(encoding="utf-8")))
 }
-# Each takes ten seconds or more, and the others take nearly a minute together.
-NIGHTLY = {"approvals", "budgets", "chat", "knowledge", "messages", "tools"}
+# These take about ten seconds each, or more. The others must fit into a minute of CI together.
+NIGHTLY = {
+    "approvals",
+    "budgets",
+    "chat",
+    "knowledge",
+    "messages",
+    "models",
+    "rehearsals",
+    "testing",
+    "tools",
+    "transcripts",
+}
 
 
 @pytest.fixture(scope="module")
