@@ -16,7 +16,6 @@ HOSTS = "it needs root, and changes the machine's network"
 BROWSER = "CI has no Chromium; the same requests are made without one in "
 EXCEPTIONS = {
     "test_ray_faults.py": HOSTS,
-    "test_ray_guide.py": HOSTS,
     "test_ray_up.py": HOSTS,
     "test_ray_haproxy.py": "it waits a minute for another way into the gateway of test_ray_gateway.py",
     "test_ray_console.py": BROWSER + "test_ray_approvals.py",
