@@ -30,7 +30,7 @@ from pathlib import Path
 
 from ..at_rest import held, sealed_home_of
 from ..errors import Unavailable
-from ..system import SHARED_MEMORY
+from ..system import SHARED_MEMORY, is_linux
 from ..system.private_file import is_own
 
 _LINK = "bundle"
@@ -130,7 +130,7 @@ def _is_sealed(bundle: Path) -> bool:
 
 
 def _roots() -> list[Path]:
-    memory = [SHARED_MEMORY] if os.access(SHARED_MEMORY, os.W_OK) else []
+    memory = [SHARED_MEMORY] if is_linux() and os.access(SHARED_MEMORY, os.W_OK) else []
     return [one / f"aip-{os.geteuid()}-code" for one in dict.fromkeys([*memory, Path(tempfile.gettempdir())])]
 
 
