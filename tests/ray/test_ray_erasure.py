@@ -115,9 +115,12 @@ def plant(platform, url, folder, name, repeats=1):
         for arguments in ({"text": said["call"]}, {said["invalid"]: [said["invalid"]]}):
             with pytest.raises(AIPError):
                 person.call("desk.till/any", "fail", arguments)
-        person.send("desk.till/any", {"text": said["message"]}, "fail")
+        sent = person.send("desk.till/any", {"text": said["message"]}, "fail")
         person.send("queue/inbox", said["queue"])
-        until(lambda: said["message"] in typed("audit", "query", "--kind", "effect.failed", "-o", "json"))
+        # An erasure would cut off the message's second attempt or the chat's tell, and leave that effect in doubt.
+        until(lambda: person.message(sent)["ended_at"])
+        for text in (said["message"], said["prompt"]):
+            until(lambda text=text: text in typed("audit", "query", "--kind", "effect.failed", "-o", "json"))
     return key["id"]
 
 
