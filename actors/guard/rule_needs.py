@@ -1,4 +1,4 @@
-"""What the rules of a policy need from their memory, as their conditions tell.
+"""Finds the sums and lists that the conditions of rules read from their memory.
 
 `earlier.order.exists(one, one.args.id == args.order && …)` can hold only for calls with that id. Only those are fetched, so a
 decision costs the same however long its conversation is.

@@ -199,7 +199,7 @@ class RecordedCall:
 
 
 def _for_rules(result: Any) -> dict[str, Any]:
-    """Nothing for the objects of a framework, which may stand for an error."""
+    """The key `json` of a record. Objects of a framework get none, since they may stand for an error."""
     from pydantic_core import to_json
 
     parts = result if isinstance(result, list | tuple) else [result]

@@ -1,4 +1,4 @@
-"""What reading a file gives: its pages, and a list of what was left out."""
+"""The result of reading a file: its pages, and a list of the parts that were left out."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from aip.errors import UsageError
 FILES_MAX = 100_000
 SKIPPED_MAX = 200  # Names in an agent's configuration.
 _SKIPPED = (".", "~$", "__pycache__")
-_LITTER = (".git", ".aipignore", ".DS_Store", "._", ".~lock.", "~$", "__pycache__")  # Nobody misses these.
+_LITTER = (".git", ".aipignore", ".DS_Store", "._", ".~lock.", "~$", "__pycache__")  # Skipped unreported.
 _BY_NAME = "a folder with this name is not copied with the code; rename it"
 _LINK, _SPECIAL = "it is a link; put a copy in its place", "it is no plain file"
 _HIDDEN = "it is hidden"

@@ -1,4 +1,4 @@
-"""What Word, Excel and PowerPoint share: shapes with text, their tables, charts, diagrams and formulas."""
+"""The drawings of Word, Excel and PowerPoint: shapes with text, their tables, charts, diagrams and formulas."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the formats share in writing Markdown: runs of text, numbers of lists, and the list of what is left out."""
+"""Writes Markdown for all formats: runs of text, numbers of lists, and the list of omissions."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _ROMAN = (1000, 900, 500, 400, 100, 90, 50, 40, 10, 9, 5, 4, 1), "m cm d cd c xc
 
 
 class Style(NamedTuple):
-    """What changes the meaning of a run of text. `shift` is 1 for a superscript and -1 for a subscript."""
+    """The formatting that changes the meaning of a run of text. `shift` is 1 for a superscript and -1 for a subscript."""
 
     font: str = ""
     shift: int = 0

@@ -326,7 +326,7 @@ class _Page:
             raw.FPDFPage_CloseAnnot(one)
 
     def _field(self, widget: Any) -> str:
-        """What a field shows. One that is filled in is also listed by its name."""
+        """The value that a field shows. One that is filled in is also listed by its name."""
         kind = raw.FPDFAnnot_GetFormFieldType(self._form.raw, widget) if self._form else -1
         if kind < 0:  # Programs that join files lose the form, and keep its fields.
             name, value = (_string(raw.FPDFAnnot_GetStringValue, widget, key) for key in (b"T", b"V"))

@@ -27,7 +27,7 @@ def parse(data: bytes, mime: str) -> Document:
 
 
 def _role(shape: Element) -> str | None:
-    """What a placeholder stands for. Other shapes have None."""
+    """The role of a placeholder. Other shapes have None."""
     found = shape.find("*/nvPr/ph")
     return None if found is None else found.get("type", "body")
 

@@ -1,4 +1,4 @@
-"""What the formats of workbooks share beside their cells."""
+"""The parts beside cells that all formats of workbooks share."""
 
 from __future__ import annotations
 
