@@ -122,10 +122,10 @@ class Decisions:
         last = next(
             (one for one in found if self._row(one)["id"] == id), None
         )  # A retried gate is decided again.
-        if last is None or last["index"] >= log.size or not self._reads(last, of_all=True):
-            raise NotFound(
-                f"you have no receipt for {id[:120]!r}", hint="a new decision is signed within seconds"
-            )
+        if last is None or not self._reads(last, of_all=True):
+            raise NotFound(f"you have no receipt for {id[:120]!r}", hint="the history lists your decisions")
+        if last["index"] >= log.size:
+            raise receipt.not_signed_yet(id)
         data = receipt.make(log, id, self._disclosed)
         return data, receipt.verify(data, verifiers(path))
 

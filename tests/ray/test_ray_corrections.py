@@ -151,6 +151,23 @@ def test_a_message_is_corrected_once_and_has_a_receipt(running, people, tmp_path
             receipt.verify(json.dumps(forged).encode(), verifiers(log))
 
 
+def test_a_receipt_can_be_had_right_after_the_decision(running, folder, tmp_path):
+    log, book = log_path(running.home.audit), tmp_path / "book"
+    with pytest.raises(ApprovalNeeded):
+        running.call("treasurer/at-once", "wire", {"book": str(book), "usd": 80})
+    id = row_of(running, book, "approval")["id"]
+    disclosed = disclosure(Session(home=running.home), log)
+    before = SignedLog(log, note_text=running.get(running.audit.checkpoint())["note"])
+    with pytest.raises(NotFound, match="has no decided approval"):
+        receipt.make(before, id, disclosed)
+    running.decide_approval(id)
+    (approval,) = CommandLine(running.home).json("audit", "receipt", id)["approvals"]
+    assert approval["decision"] == "approve"
+    with pytest.raises(NotFound, match="audit log is not signed yet"):
+        receipt.make(before, id, disclosure(Session(home=running.home), log))
+    receipt_of(running, id)
+
+
 @pytest.mark.nightly
 def test_a_task_is_corrected_at_the_command_line_across_kill_9(running, folder, people, tmp_path):
     book, aip = tmp_path / "book", CommandLine(running.home)

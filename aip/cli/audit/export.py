@@ -288,6 +288,9 @@ def receipt(session: Session, id: str, out: Path | None, force: bool) -> None:
     if not work.startswith("m-") and not WHOLE_ID.match(work):
         with session.runs() as known:
             work = RUN.convert(work, None, None).find(known)
+    with session.platform_if_any() as platform:
+        if platform is not None:  # By itself it signs new entries only once a second.
+            platform.get(platform.audit.checkpoint())
     data = receipts.make(SignedLog(log), f"{work}/{name}".rstrip("/"), disclosure(session, log))
     found = receipts.verify(data, verifiers(log))
     if out is not None:

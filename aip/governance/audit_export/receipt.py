@@ -30,19 +30,26 @@ Entry = dict[str, Any]
 def make(log: SignedLog, id: str, disclosed: Callable[[Entry], Any]) -> bytes:
     """The receipt for the approval with this id, or for the only action of a message or run that had any."""
     work, _, name = id.partition("/")
-    entries = list(_entries(log, (DECIDED, VOID, USED, EFFECT_BEGUN), work))
+    written = list(_entries(log, (DECIDED, VOID, USED, EFFECT_BEGUN), work))
+    entries = [one for one in written if one["index"] < log.size]
     # After a crash an approval may have been decided again, and only that decision counts.
     last = {min(_names(one)): one for one in entries if one["kind"] in (DECIDED, VOID) and _names(one)}
     decisions = [one for one in last.values() if one["kind"] == DECIDED and one["subject"] == work]
-    named = {
-        text_of(one, "task") or text_of(disclosed(one), "digest") or str(one["index"]): one
-        for one in decisions
-    }
+
+    def name_of(decision: Entry) -> str:
+        return text_of(decision, "task") or text_of(disclosed(decision), "digest") or str(decision["index"])
+
+    named = {name_of(one): one for one in decisions}
     wanted = [one for its, one in named.items() if name in ("", its)]
     if not wanted:
+        unsigned = [
+            one for one in written[len(entries) :] if (one["kind"], one["subject"]) == (DECIDED, work)
+        ]
+        if any(name in ("", name_of(one)) for one in unsigned):
+            raise not_signed_yet(id)
         raise NotFound(
-            f"the signed log has no decided approval {id[:120]!r}",
-            hint="`aip audit query --kind approval.decided` lists them; a new one is signed within a second",
+            f"the audit log has no decided approval {id[:120]!r}",
+            hint="`aip approve` lists those that still wait, `aip audit query --kind approval.decided` the decided ones",
         )
     chosen = wanted[-1:]
     if uses := [
@@ -58,11 +65,19 @@ def make(log: SignedLog, id: str, disclosed: Callable[[Entry], Any]) -> bytes:
     return msgspec.json.encode([prove(log, one["index"]) for one in chosen])
 
 
+def not_signed_yet(id: str) -> NotFound:
+    return NotFound(
+        f"the approval {id[:120]!r} is decided, but its entry in the audit log is not signed yet",
+        hint="a running platform signs it within a second: try again, after `aip up` if none runs",
+    )
+
+
 def _entries(log: SignedLog, kinds: tuple[str, ...], word: str) -> Iterator[Entry]:
+    """The entries of these kinds that contain the word, in order, and also those that are not signed yet."""
     for line in lines_of_kinds(log.path, kinds):
         if word.encode(errors="replace") in line and line.endswith(b"\n"):
             entry = msgspec.json.decode(line)
-            if entry["index"] < log.size and entry["kind"].startswith(kinds):
+            if entry["kind"].startswith(kinds):
                 yield entry
 
 
@@ -74,7 +89,8 @@ def _end_of(log: SignedLog, use: Entry) -> list[Entry]:
     """The entry that says how an effect has ended; after a doubt, that of its resolution."""
     found: list[Entry] = []
     for one in _entries(log, ENDS, use["subject"]) if use["kind"] == EFFECT_BEGUN else ():
-        if _ends(one, use) and (not found or found[0]["kind"] in ("effect.unknown", "effect.kept")):
+        is_open = not found or found[0]["kind"] in ("effect.unknown", "effect.kept")
+        if is_open and one["index"] < log.size and _ends(one, use):
             found = [one]
     return found
 
