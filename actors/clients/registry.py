@@ -57,6 +57,10 @@ class RegistryClient(Client):
         """Every type with its whole manifest, oldest first."""
 
     @idempotent
+    async def owner(self) -> str:
+        """The person who started the platform, and for whom messages without a credential are sent."""
+
+    @idempotent
     async def revision(self) -> int:
         """A number that grows at each change of the types, also over restarts."""
 

@@ -305,6 +305,10 @@ class Registry(Process):
     async def _revision(self) -> int:
         return self._journal.journal.last_index
 
+    @handles(RegistryClient.owner)
+    async def _name_owner(self) -> str:
+        return self._owner
+
     @handles(RegistryClient.manifests)
     async def _manifests(self) -> list[TypeRecord]:
         return list(self._types.values())

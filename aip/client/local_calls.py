@@ -44,6 +44,7 @@ class Caller:
     def __init__(self, platform: Connection) -> None:
         self._platform = platform
         self._cell: ClientCell | None = None
+        self._owner = ""
         self._joining = asyncio.Lock()
         self._waiting: WeakSet[Any] = WeakSet()
 
@@ -73,7 +74,10 @@ class Caller:
         from .chat_client import LocalChat
 
         platform = self._platform
-        return LocalChat(platform.get(self._joined()), whoami(), platform.get, platform._each)
+        cell = platform.get(self._joined())
+        # Not `whoami()`: turns are sent as the platform's owner, and LOGNAME may name another account, as after `su`.
+        self._owner = self._owner or platform.get(cell.registry.owner())
+        return LocalChat(cell, self._owner, platform.get, platform._each)
 
     def send(self, messages: Sequence[Sent]) -> list[str | AIPError]:
         found = {target: self._addressed(target) for target in dict.fromkeys(one.target for one in messages)}

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
-from ray_kit import kill9, pids, until
+from ray_kit import CommandLine, kill9, pids, until
 from scripted_server import Say, Stall, scripted
 
 from aip.actors.launch.ray_head import free_port
@@ -116,6 +116,21 @@ def test_a_turn_goes_on_whose_broker_is_killed_before_it_hears_of_a_tool_call(
             kill9(broker)
             until(lambda: platform.message(turn["turn"])["state"] == "held")
             platform.chat.delete(turn["conversation"])
+        finally:
+            platform.cancel(run)
+
+
+def test_the_owner_chats_though_logname_names_another_account(
+    platform: Platform, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with scripted(Say("Good morning.")) as model:
+        run = serve(platform, tmp_path, "renamed", model.url)
+        try:
+            with monkeypatch.context() as changed:
+                changed.setenv("LOGNAME", "somebody-else")
+                assert "Good morning." in CommandLine(platform.home)("chat", "renamed.support", "Hello")
+            (conversation,) = platform.chat.conversations(agent="renamed.support")
+            assert conversation["state"] == "done"
         finally:
             platform.cancel(run)
 
