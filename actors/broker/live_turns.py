@@ -20,6 +20,7 @@ from aip.messaging.chat_output import Answering
 from aip.messaging.chats import Chats, parameters
 from aip.messaging.turn_log import TurnLog
 from aip.runtime import codec
+from aip.runtime.guard.sessions import REPLACED, turn_mark
 
 RECONNECT_S = 2.0  # OpenAI's SDKs try again after half a second, and then after one.
 EFFECT_S_MAX = 30.0  # For which an effect outlives its turn.
@@ -48,6 +49,13 @@ class LiveTurns:
         else:
             history = self._chats.history(message.id)
         return codec.encode({**given, "history": history})
+
+    def replaced(self, id: str) -> list[tuple[str, str]]:
+        """The label `REPLACED` of a turn, if its conversation has branches."""
+        chat, place = self._chats.place(id)
+        own = set(chat.branch(place))
+        marks = [turn_mark(chat.turns[at].id) for at in range(place) if at not in own]
+        return [(REPLACED, " ".join(marks))] if marks else []
 
     async def gather(self, id: str, parts: AsyncGenerator[Any, None]) -> bytes:
         """Log the parts of an attempt, and return its answer."""

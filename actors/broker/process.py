@@ -232,6 +232,7 @@ class Broker(Process):
                     message, self.store.types.manifest(type_of(message.recipient))
                 )
                 labels += [(RECEIPTS, "call"), *history_refs.labels(payload)]
+                labels += project.turns.replaced(message.id) if is_turn else []
             if approved:
                 labels.append((APPROVED, label(_as_sent_by(cell.address, message, payload, approved))))
             updates = project.updates

@@ -24,4 +24,4 @@ class RuleMemoryClient(Client):
     async def forget_conversations(
         self, runs: Sequence[str] = (), chats: Sequence[str] = (), idle_since_s: float = 0.0
     ) -> None:
-        """Remove the conversations of runs, of chats by their marks, and the idle ones that belong to neither. Sums stay."""
+        """Remove the conversations of runs, of chats by their marks, and the idle ones that belong to neither."""

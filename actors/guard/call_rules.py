@@ -151,6 +151,22 @@ class CallRules:
         concern = self.book.concern(self._agent(address)[0], capability, True, True)
         return self._needs is not None and self._needs.keeps_result(concern, capability)
 
+    def counts(self, address: str, capability: str) -> bool:
+        concern = self.book.concern(self._agent(address)[0], capability, True, True)
+        return any(one.total and one.mode == "enforce" for one in (*concern.rules, *concern.exemptions))
+
+    async def note_refusal(self, envelope: Envelope, refusal: AIPError) -> None:
+        from .recall import Call, CallRecall
+
+        if self.memory is None or self._needs is None or not self._needs.keeps_denials(envelope.capability):
+            return
+        callee = Callee(lambda: codec.decode(envelope.payload))
+        agent, session = self._agent(envelope.recipient)[0][1], sessions_of(envelope).own[0]
+        call = Call(
+            envelope, callee, agent, self._concern(envelope, callee), self._scope(envelope, callee), session
+        )
+        await CallRecall(self.memory, self._needs, call, ()).refused(asks=isinstance(refusal, ApprovalNeeded))
+
     async def recall(
         self, envelope: Envelope, callee: Callee, session: str, past: Past | None = None
     ) -> CallRecall | None:

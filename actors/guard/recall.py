@@ -51,7 +51,7 @@ from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.arguments import with_defaults
 from aip.runtime.guard.checks import Callee
-from aip.runtime.guard.sessions import RELAYED
+from aip.runtime.guard.sessions import RELAYED, REPLACED, turn_mark
 from aip.runtime.terms import result_in
 from aip.runtime.waits import CANCEL
 
@@ -129,14 +129,15 @@ class CallRecall:
         return self._verdicts.get(rule.name) if rule in self._rules else None
 
     async def hear(self, session: str) -> None:
-        """Remember the person's prompt for the calls of this turn and of later ones."""
+        """Remember the person's prompt for the calls of this turn and of later ones, and forget those that it replaces."""
         arguments = self.scope["args"]
         prompt = arguments.get("prompt") if isinstance(arguments, dict) else None
         if isinstance(prompt, str) and self.scope["person"]["kind"] in ("person", ""):
-            text = origin.typed_text(prompt)
-            await self._change(
-                [(TYPED, digest(text), encode(text))], conversation=conversation_name(self._tenant, session)
-            )
+            text, labels = origin.typed_text(prompt), dict(self._call.envelope.labels)
+            key = turn_mark(labels["message"]) if "message" in labels else digest(text)
+            items: Items = [(TYPED, one, None) for one in labels.get(REPLACED, "").split()]
+            items.append((TYPED, key, encode(text)))
+            await self._change(items, conversation=conversation_name(self._tenant, session))
 
     async def fetch(self) -> None:
         for rule in self._rules:
@@ -156,6 +157,7 @@ class CallRecall:
             tuple(dict.fromkeys(self._sums.values())),
             tuple(lookup for lookups in self._lookups.values() for _, lookup in lookups),
             tuple({_wanted(one): None for demands in self._demands.values() for one in demands}),
+            self._call.callee.only_admits,
         )
         try:
             self._recalled = await self._memory.recall(self._query)
@@ -201,7 +203,9 @@ class CallRecall:
             total.per,
             {one: group[one] for one in total.by},
         )
-        return Sum(digest(*name), math.ceil(Decimal(repr(amount)) * MILLIONTHS), _PERIODS[total.per])
+        period, millionths = _PERIODS[total.per], math.ceil(Decimal(repr(amount)) * MILLIONTHS)
+        ends_with = self._conversation if "conversation" in total.by and not period else ""
+        return Sum(digest(*name), millionths, period, ends_with)
 
     def _lookup(self, listed: Listed) -> Lookup:
         values = []
@@ -261,7 +265,8 @@ class CallRecall:
         name = list_name(DENIED, self._call.envelope.capability)
         items: Items = [(name, self._id, None)] if name in self._needs.lists else []
         sums, once, totals = self._query.sums, self._query.acts_once, self._recalled.totals
-        if not self._lookups or not (sums or once or self._call.callee.only_admits):
+        admits = self._call.callee.only_admits
+        if not self._lookups or not (sums or once or admits):
             await self._change(items)
             return True
         verdicts = {
@@ -271,7 +276,7 @@ class CallRecall:
         }
         while True:
             actual = await self._change(
-                items, Reserve(self._reservation, self._attempt, once, sums, totals, verdicts)
+                items, Reserve(self._reservation, self._attempt, once, sums, totals, verdicts, admits)
             )
             if actual is None or actual == totals:
                 return True

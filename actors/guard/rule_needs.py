@@ -51,9 +51,12 @@ class Needs:
     def keeps_result(self, concern: Concern, capability: str) -> bool:
         return bool(concern.vouches and self.has_origins) or list_name(EARLIER, capability) in self.lists
 
+    def keeps_denials(self, capability: str) -> bool:
+        return list_name(DENIED, capability) in self.lists
+
     def is_listed(self, concern: Concern, capability: str) -> bool:
         """Whether later calls need to know of a call of this capability."""
-        return self.keeps_result(concern, capability) or list_name(DENIED, capability) in self.lists
+        return self.keeps_result(concern, capability) or self.keeps_denials(capability)
 
 
 def list_name(root: str, tool: str) -> str:

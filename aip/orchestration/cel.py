@@ -435,7 +435,7 @@ class Cost:
         if path:
             value: Any = seen
             for name in path:
-                if not isinstance(value, Mapping) or name not in value:
+                if not isinstance(value, _MAPS) or name not in value:
                     return _ONE
                 value = value[name]
             extent = self._measure(value, 0)
@@ -476,7 +476,7 @@ class Cost:
             )
         if depth > VALUE_DEPTH_MAX:
             raise ExpressionFailed(f"a value is nested deeper than {VALUE_DEPTH_MAX}", self._text)
-        if isinstance(value, Mapping):
+        if isinstance(value, _MAPS):
             members: Iterable[Any] = value.values()
             size, inner = (
                 1 + len(value),
@@ -507,6 +507,7 @@ class Extent:
 
 
 _ONE = Extent(1)
+_MAPS = dict, Mapping  # The first is tested ten times as fast.
 
 
 def _either(left: Extent | None, right: Extent | None) -> Extent | None:

@@ -315,9 +315,12 @@ RULE_MEMORY = Store(
     files=journal(),
     readable="",
     erasure=Erasure(
-        "transcripts", "the sums of rules, under hashes, until a day after each period, if they have one"
+        "transcripts",
+        "the sums of rules, under hashes, until the end of their period or conversation, if they have one",
     ),
-    retention=Retention((), "with their run or chat; sums after their period", by_age=False),
+    retention=Retention(
+        (), "with their run or chat; sums after their period, or with their conversation", by_age=False
+    ),
     quota=Quota.NONE,
     if_lost="sums begin at zero, and rules know no earlier call",
 )

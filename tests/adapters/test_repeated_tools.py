@@ -123,6 +123,29 @@ async def test_an_own_loop_repeats_no_call() -> None:
     assert seen["stopped"] > seen["happened"] > 0
 
 
+SUM = "rules: [{capability: pay, total: {by: project}, when: total > 1, then: deny}]"
+
+
+async def test_a_call_that_a_rule_counts_is_not_repeated_by_an_own_loop(tmp_path: Path) -> None:
+    (tmp_path / "rules.yaml").write_text(SUM)
+    seen = await outcomes(lambda _: own_loop(ONE), ONE, policy=tmp_path, repeat_framework_tools=["pay"])
+    assert seen["stopped"] > seen["happened"] > 0
+
+
+async def test_an_own_loop_that_is_not_durable_counts_its_call_in_each_attempt(tmp_path: Path) -> None:
+    async def failing(_: aip.Context) -> None:
+        await own_loop(ONE)
+        raise ConnectionRefusedError
+
+    (tmp_path / "rules.yaml").write_text(SUM)
+    async with shop(failing, policy=tmp_path) as p:
+        with pytest.raises(AgentFailed):
+            await p.call("app/a", "plain", fields=KEY)
+        with pytest.raises(aip.errors.Denied, match="the total would be 2"):
+            await p.call("app/a", "plain", fields=KEY)
+    assert ledger == [("pay", "A")]
+
+
 async def test_an_own_loop_with_steps_goes_on_past_its_finished_calls() -> None:
     async with shop(lambda _: own_loop(TWO, in_steps=True), repeat_framework_tools=[]) as p:
         count = (await crashed(p, 10**6))[0].writes

@@ -113,6 +113,25 @@ def test_an_erasure_takes_only_that_persons_items_and_renews_no_sum():
     assert memory.recall(Query(name, "", "other", False, reserve.sums, (), ()), 0).totals == {"s": 10}
 
 
+def test_the_sums_of_a_conversation_go_with_it_and_not_with_an_erasure(monkeypatch):
+    monkeypatch.setattr(rule_memory, "SUMS_MAX", 2)
+    memory, names = RuleMemory(), [rule_memory.conversation_name("acme", str(one)) for one in range(20)]
+    for name in names:
+        reserve = Reserve(name, "1", False, (Sum(name, 5, "", name), Sum("shared", 1, "")), {}, {})
+        memory.check(reserve, 0)
+        memory.change(reserve, 0)
+        memory.change(Remember(name, "ada", (("earlier.a", "k", encode(1)),)), 0)
+        memory.erase("ada", "acme")
+        snapshot, memory = memory.snapshot(), RuleMemory()
+        memory.restore(snapshot)
+        assert memory.recall(Query(name, "", "other", False, reserve.sums, (), ()), 0).totals[name] == 10
+        assert memory.forget(lambda *_: True) == 1
+    assert memory.recall(Query(name, "", "other", False, reserve.sums, (), ()), 0).totals == {
+        name: 5,
+        "shared": 21,
+    }
+
+
 def test_a_sum_that_no_rule_stops_can_still_be_stored():
     memory = RuleMemory()
     for number in range(20):

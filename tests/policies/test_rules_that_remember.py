@@ -374,6 +374,41 @@ async def test_only_the_persons_own_prompt_is_typed(desk, way):
             await p.call("desk/a", "mail", to=["eve@evil.test"])
 
 
+@pytest.mark.parametrize("by", ["conversation", "project"])
+async def test_only_a_sum_by_conversation_ends_with_it(desk, by):
+    async with desk(f"rules: [{{capability: pay, total: {{by: {by}}}, when: total > 1, then: deny}}]") as p:
+        await p.call("desk/a", "pay", usd=1)
+        p.policy.rules.memory.state.forget(lambda *_: True)
+        await asyncio.gather(p.call("desk/a", "pay", usd=2), return_exceptions=True)
+    assert ([1, 2] if by == "conversation" else [1]) == PAID
+
+
+@pytest.mark.parametrize(
+    ("settings", "asked"),
+    [
+        (
+            "approvals: [{kinds: [call], types: ['*'], capabilities: [refund], approvers: ['role:operator'], "
+            "question: May it, expires: 1h, scope: once}]",
+            "true",
+        ),
+        ("attributes: {required: [{types: ['*'], capabilities: [refund], attributes: {level: 9}}]}", "false"),
+    ],
+)
+async def test_denied_has_the_calls_that_the_policy_itself_stops(desk, settings, asked):
+    when = f"denied.refund.exists(one, one.asked == {asked} && one.args.usd == args.usd)"
+    rules = f"settings: {{{settings}}}\nrules: [{{capability: pay, when: '{when}', then: deny}}]"
+    script = tool_call("refund", usd=9), tool_call("pay", usd=9), tool_call("pay", usd=1), "Done."
+    async with desk(rules, *script, approver=lambda _: False) as p:
+        await p.call("desk/a", "ask", prompt="Refund 9")
+    assert PAID == [1]
+
+
+async def test_known_values_that_no_rule_reads_are_refused(desk):
+    with pytest.raises(BundleRejected, match=r"rules.yaml:4: `known` has no effect"):
+        async with desk(ORIGIN.partition("rules:")[0]):
+            pass
+
+
 @pytest.mark.parametrize(
     ("rule", "said"),
     [

@@ -186,6 +186,18 @@ def test_a_chat_has_one_memory_across_turns_and_regenerating_which_goes_with_it(
     assert "paid" not in desk.ledger.read_text()
 
 
+def test_a_prompt_that_the_person_has_edited_away_is_no_longer_typed(desk):
+    desk.edit("models:", "untrusted: approval\nmodels:", "plan.yaml")
+    chat, pays_two = desk.platform.chat, "1 Double"
+    kept, edited = (desk.say("3, or 2") for _ in "ab")
+    desk.say(pays_two, kept)
+    assert "paid 2" in desk.ledger.read_text()
+    turn = desk.platform.get(chat._client.send(pays_two, "", edited, [], "", False, branch=True))
+    (waiting,) = until(desk.platform.approvals)
+    assert "`usd` has '2', which the person has not typed" in str(waiting)
+    chat.stop(turn["conversation"])
+
+
 def test_rules_remember_behind_aip_mcp_guard(guard):
     client = guard()
 

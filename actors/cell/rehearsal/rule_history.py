@@ -18,6 +18,7 @@ from aip.runtime import codec
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.checks import Callee
 from aip.runtime.guard.credential import Claims, Credentials, attributes_of
+from aip.runtime.guard.sessions import REPLACED
 from aip.runtime.terms import Terms
 from aip.runtime.transcripts.step_log import Log
 from aip.runtime.transcripts.transcript import Step, Work
@@ -29,6 +30,7 @@ TURNS_MAX = (
     5_000  # The newest of a run. Sums begin with the oldest of them, as those of a new rule begin at zero.
 )
 PAGE = 200
+HEARD = ("sender", "attempt", "message", REPLACED)  # The labels that decide whether a prompt counts as typed.
 
 Timed = tuple[float, Change]
 
@@ -110,7 +112,7 @@ class RuleHistory:
     async def _hear(self, recorded: RecordedTurn, past: Past, *, counts: bool = False) -> None:
         work = recorded.work
         if not work.is_nested:
-            labels = tuple(one for one in work.labels.items() if one[0] in ("sender", "attempt"))
+            labels = tuple(one for one in work.labels.items() if one[0] in HEARD)
             call = self._envelope(work, work.agent, work.capability, recorded.arguments, work.id, labels)
             callee = Callee(lambda: recorded.arguments)
             if (recall := await self._rules.recall(call, callee, past.session, past)) and counts:

@@ -9,8 +9,8 @@ A call is counted before it starts, and stays counted unless it is released: als
 repetition of a call that acts once, or that has only waited, has the same reservation and the same verdicts. Any other repetition
 counts again, since the first attempt may have acted.
 
-Sums are kept under digests, and leave with their period. The lists have limits. A list that has lost items says so (`is_cut`),
-so that a condition never takes a forgotten call for one that was not made.
+Sums are kept under digests, and leave with their period or their conversation. The lists have limits. A list that has lost items
+says so (`is_cut`), so that a condition never takes a forgotten call for one that was not made.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ class Sum(msgspec.Struct, frozen=True, array_like=True):
     key: str
     amount: int  # In millionths.
     period: str  # As `period_end_s` takes it.
+    conversation: str = ""  # The one with which it ends, if it has no period.
 
 
 class Lookup(msgspec.Struct, frozen=True, array_like=True):
@@ -70,6 +71,9 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
     sums: tuple[Sum, ...]
     lookups: tuple[Lookup, ...]
     wanted: tuple[Wanted, ...]
+    only_admits: bool = (
+        False  # Then it continues no attempt that was let in: unseen code may have acted since.
+    )
 
 
 class Found(msgspec.Struct, frozen=True, array_like=True):
@@ -94,6 +98,7 @@ class Reserve(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     sums: tuple[Sum, ...]
     totals: dict[str, int]
     verdicts: dict[str, bool]
+    only_admits: bool = False
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, tag="u"):
@@ -168,6 +173,7 @@ class Conversation(msgspec.Struct, array_like=True, dict=True):
     at_s: float
     lists: dict[str, dict[str, Item]] = {}  # Each with its oldest item first.
     cut: set[str] = set()
+    sums: set[str] = set()  # The keys of those that end with it.
 
     def indexes(self, name: str) -> dict[Path, Index]:
         """Those of a list. They are made by their first use, and are not stored."""
@@ -208,7 +214,7 @@ class RuleMemory:
         self.size_bytes = 0
 
     def recall(self, query: Query, now: float) -> Recalled:
-        earlier = self._continued(query.reservation, "", query.acts_once) or Reservation("")
+        earlier = self._continued(query, "") or Reservation("")
         totals = {
             one.key: earlier.sums[one.key][2] if one.key in earlier.sums else self._with(one, now)
             for one in query.sums
@@ -228,10 +234,11 @@ class RuleMemory:
         before = self._sums.get(period_end_s(one.period, now), {}).get(one.key, 0)
         return min(before + one.amount, SUM_MAX)
 
-    def _continued(self, reservation: str, attempt: str, acts_once: bool) -> Reservation | None:
-        found = self._reservations.get(reservation)
-        goes_on = found and (acts_once or found.waits or found.verdicts is None or found.attempt == attempt)
-        return found if goes_on else None
+    def _continued(self, call: Query | Reserve, attempt: str) -> Reservation | None:
+        if (found := self._reservations.get(call.reservation)) is None:
+            return None
+        is_next = call.acts_once or (found.waits and not call.only_admits)
+        return found if is_next or found.verdicts is None or found.attempt == attempt else None
 
     def check(self, change: Change, now: float) -> None:
         """Raises `BulkheadFull` for a sum that has no room."""
@@ -260,7 +267,7 @@ class RuleMemory:
         return {}
 
     def _reserve(self, change: Reserve, now: float) -> dict[str, int]:
-        found = self._continued(change.reservation, change.attempt, change.acts_once) or Reservation("")
+        found = self._continued(change, change.attempt) or Reservation("")
         found.is_repeated |= found.verdicts is not None and found.attempt != change.attempt
         found.attempt, found.waits = change.attempt, False
         for one in change.sums:
@@ -268,6 +275,10 @@ class RuleMemory:
                 ends_s, total = period_end_s(one.period, now), self._with(one, now)
                 self._sums.setdefault(ends_s, {})[one.key] = total
                 found.sums[one.key] = ends_s, one.amount, total
+            if one.conversation:
+                known = self._conversations.setdefault(one.conversation, Conversation(now))
+                known.at_s = now
+                known.sums.add(one.key)
         totals = {one.key: found.sums[one.key][2] for one in change.sums}
         if totals == change.totals:
             found.verdicts = change.verdicts
@@ -317,17 +328,18 @@ class RuleMemory:
         known = self._conversations[conversation]
         for name, items in known.lists.items():
             self._drop(known, name, [*items])
-        self._conversations[conversation] = Conversation(known.at_s, cut=known.cut)
+        self._conversations[conversation] = Conversation(known.at_s, cut=known.cut, sums=known.sums)
         self._filled.pop(conversation, None)
 
     # Removals are not journaled: their caller compacts the journal, so that the data leaves the disk.
 
     def forget(self, is_over: Callable[[str, float], bool]) -> int:
-        """Remove conversations, by their names and the times of their last items. Returns their number."""
+        """Remove conversations with their sums, by their names and the times of their last use. Returns their number."""
         over = [name for name, one in self._conversations.items() if is_over(name, one.at_s)]
         for name in over:
             self._empty(name)
-            del self._conversations[name]
+            for key in self._conversations.pop(name).sums:
+                self._sums.get(0, {}).pop(key, None)
         return len(over)
 
     def erase(self, person: str, tenant: str | None) -> int:
@@ -341,7 +353,7 @@ class RuleMemory:
                         known, listed, keys := [key for key, one in items.items() if one.person == person]
                     )
                     count += len(keys)
-                if count > before and not any(known.lists.values()):
+                if count > before and not known.sums and not any(known.lists.values()):
                     emptied.add(name)
         self.forget(lambda name, _: name in emptied)
         return count

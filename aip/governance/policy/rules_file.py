@@ -80,6 +80,9 @@ class RulesFile:
             if isinstance(given.get("known"), dict):
                 given = given | {"known": {kind: _listed(one) for kind, one in given["known"].items()}}
             made = self._convert(("untrusted",), given, UntrustedText, config.get(UNTRUSTED_TEXT, {}))
+            if given.get("known") and not any("origin" in one for one in found.get(RULES, ())):
+                hint = "add a rule such as {capability: send_email, origin: {to: contact}, then: allow}"
+                self._refuse(("untrusted", "known"), "`known` has no effect: no rule has `origin`", hint)
             found[UNTRUSTED_TEXT] = _as_data(made)
         return found
 

@@ -127,6 +127,12 @@ class Judge(Protocol):
     def remembers(self) -> bool:
         """Whether any rule needs a `recall`."""
 
+    def counts(self, address: str, capability: str) -> bool:
+        """Whether a rule in force keeps a sum over the calls of a framework's tool."""
+
+    async def note_refusal(self, envelope: Envelope, refusal: AIPError) -> None:
+        """Remember a call that the policy has refused on admission, if a rule reads such calls."""
+
     async def recall(self, envelope: Envelope, callee: Callee, session: str) -> Recall | None:
         """Fetch what the rules on this call remember. `session` is that of the calls which its turn will make."""
 

@@ -23,6 +23,7 @@ from .credential import person_of
 UNTRUSTED = "untrusted"  # The label of text that an outsider may have written.
 PLAN_SETTING = "aip.untrusted"  # The envelope's label with the plan's `untrusted`.
 RELAYED = "aip.relayed"  # The label of an agent's tell that a service has passed on, and which looks like a person's call.
+REPLACED = "aip.replaced"  # The label of a chat's turn with the `turn_mark` of each earlier one that is not on its branch.
 _CLIENT = "client/"
 AGENTS_MAX = 10_000  # Whose sessions are remembered.
 
@@ -67,6 +68,11 @@ def state_session(agent: str) -> str:
     """The session with the labels of the conversation in an agent's checkpoint."""
     run, _, name = agent.partition("/")[2].partition(".")
     return f"{run}/{name}" if RUN.match(run) else unversioned(agent)
+
+
+def turn_mark(message: str) -> str:
+    """A short name for a turn within its conversation: the random end of its id."""
+    return message[-8:]
 
 
 def plan_setting(envelope: Envelope) -> str:

@@ -31,10 +31,12 @@ import msgspec
 
 from ...errors import (
     AIPError,
+    ApprovalNeeded,
     BudgetExceeded,
     Cancelled,
     DeadlineExceeded,
     Deadlock,
+    Denied,
     InvalidPayload,
     Upgraded,
 )
@@ -360,6 +362,8 @@ class Cell:
                 return msgspec.structs.replace(envelope, sequence=sender.next_sequence())
             refusal = again
         self.note_refusal(envelope, refusal)
+        if isinstance(refusal, Denied | ApprovalNeeded) and (judge := self.guard.judge) and judge.remembers():
+            await judge.note_refusal(envelope, refusal)
         raise refusal
 
     def note_refusal(self, envelope: Envelope, refusal: AIPError, **more: str) -> None:

@@ -4,7 +4,8 @@
     is left out, or matches it             runs again, with the audit entry `tool.repeated`
     does not match it                      is an effect in doubt, until a person says whether it has happened
 
-A call that the author's code carries out by itself cannot be skipped, so its work stops if it has happened. Work that is not
+A call that the author's code carries out by itself cannot be skipped, so its work stops if it has happened. Its repetition would
+pass no rule, so a tool that a rule keeps a sum of is never repeated in that way, whatever the plan says. Work that is not
 durable has no records: it stops before such a tool if an earlier attempt has begun one.
 """
 
@@ -18,7 +19,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from ...errors import AIPError, Fenced
-from ...ids import project_of
+from ...ids import capability_name, project_of
 from .. import codec
 from ..durable.asked import Asked, Repeat
 from ..guard.credential import person_of
@@ -35,13 +36,15 @@ HAPPENED = "done"  # The model reads this if the person gives no result.
 async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str | None:
     """The result that a person has given for the call; None if it is to be made. Raises `EffectInDoubt` until then."""
     cell, held = turn.cell, unlisted(repeat.tools, turn.repeated_tools)
+    counted = [] if asked.kind == "call" else _counted(turn, repeat.tools)
+    held += [one for one in counted if one not in held]
     if not held:
         detail = {"tools": list(repeat.tools), "id": turn.envelope.id, "run": turn.run}
         tenant = {"tenant": turn.envelope.tenant} if turn.envelope.tenant else {}
         cell.audit.note(REPEATED, turn.agent, {**detail, **tenant, **person_detail(turn.envelope)})
         return None
     if repeat.has_happened:
-        raise _would_repeat(held)
+        raise _would_repeat(held, counted)
     ledger, incarnation, name = cell.checkpoints, turn.activation.incarnation, ", ".join(held)
     try:
         grant = await ledger.begin_effect(turn.agent, incarnation, repeat.key, name, False)
@@ -50,10 +53,10 @@ async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str 
         raise
     if grant.status == "done":
         if asked.kind != "call":
-            raise _would_repeat(held)
+            raise _would_repeat(held, counted)
         return _as_text(codec.decode(grant.result or b"\xc0"))
     if grant.status == "doubt" or not repeat.was_asked_about:
-        raise await report(ledger, _doubt(turn, asked, repeat.key, name))
+        raise await report(ledger, _doubt(turn, asked, repeat.key, name, bool(counted)))
     # The person has said that it did not happen.
     await ledger.end_effect(turn.agent, incarnation, repeat.key, None)
     return None
@@ -99,6 +102,11 @@ def unlisted(tools: Sequence[str], patterns: Sequence[str] | None) -> list[str]:
     return [] if patterns is None else [one for one in tools if not _matches(one, patterns)]
 
 
+def _counted(turn: CellTurn, tools: Sequence[str]) -> list[str]:
+    judge = turn.cell.guard.judge
+    return [one for one in tools if judge and judge.counts(turn.agent, capability_name(one))]
+
+
 def _matches(tool: str, patterns: Sequence[str]) -> bool:
     """A tool may come by its own name, by that of its capability, or with `_` for all other signs."""
     return any(fnmatchcase(_plain(tool), _plain(one)) for one in patterns)
@@ -114,15 +122,17 @@ def _as_text(result: Any) -> str:
     return result if isinstance(result, str) else json.dumps(codec.as_json(result), ensure_ascii=False)
 
 
-def _would_repeat(tools: Sequence[str]) -> StepsDiverged:
+def _would_repeat(tools: Sequence[str], counted: Sequence[str]) -> StepsDiverged:
+    way = f"if a repeat is harmless, add the tool to `{KEY}` in the plan, and retry the work"
+    way = f"a rule keeps a sum of {', '.join(counted)}, which a repeat would pass" if counted else way
     return StepsDiverged(
         f"the code has carried out {', '.join(tools)} by itself in an earlier attempt, and would do that again",
-        hint="carry out each call in a `ctx.effect` or `ctx.step` with the tool's name; if a repeat is harmless, "
-        f"add the tool to `{KEY}` in the plan, and retry the work",
+        hint=f"carry out each call in a `ctx.effect` or `ctx.step` with the tool's name; {way}",
     )
 
 
-def _doubt(turn: CellTurn, asked: Asked, key: str, name: str) -> Doubt:
+def _doubt(turn: CellTurn, asked: Asked, key: str, name: str, is_counted: bool) -> Doubt:
+    why = "a rule keeps a sum of it" if is_counted else f"the plan's `{KEY}` does not have it"
     envelope, approval = turn.envelope, asked.terms.approval if asked.terms else None
     return Doubt(
         doubt_id(turn.cell.new_id()),
@@ -130,7 +140,7 @@ def _doubt(turn: CellTurn, asked: Asked, key: str, name: str) -> Doubt:
         key,
         name,
         turn.cell.clock(),
-        f"an earlier attempt ended while this tool was at work, and the plan's `{KEY}` does not have it",
+        f"an earlier attempt ended while this tool was at work, and {why}",
         turn.run,
         envelope.tenant or project_of(turn.agent),
         person_of(envelope.credential),

@@ -47,6 +47,9 @@ async def recall_call(
 def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None) -> Callee:
     arguments = partial(_arguments, turn.envelope, spec)
     acts_once = terms.effect or terms.acts_once or (terms.durable and turn.cell.steps is not None)
+    only_admits = bool(function and function.only_admits)
+    # Durable work repeats an admission only if it has not got past it (`repeated_tools.py`).
+    acts_once |= only_admits and turn.recording is not None
     return Callee(
         arguments,
         spec is not None,
@@ -55,7 +58,7 @@ def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Fun
         function is not None,
         is_call=True,
         acts_once=acts_once,
-        only_admits=bool(function and function.only_admits),
+        only_admits=only_admits,
     )
 
 
