@@ -127,7 +127,7 @@ The [gateway](../operate/gateway.md) and [effects](../guides/effects.md) have fi
 | `AIP_HOME` | the data directory, which holds the platform's state; also `--home` |
 | `AIP_PYTHON` | the Python with which `scripts/aip` makes its environment |
 | `AIP_VENV` | the folder of that environment; `.venv` in the checkout by default |
-| `AIP_CLOUD_ORIGINS` | origins beside the vendors' own that may get [cloud credentials](../guides/clouds.md) |
+| `AIP_CLOUD_ORIGINS` | further origins that may get [cloud credentials](../guides/models.md#azure-vertex-and-bedrock) |
 | `NO_COLOR` | turns colours off |
 | `OTEL_EXPORTER_OTLP_ENDPOINT` and the other `OTEL_…` | where `aip run trace --export` [sends spans](../guides/debugging.md) |
 

@@ -276,7 +276,7 @@ class Context:
 
         The answer is stored with the message, not returned.
 
-        With a time the message is a timer (docs/guides/messages.md):
+        With a time the message is a timer (docs/guides/schedules.md):
 
             await ctx.send(ctx.agent, {"order": "A17"}, "remind", after="3d", key="A17")
             await ctx.send(ctx.agent, {}, "tidy", every="1h", key="tidy")       # also in `on_start`: it keeps its schedule

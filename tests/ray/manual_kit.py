@@ -29,10 +29,12 @@ VARYING = re.compile(
       | [\d.,]+\ (?:ms|s|tokens|entries)\b
       | \bin\ [\d.]+s\b(?:\ \([\d:]+\))?  # pytest's duration
       | \$?0\.\d{3,}  # costs
+      | \baip_[0-9a-f]{12}_\S+ | (?<=\#code=)\S+  # keys, and codes to sign in
     """,
     re.VERBOSE,
 )
 MESSAGE = re.compile(r"\bm-[0-9a-z]{18}")
+KEY = re.compile(r"\baip_[0-9a-f]{12}_\S+")
 POLL_S = 0.05
 TRIES_IF_EARLY = 100
 
@@ -75,6 +77,7 @@ class Reader:
         self.folder = folder
         self._account = account
         self._messages: dict[str, str] = {}  # The ids of real messages, by those that a page shows.
+        self._key = ""  # The last key that a command has printed.
         self._environment = os.environ | {
             "AIP_HOME": str(home.root),
             "LOGNAME": account,
@@ -95,17 +98,27 @@ class Reader:
             if program == "cd":
                 folder = self.folder / Path(words[0]).name
                 continue
+            if program == "export":
+                name, _, value = words[0].partition("=")
+                self._environment[name] = KEY.sub(self._key, value)
+                continue
+            pipe = []
+            if program == "echo":
+                line, _, program, *words = words
+                pipe = ["sh", "-c", 'echo "$0" | "$@"', line]
             start = {"aip": [sys.executable, "-P", "-m", "aip.cli"], "python": [sys.executable]}[program]
             # Running processes take a new policy a moment after the command has returned, and messages work in the background.
             is_early = before.startswith("aip policy reload") or command.startswith("aip messages show")
             for _ in range(TRIES_IF_EARLY if is_early else 1):
-                printed = self._on_terminal([*start, *words], folder, PROMPT.findall(shown))
+                printed = self._on_terminal([*pipe, *start, *words], folder, PROMPT.findall(shown))
                 if is_shown(printed, shown.replace("user:ada", f"user:{self._account}")):
                     break
             else:
                 pytest.fail(f"$ {command}\n{printed}\nbut the page shows\n{shown}")
             if MESSAGE.fullmatch(shown.strip()):
                 self._messages[shown.strip()] = printed.strip()
+            if key := KEY.search(printed):
+                self._key = key[0]
             before = command
 
     def _on_terminal(self, words: list[str], folder: Path, answers: list[tuple[str, str]]) -> str:

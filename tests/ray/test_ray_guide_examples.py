@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import getpass
 import re
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +16,9 @@ from manual_kit import ROOT, STAND_IN_URL, Reader, stand_in
 from ray_kit import until
 
 from aip import Platform
+from aip.actors.launch import launcher
 from aip.results.runs import RunRow
+from aip.settings import Home
 
 pytestmark = pytest.mark.ray
 
@@ -26,11 +29,15 @@ EXAMPLES = {
     for page in sorted((ROOT / "docs" / "guides").glob("*.md"))
     if (found := EXAMPLE.search(page.read_text(encoding="utf-8")))
 }
+GATEWAY_PORT = "8700"
 # These take about ten seconds each, or more. The others must fit into a minute of CI together.
 NIGHTLY = {
     "approvals",
     "budgets",
     "chat",
+    "console",
+    "debugging",
+    "front-ends",
     "knowledge",
     "messages",
     "models",
@@ -38,6 +45,7 @@ NIGHTLY = {
     "testing",
     "tools",
     "transcripts",
+    "triggers",
 }
 
 
@@ -52,7 +60,8 @@ def model_url() -> Iterator[str]:
 )
 def example(request: pytest.FixtureRequest, platform: Platform) -> Iterator[str]:
     """The text of an example. Its runs end with the test, since other tests share the platform."""
-    text = EXAMPLES[request.param]
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        text = EXAMPLES[request.param].replace(GATEWAY_PORT, str(free.getsockname()[1]))
     plans = re.findall(r"metadata: {name: ([\w-]+)}", text)
     yield text
 
@@ -65,11 +74,24 @@ def example(request: pytest.FixtureRequest, platform: Platform) -> Iterator[str]
     until(lambda: not unfinished())
 
 
+@pytest.fixture
+def home_of_example(
+    example: str, platform: Platform, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Home]:
+    """An example that opens a gateway has a platform of its own."""
+    if "aip gateway up" not in example:
+        yield platform.home
+        return
+    home = Home(tmp_path_factory.mktemp("home"))
+    yield home
+    launcher.stop(home)
+
+
 @pytest.mark.timeout(600)
 def test_the_first_example_prints_what_its_guide_shows(
-    example: str, platform: Platform, model_url: str, tmp_path: Path
+    example: str, home_of_example: Home, model_url: str, tmp_path: Path
 ) -> None:
-    reader = Reader(tmp_path, platform.home, getpass.getuser())
+    reader = Reader(tmp_path, home_of_example, getpass.getuser())
     blocks = BLOCK.findall(example)
     assert "console" in {language for _, _, language, _ in blocks}
     for name, block, language, text in blocks:
