@@ -94,7 +94,7 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
         return len(sizes) <= FILES_MAX and sum(sizes.values()) <= limits.bundle_bytes_max
 
     sizes, in_place = sized(root), []
-    if not fits(sizes) and not is_whole and len(sizes) <= LOOKED_AT_MAX:
+    if not fits(sizes) and len(sizes) <= LOOKED_AT_MAX:
         from .knowledge import SETTING, served_folders
 
         folders = served_folders(root, [*sizes], [SETTING])
@@ -107,6 +107,13 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
                 in_place.append(one)
                 for file in within[one]:
                     sizes.pop(file, None)
+    if is_whole and in_place and fits(sizes):
+        raise UsageError(
+            f"the knowledge folder {_some(in_place)} is too large to be sent with the code: "
+            f"the limit for both is {limits.bundle_bytes_max >> 20} MiB and {FILES_MAX:,} files",
+            hint="run `aip submit` on the platform's own machine, without a gateway or a project, "
+            "where the folder is read in place; or make it smaller",
+        )
     if fits(sizes) and any(path.name in _BUILT and path.parent != root for path, _ in passed):
         from .knowledge import served_folders
 

@@ -7,12 +7,17 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import groupby
 
+from aip.documents.mime import HTML
+
 SCAN = "It is a picture or a scan, whose content is not read."  # Of a page. A model that can see is shown it.
 
 
 @dataclass(frozen=True, slots=True)
 class LeftOut:
-    """A part of a file that its text lacks. `what` is a short sentence, and `page` counts from 1; 0 is the whole file."""
+    """A part of a file that its text lacks, or may have wrong.
+
+    `what` is a short sentence, and `page` counts from 1; 0 is the whole file.
+    """
 
     what: str
     page: int = 0
@@ -51,14 +56,17 @@ class Document:
 
     @property
     def text(self) -> str:
-        """All pages, each under its number if there are several, and then what was left out."""
+        """All pages, each under its number if there are several, and then what was left out.
+
+        Plain text gets no such list, since programs parse it as CSV or JSON.
+        """
         parts = list(self.pages)
         if len(parts) > 1:
             parts = [
                 f"[page {number}]\n{page or '[no text on this page: it is blank, a picture or a scan]'}"
                 for number, page in enumerate(self.pages, 1)
             ]
-        if self.left_out:
+        if self.left_out and (self.mime == HTML or not self.mime.startswith("text/")):
             parts.append("\n- ".join(["[left out of this text]", *map(str, self.left_out)]))
         return "\n\n".join(parts)
 

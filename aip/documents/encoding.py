@@ -1,8 +1,8 @@
 """The encoding of plain text.
 
 Unicode shows in the bytes, and mail, HTML and XML may name their encoding. A bare file in a code page does not say which one, and
-a guess among them changes names and currencies without a sign. So only Windows-1252 is read, and only if the words that result
-are spelled as in a Western language: `Łódź` in Windows-1250 would give `£ódŸ`, and is refused.
+its bytes cannot prove it. Such a file is read as Windows-1252, with a sentence that says so. It is refused if the resulting
+words are not spelled as in a Western language, and another code page explains them: `Łódź` in Windows-1250 would give `£ódŸ`.
 """
 
 from __future__ import annotations
@@ -11,12 +11,18 @@ import codecs
 import contextlib
 import re
 from itertools import islice
+from typing import NamedTuple
 
 HEAD_BYTES = 8192
-ODD_WORDS_SHARE_MAX = (
-    0.02  # Of the different words beyond ASCII. A long Western list has a few foreign names.
-)
+ODD_WORDS_SHARE_MAX = 0.02  # Of the different words beyond ASCII. A Western list has a few foreign names.
 WORDS_MAX = 50_000  # That are judged.
+RIVAL_BYTES_MAX = 2 << 20  # That are tried in other code pages.
+EXAMPLES_MAX, EXAMPLE_CHARS_MAX = 3, 24
+ASSUMED = (
+    "The file does not name its encoding, so Windows-1252 is assumed. If letters or signs are wrong, as perhaps in {}, "
+    "save it as UTF-8, in Excel as CSV UTF-8."
+)
+BROKEN = "Some characters are not valid UTF-8, and are shown as \ufffd. Save the file as UTF-8 again."
 
 # UTF-32 comes first: its mark begins with that of UTF-16.
 _MARKS = {
@@ -47,27 +53,49 @@ _ALPHABETS = [
         "áéèëíïóöú",
     )
 ]
+_RIVALS = {
+    name: [frozenset(one) for one in ("äöüßé", *alphabets.split())]
+    for name, alphabets in {
+        "cp1250": "ąćęłńóśźż áčďéěíňóřšťúůýž áäčďéíĺľňóôŕšťúýž áéíóöőúüű čćđšž ăâîşţ",
+        "cp1254": "çğıöşüâîû",
+        "cp1257": "ąčęėįšųūž āčēģīķļņšūž äöõüšž",
+    }.items()
+}
+_RIVALS |= {"iso8859-2": _RIVALS["cp1250"]} | dict.fromkeys(("cp850", "mac_roman", "iso8859-15"), _ALPHABETS)
+_TURKISH_OR_BALTIC = re.compile(
+    r"ý.*ý|^ð|[aeiouöüý]þ|þ$"
+)  # They have their own letters in the places of Iceland's.
+_BEYOND_LATIN = re.compile("[^\0-\u017f\u2010-\u2122\ufffd]")
 _LETTER = "[a-zA-ZÀ-ÖØ-öø-ÿŠšŒœŽžŸ]"
 _WORD = re.compile(r"(?<![^\0-@\[-`{-\x7f])[A-Za-z]{0,40}[^\0-\x7f][^\0-@\[-`{-\x7f]{0,40}")
 # Signs and accents at places where Western languages have none, and other code pages have their letters.
 _ODD = re.compile(
-    rf"""(?x) [\ufffd¤ƒ] | [ÂÃ][\xa0-¿] | â€ | i—n\b | [a-zß-ÿ][À-ÖØ-ÞŠŒŽŸ] | [ß-ÿ]{{4}} | [À-ÖØ-Þ]{{4}}
+    rf"""(?x) [\ufffd¤ƒ] | [ÂÃ][\xa0-¿] | â€ | i—n\b | [a-zß-ÿ][À-ÖØ-ÞŠŒŽŸ] | [ß-ÿ]{{4}} | (?!ÅÅÅÅ|ÁÁÁÁ)[À-ÖØ-Þ]{{4}}
     | {_LETTER}[£¥¢¯¼¾¿¡§±¶¬¦¨¸ˆ˜‰‚„] | [£¥¢¯¼¾§¹³¨¸ˆ˜‰†‡](?!bn\b|mn\b){_LETTER}{{2}} | [¹³]{_LETTER}
     | {_LETTER}[“”‹›†‡½ª©÷«»µ]{_LETTER} | {_LETTER}{{2}}º{_LETTER} | (?<![mM])(?<!ft|in|yd)(?<={_LETTER})³
-    | ^{_LETTER}{{1,2}}¹ | ^ª{_LETTER} | [¡-¿]{{3}} | [ƒ†‡ˆ‰Š‹ŒŽ˜š›œžŸ][^\0-\x7f]"""
+    | ^{_LETTER}{{1,2}}¹ | ^ª{_LETTER} | (?![¡¿]{{3}})[¡-¿]{{3}} | [ƒ†‡ˆ‰Š‹ŒŽ˜š›œžŸ][^\0-\x7f]"""
 )
 _ODD_LOWER = re.compile(
-    r"""(?x) â[djksvz] | â\b | ã(?![oesi]|\b) | \w[cdlrstvz]ã\b(?<!ecrã)(?<!irã) | [aeiouy]æ\b | æ[aeu] | ç[b-df-hj-np-tv-z]
-    | è[aeijkou] | èn[aio] | [aeyáí]è | ^è(?!re|me|ch|ve|s\b|po|xi)\w | ê[bgjkwz] | iê[cdt] | êd[nz] | (?<![aeiouy])ë
+    r"""(?x) â(?!ss)[djksvz] | â\b | ã(?![oesi]|\b) | \w[cdlrstvz]ã\b(?<!ecrã)(?<!irã) | [aeiouy]æ\b | (?<!tr)æ[aeu]
+    | ç[b-df-hj-np-tv-z] | è(?!ix)[aeijkou] | èn[ao] | èni(?!es|a) | (?<!g)[aeyáí]è | ^è(?!re|me|ch|ve|[ns]\b|po|xi)\w | ê[bgjkwz]
+    | (?<!v)iê[cdt] | êd[nz] | (?<![aeiouy])ë
     | ì\w | î[abdegijkopuz] | ñ(?![aeiouáéíóú]) | [ae]ò\b | [ou]ò\w | ò[aá]\b | õ(?!e) | [aeiou]ø | øí | pø[ei] | œ(?![uidl])
     | ù\w | (?<![inoprst])ù | (?<![abdefmoqs])(?<!br|fl|ch|cr)û | û[vz] | (?<![dr])û\b | ÿ\w | (?<!a)ÿ\b"""
 )
 
 
-def decode(data: bytes, named: str = "") -> tuple[str, bool]:
-    """A text with the line ends of Unix, and whether its encoding is known. `named` is the one that the file or mail names."""
-    text, is_known = _decode(data, named)
-    return text.replace("\r\n", "\n").replace("\r", "\n"), is_known
+class Decoded(NamedTuple):
+    """A text that is not `is_known` must not be used. `doubt` is a sentence for the list of what was left out, or empty."""
+
+    text: str
+    is_known: bool = True
+    doubt: str = ""
+
+
+def decode(data: bytes, named: str = "") -> Decoded:
+    """A text with the line ends of Unix. `named` is the encoding that the file or mail names."""
+    found = _decode(data, named)
+    return found._replace(text=found.text.replace("\r\n", "\n").replace("\r", "\n"))
 
 
 def unicode_text(data: bytes) -> tuple[str, bool]:
@@ -79,14 +107,13 @@ def unicode_text(data: bytes) -> tuple[str, bool]:
     return data.decode(encoding or "utf-8-sig", "replace"), bool(encoding)
 
 
-def _decode(data: bytes, named: str) -> tuple[str, bool]:
+def _decode(data: bytes, named: str) -> Decoded:
     text, is_wide = unicode_text(data)
     invalid = text.count("\ufffd") - data.count("\ufffd".encode())
     valid = len(text) - len(text.encode("ascii", "ignore")) - invalid
-    if is_wide or (
-        valid and not invalid
-    ):  # Editors save as UTF-8, and leave the old name of the encoding in the text.
-        return text, True
+    # Editors save as UTF-8, and leave the old name of the encoding in the text.
+    if is_wide or (valid and not invalid):
+        return Decoded(text)
     if found := re.match(rb"""<\?xml\s[^>]*encoding\s*=\s*["']([\w-]+)""", data):
         named = named or found[1].decode()
     if not named and re.search(rb"\x1b\$[B@]", data):
@@ -96,30 +123,63 @@ def _decode(data: bytes, named: str) -> tuple[str, bool]:
             re.sub(r"^windows-(?=874|9)|^x-cp", "cp", named.lower()).removeprefix("x-").removesuffix("-i")
         ).name
         if not _NO_CODE_PAGE.match(name):
-            return data.decode(_WIDER.get(name, name)), True
-    if 3 * invalid <= valid:  # UTF-8, at most with a few broken characters.
-        return text, True
+            return Decoded(data.decode(_WIDER.get(name, name)))
+    if not invalid:
+        return Decoded(text)
+    # The bytes of Asian code pages are often valid by chance, but seldom those of Latin letters.
+    if 3 * invalid <= valid or (invalid <= valid and not _BEYOND_LATIN.search(text)):
+        return Decoded(text, doubt=BROKEN)
     text = data.decode("cp1252", "replace")
-    is_mac = (
-        b"\r" in data and b"\n" not in data and bool(re.search("[ŠŽšŸ‡—]", text))
-    )  # Old Macs end lines so.
-    return text, not is_mac and _is_western(text)
+    words = _words(text)
+    is_icelandic = bool(re.search(r"[áíóúÁÍÓÚ]|ær?ð|ið\b", text))
+    odd = [one for one in words if _is_odd(one, is_icelandic)]
+    is_mac = b"\r" in data and b"\n" not in data  # Old Macs end lines so.
+    if is_mac and not odd:
+        odd = [one for one in words if re.search(r"\w[ŠšŸ‡]|[a-z]Ž", one)]
+    if len(odd) > ODD_WORDS_SHARE_MAX * len(words) and _is_of_another_code_page(data, words, odd):
+        return Decoded(text, is_known=False)
+    examples = ", ".join(one[:EXAMPLE_CHARS_MAX] for one in [*dict.fromkeys(odd + words)][:EXAMPLES_MAX])
+    return Decoded(text, doubt=ASSUMED.format(examples))
 
 
-def _is_western(text: str) -> bool:
-    words = {found[0] for found in islice(_WORD.finditer(text), WORDS_MAX)}
-    # Turkish and the Baltic languages have their own letters at these places, and lack the accents of Icelandic.
-    foreign = "" if re.search(r"[áíóú]|ær?ð|ið\b", text) else "ðýþ"
+def _words(text: str) -> list[str]:
+    """The different words that have a character beyond ASCII."""
+    return list(dict.fromkeys(found[0] for found in islice(_WORD.finditer(text), WORDS_MAX)))
 
-    def is_odd(word: str) -> bool:
-        for part in re.findall(f"{_LETTER}+", word.lower()):
-            letters = {one for one in part if not one.isascii()}
-            if (
-                letters.intersection(foreign)
-                or not any(letters <= one for one in _ALPHABETS)
-                or _ODD_LOWER.search(part)
-            ):
-                return True
-        return bool(_ODD.search(word))
 
-    return sum(map(is_odd, words)) <= ODD_WORDS_SHARE_MAX * len(words)
+def _is_odd(word: str, is_icelandic: bool = True) -> bool:
+    """Whether no Western language spells a word so."""
+    for part in re.findall(f"{_LETTER}+", word.lower()):
+        letters = {one for one in part if not one.isascii()}
+        if not any(letters <= one for one in _ALPHABETS) or _ODD_LOWER.search(part):
+            return True
+        if not is_icelandic and _TURKISH_OR_BALTIC.search(part):
+            return True
+    return bool(_ODD.search(word))
+
+
+def _is_of_another_code_page(data: bytes, words: list[str], odd: list[str]) -> bool:
+    """Whether the odd words are those of another script, or are spelled rightly in another Latin code page."""
+    # Western words have single accents. In Cyrillic, Greek or Japanese code pages whole words are beyond ASCII.
+    runs = re.findall(r"[^\0-\x7f]+", " ".join(words))
+    if 2 * sum(len(run) for run in runs if len(set(run)) > 2) > sum(map(len, runs)):
+        return True
+    dense = [one for one in odd if len(set(one)) > 1 and 2 * len(one.encode("ascii", "ignore")) <= len(one)]
+    if 2 * len(dense) > len(words):
+        return True
+    for name, alphabets in _RIVALS.items():
+        others = _words(data[:RIVAL_BYTES_MAX].decode(name, "replace"))
+        wrong = sum(not _fits(one, alphabets) or (alphabets is _ALPHABETS and _is_odd(one)) for one in others)
+        if 3 * wrong * len(words) < len(odd) * len(others):
+            return True
+    return False
+
+
+def _fits(word: str, alphabets: list[frozenset[str]]) -> bool:
+    for part in re.split("[’–\xa0]", word):
+        core = part.strip("„“”‚‘«»‹›¿¡…—•€°ºª§")
+        letters = {one for one in core.replace("İ", "i").lower() if not one.isascii()}
+        is_cased = core.islower() or core.isupper() or core.istitle()
+        if letters and not (is_cased and any(letters <= one for one in alphabets)):
+            return False
+    return True

@@ -93,8 +93,9 @@ class Reader:
             promised = name.lower().endswith((".pdf", ".docx", ".xlsx", ".pptx", ".doc", ".xls", ".ppt"))
             raise Unreadable.of(name, "damaged" if promised else "unknown")
         if mime.startswith("text/") and mime != HTML:
-            text, is_known = decode(data)
-            document = Document(mime, (text.replace("\0", ""),)) if is_known else "encoding"
+            text, is_known, doubt = decode(data)
+            doubts = (LeftOut(doubt),) if doubt else ()
+            document = Document(mime, (text.replace("\0", ""),), doubts) if is_known else "encoding"
         else:
             document = self._parse(data, mime)
         if isinstance(document, str):

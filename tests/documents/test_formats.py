@@ -223,6 +223,76 @@ def test_a_sheet_has_its_titles_tables_and_merges(read: Read) -> None:
     )
 
 
+def sheet(read: Read, *rows: tuple[str | float | None, ...], merges: str = "") -> Document:
+    cells = "".join(row(number, *values) for number, values in enumerate(rows, 1) if values)
+    merged = "".join(f'<mergeCell ref="{one}"/>' for one in merges.split())
+    return read(excel(f"<sheetData>{cells}</sheetData><mergeCells>{merged}</mergeCells>"))
+
+
+def headers_of(document: Document) -> list[str]:
+    return re.findall(r"(?m)^\| (.*) \|\n\| ---", document.text)
+
+
+@pytest.mark.parametrize(
+    ("rows", "headers"),
+    [
+        ([("Rent", 800), ("Fee", 5)], [" | "]),
+        ([("Rent", 2000), ("Fee", 5)], [" | "]),
+        ([("2024-03-01", "Rent"), ("2024-03-02", "Fee")], [" | "]),
+        ([("Name:", "Ann"), ("Sum:", 5)], [" | "]),
+        ([("Item", 2024), ("Fee", 5)], ["Item | 2024"]),
+        ([("Item", 1, 2, 3), ("Fee", 5, 6, 7)], ["Item | 1 | 2 | 3"]),
+        ([("Item", "Net", "19%"), ("Fee", 5, 1)], ["Item | Net | 19%"]),
+        (
+            [("Buyer", "Alder"), ("Item", "Qty", "Price"), ("Lamp", 2, 40)],
+            ["Buyer | Alder", "Item | Qty | Price"],
+        ),
+        ([("Item", "A", "B"), ("x", 1, 2), (), ("y", "n/a", "-"), ("z", 3, 4)], ["Item | A | B"]),
+        (
+            [("Item", "A", "B"), ("x", 1, 2), (), ("Who", "Role", "Town"), ("Ann", "a", "b")],
+            ["Item | A | B", "Who | Role | Town"],
+        ),
+        ([("Who", "Role"), ("Ann", "a"), (), ("Bob", "b"), ("Eva", "c")], ["Who | Role"]),
+    ],
+)
+def test_only_names_head_the_columns_of_a_sheet(
+    rows: list[tuple[str | float, ...]], headers: list[str], read: Read
+) -> None:
+    document = sheet(read, *rows)
+    assert (headers_of(document), document.left_out) == (headers, ())
+    assert all(f"| {' | '.join(map(str, one))} |" in document.text for one in rows if one)
+
+
+def test_a_second_table_has_its_own_header_of_two_rows(read: Read) -> None:
+    rows = [("Item", "A", "B"), ("x", 1, 2), (), ("Town", "Sales"), (None, "Q1", "Q2"), ("Ulm", 3, 4)]
+    assert headers_of(sheet(read, *rows, merges="A4:A5 B4:C4"))[1] == "Town | Sales / Q1 | Sales / Q2"
+
+
+def test_a_row_that_may_be_a_header_is_named(read: Read) -> None:
+    close = sheet(read, ("Item", "Debit", "Credit"), ("x", 1, 2), ("Town", "Rate", "Days"), ("Ulm", 3, 4))
+    assert lacks(close).startswith("Sheet Sums: Row 3 may be the header of another table.")
+    apart = sheet(read, ("Town", "Sales"), ("Ulm", 1), (), ("Bonn", "Closed"), ("Kiel", 3))
+    assert lacks(apart).startswith("Sheet Sums: Row 4 is taken for the header of another table.")
+
+
+def test_a_merged_amount_that_looks_like_a_year_is_given_once(read: Read) -> None:
+    rows = [("Year", "Flat", "Rent"), (2024, "a", 2000), (None, "b"), (2025, "c", 900)]
+    assert "| 2024 | b | [merged with above] |" in sheet(read, *rows, merges="A2:A3 C2:C3").text
+
+
+@pytest.mark.parametrize("write", [office.xlsx, office.xls, office.xlsb])
+def test_a_format_that_scales_or_reverses_a_number_is_named(
+    write: Callable[[list[list[Cell]], set[int]], bytes], read: Read
+) -> None:
+    def said(code: str) -> str:
+        return lacks(read(write([[("USD thousands", "General")], [(1234567, code)]], set())))
+
+    assert "shows some numbers in thousands or millions" in said("#,##0,")
+    assert "shows some numbers with the opposite sign" in said("(#,##0);#,##0")
+    for code in ("#,##0.00", "#,##0;(#,##0)", "(000) 000-0000", "d.m.yyyy", FORMATS[-1]):
+        assert "shows" not in said(code), code
+
+
 def test_a_sheet_marks_what_is_hidden_failed_or_not_calculated(read: Read) -> None:
     cells = '<c><f>SUM(B1:B2)</f><v/></c><c t="e"><v>#DIV/0!</v></c><c s="1"><v>0</v></c><c><f>1+1</f><v>0</v></c>'
     document = read(
@@ -299,6 +369,17 @@ def test_word_gives_what_lies_around_its_text(read: Read) -> None:
     ]
     assert lacks(document) == "1 embedded object is not read.\n1 picture is not read."
     assert cause_of(read, word(para("<w:r><w:drawing><pic/></w:drawing></w:r>"))) == "scan"
+
+
+def test_red_numbers_and_tracked_insertions_are_named(read: Read) -> None:
+    red = '<w:color w:val="FF0000"/>'
+    rows = (["Item", "Net"], ["a", para(run("1,200.00", red))], ["b", para(run("-5", red))], ["c", "7"])
+    assert lacks(read(word(table(*rows) + para(f"<w:ins>{run('not')}</w:ins>")))).splitlines() == [
+        "1 tracked insertion is read as if accepted.",
+        "These numbers are red, which may mean a loss: 1,200.00. The text does not show that.",
+    ]
+    page = b'<table><tr><th>a<th>b<tr><td style="background-color:red">7<td><font color="#C00000">800</font></table>'
+    assert "a loss: 800." in lacks(read(page, "a.html"))
 
 
 def test_a_form_gives_its_answers(read: Read) -> None:
@@ -435,10 +516,33 @@ def test_an_open_document_text_has_its_superscripts_and_list_numbers(read: Read)
         "São João;informações",
         "Søren;Æbeltoft;Malmö",
         "Þórður;Città;it’s “so” – 50 µg",
+        "Hurðin;með",
+        "Skýring",
+        "aparèixer;homogènies",
+        "definiçãp",
+        "ÅÅÅÅ-MM-DD",
     ],
 )
-def test_western_text_in_its_code_page_is_read(text: str, read: Read) -> None:
-    assert read(text.encode("cp1252"), "a.csv").text == text
+def test_western_text_in_its_code_page_is_read_and_the_guess_is_said(text: str, read: Read) -> None:
+    document = read(text.encode("cp1252"), "a.csv")
+    assert document.text == text
+    assert "Windows-1252 is assumed" in lacks(document)
+    assert not read(text.encode(), "a.csv").left_out
+
+
+def test_no_guess_of_an_encoding_is_silent(read: Read) -> None:
+    assert "as perhaps in kljuè, save it as UTF-8" in lacks(read("ključ;5".encode("cp1250"), "a.csv"))
+    assert "not valid UTF-8" in lacks(read("Köln".encode() + b"\xc3", "a.txt"))
+    assert not read(b"plain;5", "a.csv").left_out
+    attached = b"Subject: a\nFrom: b\nContent-Type: text/csv; charset=us-ascii; name=a.csv\n\nK\xf6ln"
+    for name, data in (
+        ("a.html", b"<p>K\xf6ln"),
+        ("a.eml", b"Subject: a\nFrom: b\n\nK\xf6ln"),
+        ("a.eml", b"Subject: K\xf6ln\nFrom: b\n\na"),
+        ("a.eml", attached),
+    ):
+        assert re.search("(?s)Köln.*Windows-1252 is assumed", read(data, name).text), data
+    assert not read(b"<meta charset=latin1><p>K\xf6ln", "a.html").left_out
 
 
 @pytest.mark.parametrize(
@@ -482,6 +586,13 @@ def test_html_is_read_as_a_browser_shows_it(read: Read) -> None:
         assert "1 picture is not read." in lacks(document)
     assert read(b"<font>a " * 5000, "a.html").text.split() == ["a"] * 5000
     assert mime_of(b"<html>", "a.txt") == "text/plain"
+
+
+def test_html_keeps_neighbours_apart_and_hidden_cells_out_of_the_columns(read: Read) -> None:
+    for box in ('style="display: flex"', 'class="flex gap-2"'):
+        assert read(f"<div {box}><span>2</span><span>40.00</span></div>".encode(), "a.html").text == "2 40.00"
+    page = b'<table><tr><th style="display:none"><th>Debit<th>Credit<tr><td style="display:none">17<td>5<td></table>'
+    assert read(page, "a.html").text == "| Debit | Credit |  |\n| --- | --- | --- |\n| 5 |  | [hidden: 17] |"
 
 
 @pytest.mark.parametrize("transfer", ["8bit", "base64", "quoted-printable"])

@@ -15,6 +15,7 @@ from pdf_pages import SCANNED, at, box, rule, width, written
 from aip.documents import LeftOut
 from aip.documents.document import SCAN
 from aip.documents.formats import pdf
+from aip.documents.formats.pdf_tables import IRREGULAR, UNCLEAR_REACH
 
 SEEDS = int(os.environ.get("AIP_PDF_SEEDS", "200"))
 HEADER = ["Date", "Text", "Debit", "Credit", "Balance"]
@@ -131,6 +132,44 @@ def test_a_header_of_two_lines_names_each_column_that_it_spans():
         page += "".join(at(x, y, text) for x, text in zip((50, 235, 315, 395, 475), cells, strict=True))
     halves = [f"{half} half of the year {year}" for half in ("First", "Second") for year in (2025, 2026)]
     assert rows_in(read(page).text) == [["", *halves], ["Sales", "1.5", "2.5", "3.5", "4.5"]]
+
+
+def under(above, names):
+    """A table whose six columns of amounts have these names, and this above them."""
+    for y, cells in ((114, ["", *names]), (128, ["Sales", *["1.50"] * 6]), (142, ["Costs", *["2.50"] * 6])):
+        above += "".join(at(x, y, text) for x, text in zip((50, *range(150, 510, 60)), cells, strict=True))
+    document = read(above)
+    return rows_in(document.pages[0])[0][1:], [one.what for one in document.left_out]
+
+
+@pytest.mark.parametrize("x", [150, 208, 240])
+def test_a_short_header_reaches_all_columns_whose_names_repeat(x):
+    names = ["Net", "Tax", "Sum"]
+    expected = [f"{group} {name}" for group in ("East", "West") for name in names]
+    assert under(at(x, 100, "East") + at(x + 180, 100, "West"), names * 2) == (expected, [])
+
+
+def test_a_short_header_reaches_as_far_as_the_rule_under_it_or_is_named_as_a_guess():
+    groups, names = at(208, 100, "2025") + at(388, 100, "2026"), ["Oct", "Nov", "Dec", "Jan", "Feb", "Mar"]
+    expected = [f"{2025 + place // 3} {name}" for place, name in enumerate(names)]
+    assert under(groups + rule(148, 103, 295, 103) + rule(328, 103, 475, 103), names) == (expected, [])
+    assert under(groups, names)[1] == [UNCLEAR_REACH.format("2025")]
+
+
+def test_a_wrapped_name_stays_in_its_column_without_a_note():
+    names = ["Qty", "Price", "Tax", "Net", "due", "Sum"]
+    header, notes = under(at(210, 102, "Unit") + at(390, 102, "Now"), names)
+    assert (header, notes) == (["Qty", "Unit Price", "Tax", "Net", "Now due", "Sum"], [])
+
+
+def test_a_form_whose_values_do_not_line_up_is_named():
+    lines = [
+        [(50, "Wages"), (150, "12.00"), (190, "13.00")],
+        [(50, "Tax"), (150, "14.00"), (190, "15.00")],
+        [(50, "Other"), (160, "1,600,000.00")],
+    ]
+    page = "".join(at(x, 100 + 14 * row, text) for row, cells in enumerate(lines) for x, text in cells)
+    assert read(page).left_out == (LeftOut(IRREGULAR, 1),)
 
 
 @pytest.mark.parametrize(

@@ -209,8 +209,9 @@ def test_a_folder_for_which_the_bundle_has_no_room_is_read_in_place(
     assert files_of(folder, replace(DEFAULT_LIMITS, bundle_bytes_max=1_000)) == [Path("plan.yaml")]
     monkeypatch.setattr("aip.compute.bundle.FILES_MAX", 3)
     for leaves_the_machine in (packed, lambda folder: pack(folder, home.code, is_whole=True)):
-        with pytest.raises(UsageError, match="more than 3 files"):
+        with pytest.raises(UsageError, match=r"knowledge folder 'handbook' is too large.* 3 files") as caught:
             leaves_the_machine(folder)
+        assert "on the platform's own machine" in caught.value.hint
     monkeypatch.setattr("aip.deployment.build.own_code", lambda: aip.deployment.build.Code("0" * 64, None))
     config = submitted(home, folder)
     assert (config["folder"], hit(home, config)[0]) == (str(folder / "handbook"), "a.md")

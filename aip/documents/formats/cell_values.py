@@ -24,6 +24,9 @@ BUILT_IN = {
 }
 ERRORS = {0: "#NULL!", 7: "#DIV/0!", 15: "#VALUE!", 23: "#REF!", 29: "#NAME?", 36: "#NUM!", 42: "#N/A"}
 
+SCALED = "in thousands or millions"
+REVERSED = "with the opposite sign"
+
 _PIECE = re.compile(
     r'"[^"]*"?|\[[^\]]*\]?|[\\_*].|general|am/pm|a/p|e[+-]|(?-i:[A-Z]{3}(?<![DMY]{3}))|.', re.I | re.S
 )
@@ -48,6 +51,8 @@ class _Section(NamedTuple):
         str, ...
     ]  # Of a code such as `000-0000`: None of its digits is scaled. A digit's place is "0" or "#".
     condition: tuple[str, float] | None
+    is_scaled: bool = False
+    has_minus: bool = False  # Or the brackets that stand for it.
 
 
 def digits(value: float, decimals: int = 0, scale: int = 0) -> str:
@@ -88,6 +93,15 @@ def cell_text(value: float, code: str = "", is_1904: bool = False) -> str:
     if section.mask and 0 <= value < 1e16 and value == int(value):
         return _masked(str(int(value)), section.mask)
     return f"{digits(value, section.decimals)} {section.unit}".rstrip()
+
+
+@cache
+def distortion(code: str) -> str:
+    """How a format makes a number look like another one, or "". A sheet's titles speak of the numbers that it shows."""
+    first, *others = _sections(code)
+    if first.is_scaled and not first.condition and not first.mask:
+        return SCALED
+    return REVERSED if first.has_minus and others and not others[0].has_minus and not first.condition else ""
 
 
 def duration(days: float) -> str:
@@ -156,7 +170,8 @@ def _section(pieces: list[str]) -> _Section:
         return _Section(kind, "", 0, (), condition)
     kind = "percent" if "%" in codes else "number" if re.search("[0#?]", codes) else "word"
     # The unit of a scaled number, such as the K of `0,"K"`, is not that of the stored one.
-    is_scaled = re.search(r"[0#?],+(?![0#?,])", codes) or re.search(r"\d|^[\s(-]*\.\s", words)
+    is_divided = re.search(r"[0#?],+(?![0#?,])", codes) or re.search(r"^[\s(-]*\.\s", words)
+    is_scaled = is_divided or re.search(r"\d", words)
     unit = "".join(re.findall("[$€£¥₹₩₽]", words)) if is_scaled else " ".join(words.split()).strip(" -−+()")
     shape = "".join(mask).strip()
     is_code = re.fullmatch(r"0{2,}|[^\W\d]+[-/_]0+|\(?[0#]+(?:\)?[- ]+[0#]+)+", shape) and not codes.strip(
@@ -172,4 +187,6 @@ def _section(pieces: list[str]) -> _Section:
         decimals,
         tuple(mask) if is_code else (),
         condition,
+        bool(is_divided) and not is_code,
+        bool(re.match(r"[-−(]", words.strip())) and kind != "word" and not is_code,
     )

@@ -104,7 +104,9 @@ class Drawing:
             for column, cell in enumerate(cells.iterfind("tc")):
                 if not is_on(cell.get("hMerge")) and not is_on(cell.get("vMerge")):
                     size = integer(cell.get("rowSpan"), 1), integer(cell.get("gridSpan"), 1)
-                    grid.put(row, column, self.paragraphs(child(cell, "txBody")), *size)
+                    grid.put(row, column, texts := list(self.paragraphs(child(cell, "txBody"))), *size)
+                    fills = cell.iterfind(".//r/rPr/solidFill/srgbClr")
+                    self._omissions.colours(texts, (one.get("val", "") for one in fills))
         return grid.table()
 
     def _chart(self, root: Element) -> Iterator[str]:

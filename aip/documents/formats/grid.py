@@ -2,6 +2,9 @@
 
 A label that is merged over several cells is repeated in each, so that every row and column has it. An amount is given once, so
 that no sum counts it twice. Hidden rows and columns are given with a mark.
+
+No format says reliably which row names the columns. The first one does, unless it has values like the rows below it: then the
+header is empty. A row that may or may not begin another table of a sheet is named among the omissions.
 """
 
 from __future__ import annotations
@@ -12,15 +15,19 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from aip.documents.document import Refusal
-from aip.documents.formats.markup import paragraph
+from aip.documents.formats.markup import Omissions, paragraph
 
 CELLS_MAX = (
     12_000_000  # Of one grid, with the empty ones: a short file can repeat or merge a cell without end.
 )
 LABEL_CHARS_MAX = 100  # A longer text is not repeated.
+SAMPLED_ROWS = 20  # That show what a column has.
+DOUBTS_MAX = 5  # That are named of a sheet.
 
 _AMOUNT = re.compile(r"(?:[A-Z]{3}\b)?[^\w]*\d[\d\s.,']*[^\w]*(?:[^\W\d]{1,3}\W*)?")
 _YEAR = re.compile(r"(?:19|20)\d\d")
+_DATE = re.compile(r"\d{1,4}([-./])\d\d?\1\d{1,4}\b")
+_NO_VALUE = re.compile(r"(?is)[-–—?]+|n[./]?a\.?|tb[adc]|nil|#[A-Z/0]+[!?]?|\[not .*")
 
 
 def _is_amount(text: str) -> bool:
@@ -35,8 +42,10 @@ class Grid:
         self.merges: list[tuple[int, int, int, int]] = []
         self.hidden_rows: set[int] = set()
         self.hidden_columns: set[int] = set()
+        self.distortions: set[str] = set()  # Of its number formats.
         self._contents: list[str] = []
         self._inner: list[str] = []
+        self._doubts: list[str] = []
 
     def put(self, row: int, column: int, blocks: Iterable[str], height: int = 1, width: int = 1) -> None:
         """Fill a cell of a document. Markdown has no table within a table, so an inner one follows the outer one."""
@@ -63,19 +72,28 @@ class Grid:
             return self._contents
         return [*self._blocks(sorted(self.rows), columns, is_sheet=False), *self._inner]
 
-    def sheet(self, name: str, is_hidden: bool = False) -> list[str]:
+    def sheet(self, name: str, is_hidden: bool, omissions: Omissions) -> list[str]:
         """The blocks of a sheet, without its empty rows and columns. Titles above a table become paragraphs."""
         rows = sorted(row for row, cells in self.rows.items() if cells)
         columns = sorted({column for cells in self.rows.values() for column in cells})
         heading = paragraph(f"{name} [hidden sheet]" if is_hidden else name, 2)
-        return [heading, *self._blocks(rows, columns, is_sheet=True)] if rows else [heading]
+        blocks = [heading, *self._blocks(rows, columns, is_sheet=True)] if rows else [heading]
+        if doubts := "; ".join(self._doubts[:DOUBTS_MAX]) + "; …" * (len(self._doubts) > DOUBTS_MAX):
+            omissions.say(
+                f"Sheet {name}: {doubts}. So the values below it may have the wrong names of columns."
+            )
+        for how in sorted(filter(None, self.distortions)):
+            omissions.say(
+                f"Sheet {name} shows some numbers {how}. The text has their stored values, whatever a title says."
+            )
+        return blocks
 
     def _blocks(self, rows: list[int], columns: list[int], is_sheet: bool) -> Iterator[str]:
         if len(rows) * len(columns) > CELLS_MAX:
             raise Refusal("bomb")
         lone = {row for row in rows if sum(map(bool, self.rows[row].values())) == 1} if columns[1:] else set()
         spans = self._fill_merges(rows, columns, lone)
-        for part in self._parts(rows, lone) if is_sheet else [rows]:
+        for part in self._parts(rows, lone, spans) if is_sheet else [rows]:
             start = 0
             while start < len(part) - 1 and self._is_title(
                 part[start], part[start + 1], lone, spans, is_sheet
@@ -113,35 +131,86 @@ class Grid:
             if across[1:]:
                 spans.setdefault(top, set()).update(across)
             is_label = len(text) <= LABEL_CHARS_MAX and not _is_amount(text)
+            if _YEAR.fullmatch(text) and down and self._is_year_among_amounts(down, left):
+                is_label = False
             for row in down:
                 mark = "[merged with left]" if row == top else "[merged with above]"
                 for column in across:
                     self.rows[row][column] = self.rows[row].get(column) or (text if is_label else mark)
         return spans
 
-    def _parts(self, rows: list[int], lone: set[int]) -> Iterator[list[int]]:
-        """The tables of a sheet. One begins after an empty row, with names of columns above amounts."""
+    def _is_year_among_amounts(self, down: list[int], column: int) -> bool:
+        """Whether a merged number such as 2000 is an amount. A year stands above the amounts, or beside them."""
+        near = [down[0] - 1, down[-1] + 1] if down[1:] and down[0] - 1 in self.rows else [down[0] - 1]
+        return any(_is_amount(self.rows.get(row, {}).get(column, "")) for row in near)
+
+    def _parts(self, rows: list[int], lone: set[int], spans: dict[int, set[int]]) -> Iterator[list[int]]:
+        """The tables of a sheet. One begins with a row of names that is set off, or that is wider than all above it."""
         start, gap = 0, 0
+        header: dict[int, str] = {}
+        used, of_amounts = set[int](), set[int]()  # Columns of the table so far.
         for at, row in enumerate(rows[:-1]):
             if at and row > rows[at - 1] + 1 and not gap:
                 gap = at
-            if row not in lone:
-                is_header = gap and not self._has_amount(row) and self._has_amount(rows[at + 1])
-                is_header = is_header and all(
-                    one in self.rows[row] for one in sorted(self.rows[rows[at + 1]])[1:]
-                )
-                if is_header and not lone.issuperset(rows[start:gap]):
-                    yield rows[start:gap]
-                    start = gap
-                gap = 0
+            if row in lone:
+                continue
+            cells = self.rows[row]
+            if header and not self._has_amount(row) and not any(map(_NO_VALUE.fullmatch, cells.values())):
+                below = self.rows[rows[at + 1]]
+                if row in spans and not self._has_amount(rows[at + 1]):  # A header of two rows.
+                    cells, below = cells | below, self.rows[rows[min(at + 2, len(rows) - 1)]]
+                is_whole = all(one in cells for one in sorted(below)[1:])
+                names = {cells.get(one) for one, text in below.items() if _is_amount(text)}
+                is_wider = len(cells) > len(used) and sorted(cells)[: len(used)] == sorted(used)
+                is_other = not used.issuperset(cells) or len(of_amounts & cells.keys() & below.keys()) > 1
+                if is_whole and ((names or is_other) if gap else (names and is_wider and row not in spans)):
+                    if gap == at and len(names) == 1 and cells.keys() == used and cells != header:
+                        self._doubts.append(f"Row {row + 1} is taken for the header of another table")
+                    yield rows[start : gap or at]
+                    start, header, used, of_amounts = gap or at, {}, set(), set()
+                elif is_whole and len(names) > 1 and of_amounts and cells != header:
+                    self._doubts.append(f"Row {row + 1} may be the header of another table")
+            header, gap = header or cells, 0
+            used.update(self.rows[row])
+            if at < start + SAMPLED_ROWS:
+                of_amounts.update(one for one, text in self.rows[row].items() if _is_amount(text))
         yield rows[start:]
+
+    def _is_data(self, row: int, body: list[int]) -> bool:
+        """Whether the first row of a table has values like the rows below it, and no names above them."""
+        cells = {one: text for one, text in self.rows[row].items() if text}
+        if not body or not cells:
+            return False
+        if all(
+            self.rows[one].get(min(cells), "").endswith(":") for one in (row, body[0])
+        ):  # Labels of a form.
+            return True
+        numbers = [text for text in cells.values() if _is_amount(text)]
+        is_numbered = numbers[2:] and numbers == [
+            str(one + 1) for one in range(len(numbers))
+        ]  # Such as months.
+        if is_numbered or min(cells) > min(self.rows[body[0]], default=0):
+            return False
+        years = [text for text in cells.values() if _YEAR.fullmatch(text)]
+        verdicts = []
+        for column, text in cells.items():
+            below = [self.rows[one].get(column, "") for one in body[:SAMPLED_ROWS]]
+            if any(map(_is_amount, below)) and not _NO_VALUE.fullmatch(text):
+                verdicts.append(
+                    _is_amount(text) or (years == [text] and (bool(numbers) or int(text) % 50 == 0))
+                )
+            elif any(map(_DATE.match, below)):
+                verdicts.append(bool(_DATE.match(text)))
+        return bool(verdicts) and all(verdicts)
 
     def _has_amount(self, row: int) -> bool:
         return any(map(_is_amount, self.rows[row].values()))
 
     def _pipes(self, rows: list[int], columns: list[int], spans: dict[int, set[int]]) -> str:
         header, body = dict(self.rows[rows[0]]), rows[1:]
-        if rows[0] in spans and body and not self._has_amount(body[0]) and any(map(self._has_amount, body)):
+        if self._is_data(rows[0], body):
+            header, body = {}, rows
+        elif rows[0] in spans and body and not self._has_amount(body[0]) and any(map(self._has_amount, body)):
             below = self.rows[body[0]]
             others = ((header.get(one), below.get(one)) for one in columns if one not in spans[rows[0]])
             if all(
@@ -160,4 +229,10 @@ class Grid:
             return f"| {' | '.join(texts)} |".replace("\r", "").replace("\n", "<br>")
 
         rule = "| --- " * (len(columns) + has_hidden) + "|"
-        return "\n".join([line(rows[0], header), rule, *(line(row, self.rows[row]) for row in body)])
+        return "\n".join(
+            [
+                line(-1 if body is rows else rows[0], header),
+                rule,
+                *(line(row, self.rows[row]) for row in body),
+            ]
+        )

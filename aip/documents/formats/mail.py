@@ -38,7 +38,7 @@ def attachment(name: str, text: str) -> list[str]:
 def _document(message: Message, mime: str) -> Document:
     omissions = Omissions()
     headers = [
-        f"{name}: {_header(text)}"
+        f"{name}: {_header(text, omissions)}"
         for name in _HEADERS
         for key, text in message.raw_items()
         if key.title() == name
@@ -46,9 +46,10 @@ def _document(message: Message, mime: str) -> Document:
     return omissions.document(mime, ["\n".join(headers), *_blocks(message, mime, omissions)])
 
 
-def _header(raw: str) -> str:
+def _header(raw: str, omissions: Omissions) -> str:
     """A header without its encoded words. Some programs write it in bytes of their own code page."""
-    text, is_known = decode(raw.encode("utf-8", "surrogateescape"))
+    text, is_known, doubt = decode(raw.encode("utf-8", "surrogateescape"))
+    omissions.say(doubt)
     plain = str(email.policy.default.header_factory("subject", " ".join(text.split())))
     return (
         " ".join(plain.split())
@@ -103,10 +104,9 @@ def _blocks(part: Message, mime: str, omissions: Omissions) -> Iterator[str]:
         )
     else:
         if kind.startswith("text/") and (charset := part.get_content_charset()) and b"\0" not in data:
-            text, is_known = decode(data, charset)
-            data = (
-                text.encode("utf-8-sig") if is_known and not data.startswith((b"%PDF", b"{\\rtf")) else data
-            )
+            text, is_known, doubt = decode(data, charset)
+            if is_known and not doubt and not data.startswith((b"%PDF", b"{\\rtf")):
+                data = text.encode("utf-8-sig")
         name = name or f"part.{part.get_content_subtype()}"
         yield from attachment(name, embedded(data, name, omissions))
 
@@ -138,7 +138,8 @@ def _forwarded(part: Message, name: str, mime: str, omissions: Omissions) -> lis
 
 
 def body(data: bytes, charset: str, is_html: bool, omissions: Omissions) -> str:
-    text, is_known = decode(data, charset or (web_page.charset_of(data) if is_html else ""))
+    text, is_known, doubt = decode(data, charset or (web_page.charset_of(data) if is_html else ""))
     if not is_known:
         raise Refusal("encoding")
+    omissions.say(doubt)
     return "\n\n".join(web_page.blocks(text, omissions)) if is_html else text.strip()

@@ -10,8 +10,12 @@ from typing import NamedTuple
 from aip.documents.document import Document, LeftOut
 
 PLACES_MAX = 10  # That one sentence of the list names.
+RED_MAX = 40  # Numbers in one sentence.
 CHECKED, UNCHECKED = "☒", "☐"
 UNKNOWN = "\ufffd"
+DELETED = "tracked deletion", "left out: the text is read with all changes accepted"
+INSERTED = "tracked insertion", "read as if accepted"
+UNSIGNED = re.compile(r"[$€£¥]? ?\d[\d.,'’ \xa0]*[%$€£]?")
 
 # These fonts draw other signs than their characters stand for: the `m` of Symbol is the µ of 50 µg.
 _SYMBOL = " !∀#∃%&∋()∗+,-./0123456789:;<=>?≅ΑΒΧΔΕΦΓΗΙϑΚΛΜΝΟΠΘΡΣΤΥςΩΞΨΖ[∴]⊥_‾αβχδεφγηιϕκλµνοπθρστυϖωξψζ{|}∼"
@@ -32,6 +36,7 @@ _SHIFTED = {
     1: str.maketrans(_SHIFTABLE, "⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻⁻⁻⁼⁽⁾ "),
     -1: str.maketrans(_SHIFTABLE, "₀₁₂₃₄₅₆₇₈₉₊₋₋₋₌₍₎ "),
 }
+_RED = re.compile(r"(?i)red|#f00|#?[9a-f][0-9a-f](?:[0-3][0-9a-f]){2}")
 _ORNAMENT = re.compile(r"st|nd|rd|th|er|ère|ème|[^\w]+|[¹²³]+")
 _ROMAN = (1000, 900, 500, 400, 100, 90, 50, 40, 10, 9, 5, 4, 1), "m cm d cd c xc l xl x ix v iv i"
 
@@ -118,12 +123,19 @@ class Omissions:
         self.place = ""
         self._places: dict[tuple[str, str], list[str]] = {}
         self._sentences: dict[str, None] = {}
+        self._red: list[str] = []
 
     def count(self, thing: str, fate: str = "not read") -> None:
         self._places.setdefault((thing, fate), []).append(self.place)
 
+    def colours(self, blocks: list[str], colours: Iterable[str]) -> None:
+        """Note a cell that has only a red number. A table from Excel may show a loss so. A colour is `red` or hexadecimal."""
+        if len(blocks) == 1 and UNSIGNED.fullmatch(blocks[0]) and any(map(_RED.fullmatch, colours)):
+            self._red.append(blocks[0])
+
     def say(self, sentence: str) -> None:
-        self._sentences[sentence] = None
+        if sentence:
+            self._sentences[sentence] = None
 
     def document(self, mime: str, blocks: Iterable[str]) -> Document:
         text = "\n\n".join(filter(None, blocks)).replace("\0", "")
@@ -135,4 +147,9 @@ class Omissions:
             where = ", ".join(named[:PLACES_MAX]) + (", …" if len(named) > PLACES_MAX else "")
             subject = f"1 {thing} is" if len(places) == 1 else f"{len(places):,} {thing}s are"
             sentences.append(f"{subject} {fate}{f' ({where})' if where else ''}.")
+        if self._red:
+            reds = "; ".join(self._red[:RED_MAX]) + "; …" * (len(self._red) > RED_MAX)
+            sentences.append(
+                f"These numbers are red, which may mean a loss: {reds}. The text does not show that."
+            )
         return Document(mime, (text,), tuple(map(LeftOut, [*sentences, *self._sentences])))

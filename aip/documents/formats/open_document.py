@@ -8,10 +8,12 @@ from decimal import Decimal
 from xml.etree.ElementTree import Element
 
 from aip.documents.document import Document, Refusal
-from aip.documents.formats.cell_values import digits, duration
+from aip.documents.formats.cell_values import SCALED, digits, duration
 from aip.documents.formats.grid import CELLS_MAX, Grid
 from aip.documents.formats.markup import (
     CHECKED,
+    DELETED,
+    INSERTED,
     PLAIN,
     UNCHECKED,
     Omissions,
@@ -187,9 +189,9 @@ class _OpenDocument:
                 yield from ["[speaker's notes]", *texts] if texts else ()
             case "tracked-changes":
                 for _ in element.iter("deletion"):
-                    self._omissions.count(
-                        "tracked deletion", "left out: the text is read with all changes accepted"
-                    )
+                    self._omissions.count(*DELETED)
+                for _ in element.iter("insertion"):
+                    self._omissions.count(*INSERTED)
             case "control":
                 yield self._control(element)
             case tag if tag in _THINGS:
@@ -307,7 +309,11 @@ class _OpenDocument:
                         self._property("table", one.get("style-name"), "table-properties", "display")
                         == "false"
                     )
-                    yield [*grid.sheet(one.get("name", ""), is_hidden), *shapes, *self._floating]
+                    yield [
+                        *grid.sheet(one.get("name", ""), is_hidden, self._omissions),
+                        *shapes,
+                        *self._floating,
+                    ]
                     grid, row, columns, shapes, self._floating = Grid(), 0, [], [], []
 
     def _row(self, line: Element, row: int, grid: Grid, column_styles: list[str] | None) -> int:
@@ -320,7 +326,7 @@ class _OpenDocument:
             else:
                 name = cell.get("style-name") or "".join(column_styles[column : column + 1])
                 blocks = (
-                    [self._cell(cell, name)]
+                    [self._cell(cell, name, grid)]
                     if len(cell) or cell.get("value-type") or cell.get("formula")
                     else []
                 )
@@ -340,10 +346,10 @@ class _OpenDocument:
             column += count
         return row + repeats
 
-    def _cell(self, cell: Element, name: str) -> str:
+    def _cell(self, cell: Element, name: str, grid: Grid) -> str:
         style = self._style("table-cell", name, PLAIN)._replace(shift=0)
         shown = "\n".join(joined(self._runs(one, style)) for one in cell.iterfind("p")).strip()
-        stored = self._stored(cell, shown, name)
+        stored = self._stored(cell, shown, name, grid)
         text = joined([(stored, style._replace(font=""))]) if stored else shown
         if not text and cell.get("formula") and cell.find("p") is None and not cell.get("value-type"):
             self._omissions.count("formula", "without a value until the file is opened and saved")
@@ -355,7 +361,7 @@ class _OpenDocument:
                 self._floating += list(self._block(one))
         return paragraph(text)
 
-    def _stored(self, cell: Element, shown: str, name: str) -> str:
+    def _stored(self, cell: Element, shown: str, name: str, grid: Grid) -> str:
         kind = cell.get("value-type")
         if (
             kind in ("float", "percentage", "currency")
@@ -372,6 +378,8 @@ class _OpenDocument:
             ):  # A format of several sections names the one for positive values first.
                 code = self._styles.get(("data", child(code, "map").get("apply-style-name", "")), code)
             number = child(code, "number")
+            if number.get("display-factor", "1") != "1":
+                grid.distortions.add(SCALED)
             if shown.isdigit() and Decimal(shown) == Decimal(raw):  # With its leading zeros.
                 return shown
             words = (

@@ -29,8 +29,10 @@ _INNER_MESSAGE = "__substg1.0_3701000D"
 class _Properties:
     """Those of a message, a recipient or an attachment, whose table of fixed values begins after `header_bytes`."""
 
-    def __init__(self, file: Any, folder: str, header_bytes: int, charset: str = "") -> None:
-        self._file, self._folder = file, folder
+    def __init__(
+        self, file: Any, folder: str, header_bytes: int, omissions: Omissions, charset: str = ""
+    ) -> None:
+        self._file, self._folder, self._omissions = file, folder, omissions
         table = self._stream("__properties_version1.0")[header_bytes:]
         self.fixed = {id: value for _, id, _, value in iter_unpack("<HHIQ", table[: len(table) // 16 * 16])}
         self.charset = self.charset_in(0x3FFD) or self.charset_in(0x3FDE) or charset
@@ -51,9 +53,12 @@ class _Properties:
         for id in ids:
             text = self._stream(f"__substg1.0_{id:04X}001F").decode("utf-16-le", "replace")
             if not text:
-                text, is_known = decode(self._stream(f"__substg1.0_{id:04X}001E").rstrip(b"\0"), self.charset)
+                text, is_known, doubt = decode(
+                    self._stream(f"__substg1.0_{id:04X}001E").rstrip(b"\0"), self.charset
+                )
                 if not is_known:
                     raise Refusal("encoding")
+                self._omissions.say(doubt)
             if text := text.replace("\r\n", "\n").strip("\0 \n"):
                 return text
         return ""
@@ -75,10 +80,11 @@ def parse(file: Any, mime: str, folder: str = "") -> Document:
     """Read the message in a folder of an open compound file."""
     if folder.count(_INNER_MESSAGE) > DEPTH_MAX:
         raise Refusal("bomb")
-    message, omissions = _Properties(file, folder, 24 if folder else 32), Omissions()
+    omissions = Omissions()
+    message = _Properties(file, folder, 24 if folder else 32, omissions)
     headers = [("From", message.person(0x0C1A, 0x5D01, 0x0C1F))]
     for path in message.folders("__recip"):
-        one = _Properties(file, path, 8, message.charset)
+        one = _Properties(file, path, 8, omissions, message.charset)
         headers.append(
             ({2: "Cc", 3: "Bcc"}.get(one.fixed.get(0x0C15, 1) & 3, "To"), one.person(0x3001, 0x39FE, 0x3003))
         )
@@ -96,7 +102,7 @@ def parse(file: Any, mime: str, folder: str = "") -> Document:
     if not message.text(0x001A).lower().startswith("ipm.note"):
         omissions.say("This item of Outlook is no mail, and its own fields are not read.")
     for path in message.folders("__attach"):
-        one = _Properties(file, path, 8, message.charset)
+        one = _Properties(file, path, 8, omissions, message.charset)
         name = one.text(0x3707, 0x3704, 0x3001) or "attachment"
         if file.exists(f"{path}{_INNER_MESSAGE}/__properties_version1.0"):
             text = within(parse(file, mime, f"{path}{_INNER_MESSAGE}/"), name, omissions)

@@ -101,6 +101,8 @@ def parse(data: bytes, mime: str) -> Document:
                 page = _Page(source, text, pdf.formenv)
                 pages.append(page.blocks(layout if chars <= ARRANGED_CHARS_MAX else None))
                 left_out += [LeftOut(what, number) for what in page.left_out(logos)]
+                doubts = dict.fromkeys(one for block in pages[-1] for one in block.doubts)
+                left_out += [LeftOut(what, number) for what in doubts]
             if chars <= ARRANGED_CHARS_MAX < chars + len(page.text) and number < len(pdf):
                 left_out.append(
                     LeftOut(f"The file is so long that tables after page {number} lose their columns.")
@@ -182,12 +184,8 @@ class _Page:
                 end = min(right, left + len(text) * size / 2)
                 found.append(Word(left + 1, end, middle + size / 3, size, text, False, len(self.text)))
             rules = Rules(_turned(box, turn) for box in self._strokes)
-            rest = [
-                Block(text)
-                for other, its in words.items()
-                if (text := _placed(its, other, turn, rules, found))
-            ]
-            blocks = layout.blocks(found, rules) + rest
+            rest = [_placed(its, other, turn, rules, found) for other, its in words.items()]
+            blocks = layout.blocks(found, rules) + [one for one in rest if one.text]
         if self._fields:
             blocks.append(Block(pipe_table([["Form field", "Value"], *self._fields])))
         return blocks + [Block(f"[comment: {text}]") for text in self._comments]
@@ -420,10 +418,10 @@ def _is_vertical_writing(words: list[Word]) -> bool:
     return 2 * stacked > len(words)
 
 
-def _placed(words: list[Word], own: int, turn: int, rules: Rules, upright: list[Word]) -> str:
+def _placed(words: list[Word], own: int, turn: int, rules: Rules, upright: list[Word]) -> Block:
     """Add the turned words within ruled cells, such as narrow headers, to `upright`. Returns the text of the others."""
     if own == _ASKEW:
-        return " ".join(word.text for word in words)
+        return Block(" ".join(word.text for word in words))
     phrases: list[Word] = []
     for word in words:
         if phrases and abs(word.y - (last := phrases[-1]).y) < 1 and -1 < word.x0 - last.x1 < word.size:
@@ -440,4 +438,7 @@ def _placed(words: list[Word], own: int, turn: int, rules: Rules, upright: list[
             upright.append(Word(left, right, bottom, one.size, one.text, one.is_bold, one.order))
         else:
             rest.append(one)
-    return "\n".join(block.text for block in Layout().blocks(rest, Rules(())))
+    blocks = Layout().blocks(rest, Rules(()))
+    return Block(
+        "\n".join(one.text for one in blocks), doubts=tuple(one for block in blocks for one in block.doubts)
+    )

@@ -36,6 +36,7 @@ class Block:
     text: str
     size: float = 0.0
     is_bold: bool = False
+    doubts: tuple[str, ...] = ()  # Of a table: what its layout leaves open.
 
 
 def markdown(pages: list[list[Block]]) -> tuple[str, ...]:
@@ -83,7 +84,10 @@ class Layout:
             text: list[Line] = []
             for lines in _runs(column):
                 if table := table_of(lines, rules, self._table):
-                    blocks += [*_paragraphs(text), Block(pipe_table([table.header, *table.rows]))]
+                    blocks += [
+                        *_paragraphs(text),
+                        Block(pipe_table([table.header, *table.rows]), doubts=table.doubts),
+                    ]
                     text = []
                     if any(table.header):
                         self._table = table

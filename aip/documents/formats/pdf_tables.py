@@ -2,6 +2,9 @@
 
 Cells that overlap horizontally form a column, and a cell between vertical rules is as wide as they allow. So ruled and unruled
 tables take the same way. Two values never share a cell unless they are the lines of one wrapped text.
+
+A name above several columns is often narrower than they are. Its reach is shown by the rules around it or under it, or by the
+names below it, which repeat. Where nothing shows it, or where the cells do not line up, the table has a `doubt`.
 """
 
 from __future__ import annotations
@@ -9,15 +12,20 @@ from __future__ import annotations
 import re
 from bisect import bisect
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from aip.documents.formats.pdf_lines import Cell, Line, Rules, is_amount
 
 HEADER_LINES_MAX = 8
+NAME_CHARS_MAX = 40  # Of a name in a doubt.
+ASTRIDE_SHARE_MAX = 0.2  # Of the cells of a table, that reach into several columns.
+UNCLEAR_REACH = 'It is a guess which columns of a table the header "{}" stands above.'
+IRREGULAR = "A table or form is irregular, so a value may be in the wrong row or column."
 _YEAR = re.compile(r"(?:19|20)\d\d[⁰¹²³⁴-⁹⁽⁾*]*")
 _DECIMAL = re.compile(r"\W*\d+[.,]\d+(?![\d.])")
 _DATE = re.compile(r"\d{1,4}[-./]\d{1,2}[-./]\d{1,4}")
+_GOES_ON = re.compile(r"(?:[-&,/]|\b(?:and|of|per)|\([^)]*)$")
 _GROUPED = re.compile(
     r"\W*\d{1,3}(?: \d{3})+(?:[.,]\d+)?\D{0,5}"
 )  # One number, with spaces between its thousands.
@@ -31,6 +39,7 @@ class Table:
     columns: list[Span]
     header: Row
     rows: list[Row]
+    doubts: tuple[str, ...] = ()
 
 
 def pipe_table(rows: Sequence[Row]) -> str:
@@ -65,8 +74,107 @@ def table_of(lines: list[Line], rules: Rules, before: Table | None) -> Table | N
         columns = [one for at, one in enumerate(columns) if any(row[at] for row in named)]
         rows = [_row(line, columns) for line in lines]
     heads = [_row(line, columns, repeats=place < count - 1) for place, line in enumerate(lines[:count])]
+    doubts = [
+        UNCLEAR_REACH.format(name[:NAME_CHARS_MAX])
+        for place in reversed(range(count - 1))
+        for name in _widen(lines[place], lines[place + 1], heads[place:], rules, columns)
+    ]
+    doubts = doubts[:1] + [IRREGULAR] * _is_irregular(lines[count:], columns)
     header = _merged(heads) if heads else [""] * len(columns)
-    return _paired(Table(columns, header, _rows(lines[count:], rows[count:], rules, columns)), lines)
+    table = _paired(Table(columns, header, _rows(lines[count:], rows[count:], rules, columns)), lines)
+    return replace(table, doubts=tuple(doubts))
+
+
+def _widen(line: Line, after: Line, heads: list[Row], rules: Rules, columns: list[Span]) -> list[str]:
+    """Give each name of a line, which is `heads[0]`, to all columns of its group. Returns those whose group is unclear."""
+    row, below = heads[0], _merged(heads[1:])
+    first = 1 if len(columns) > 2 else 0  # The column of the labels belongs to no group.
+    reaches = {
+        cell: [at for at, text in enumerate(_row(replace(line, cells=[cell]), columns, repeats=True)) if text]
+        for cell, span in zip(line.cells, _spans(line), strict=True)
+        if span == (cell.x0, cell.x1)  # Otherwise it has rules on both sides.
+    }
+    taken = [at for reach in reaches.values() for at in reach]
+    underlines = rules.between(line.y, after.y - after.size / 2)
+    repeated, unclear = _repeated(below), []
+    names = [{row[at] for at in group} - {""} for group in repeated]
+    if any(len(one) != 1 for one in names) or len(set[str]().union(*names)) < len(names):
+        repeated = []  # Each group needs one name of its own. Units repeat too, under wrapped names.
+    for cell, reach in reaches.items():
+        under = [
+            [at for at, (left, right) in enumerate(columns) if x0 < (left + right) / 2 < x1]
+            for x0, x1 in underlines
+            if x0 < cell.x0 + 1 and cell.x1 - 1 < x1 and x1 - x0 > cell.x1 - cell.x0 + line.size
+            if abs(x0 + x1 - cell.x0 - cell.x1) < (x1 - x0) / 4
+            or cell.x0 - x0 < line.size  # Centred, or at its left.
+        ]
+        middle, is_plain = (cell.x0 + cell.x1) / 2, len(heads) == 2 and len(line.cells) == len(repeated)
+        alike = [one for one in repeated if is_plain or columns[one[0]][1] < middle < columns[one[-1]][0]]
+        groups = (
+            group
+            for group in [*under, *alike]
+            if group and group[0] >= first and {at for at in reach if at >= first} <= {*group}
+            if {*reach} & {*group} and all(at in reach or not row[at] for at in group)
+        )
+        if group := next(groups, None):
+            for at in [at for at in reach if row[at] == cell.text]:
+                row[at] = ""
+            for at in group:
+                row[at] = row[at] or cell.text
+        elif reach[-1] >= first:
+            unclear.append(cell)
+    free = {at for at in range(first, len(row)) if below[at] and not row[at]}
+    texts = [cell.text for cell in line.cells]
+    return [
+        cell.text
+        for cell in unclear
+        if (reaches[cell][1:] or texts.count(cell.text) == 1)
+        and (
+            _may_reach_further(cell, after, reaches[cell], free, below)
+            or any(taken.count(at) > 1 for at in reaches[cell] if reaches[cell][1:])
+        )
+    ]
+
+
+def _repeated(names: Row) -> list[list[int]]:
+    """The groups of neighbouring columns that have the same names, such as 2025 and 2026 under each region."""
+    for size in range(2, len(names) // 2 + 1):
+        for start in range(len(names) - 2 * size + 1):
+            group = names[start : start + size]
+            if all(group) and len(set(group)) == size and group == names[start + size : start + 2 * size]:
+                starts = range(start, len(names), size)
+                return [[*range(at, at + size)] for at in starts if names[at : at + size] == group]
+    return []
+
+
+def _may_reach_further(cell: Cell, after: Line, reach: list[int], free: set[int], below: Row) -> bool:
+    """Whether a name has a column without one beside it, and is more than the first line of a wrapped name."""
+    beside = [at for at in (reach[0] - 1, reach[-1] + 1) if at in free]
+    own = below[reach[0]]
+    if not beside or not own or _GOES_ON.search(cell.text):
+        return False
+    if reach[1:] or below.count(own) > 1 or all(re.search(r"\d", below[at]) for at in (reach[0], beside[-1])):
+        return True
+    if not own[0].isupper():
+        return False
+    is_flush = any(abs(one.x0 - cell.x0) < 2 or abs(one.x1 - cell.x1) < 2 for one in after.cells)
+    is_centred = any(abs(one.x0 + one.x1 - cell.x0 - cell.x1) < 4 for one in after.cells)
+    return bool(_YEAR.search(cell.text)) or not (is_flush or (is_centred and len(beside) < 2))
+
+
+def _is_irregular(lines: list[Line], columns: list[Span]) -> bool:
+    """Whether values share a column or lie across two, or many cells do."""
+    cells = astride = 0
+    for line in (one for one in lines if len(one.cells) > 1):
+        hits = [_overlapped((cell.x0, cell.x1), columns) for cell in line.cells]
+        of_values = [
+            one for cell, one in zip(line.cells, hits, strict=True) if is_value(cell.text) and cell.text[1:]
+        ]
+        places = [at for one in of_values for at in one]
+        if len(places) > len(of_values) or len(set(places)) < len(places):
+            return True
+        cells, astride = cells + len(hits), astride + sum(len(one) > 1 for one in hits)
+    return astride > max(2, ASTRIDE_SHARE_MAX * cells)
 
 
 def _has_values(line: Line) -> bool:
@@ -86,7 +194,8 @@ def _continued(lines: list[Line], rules: Rules, before: Table) -> Table | None:
     last = before.rows[-3:]
     if any(row[at] and not is_amount(row[at]) for at in _amount_columns(rows) for row in last):
         return None
-    return Table(columns, before.header, _rows(lines, rows, rules, columns))
+    doubts = tuple(one for one in before.doubts if one != IRREGULAR)
+    return Table(columns, before.header, _rows(lines, rows, rules, columns), doubts)
 
 
 def _spans(line: Line) -> list[Span]:

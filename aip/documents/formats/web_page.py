@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from html.parser import HTMLParser
 from xml.etree.ElementTree import Element, SubElement
 
@@ -26,6 +27,7 @@ from aip.documents.formats.package import integer
 
 DEPTH_MAX = 150  # Of elements. Deeper ones, which are mostly tags without an end, count as their neighbours.
 SPAN_MAX = 1000  # As in browsers.
+COLUMNS_MAX = 1 << 32  # Beyond all visible ones.
 
 
 def _tags(names: str) -> frozenset[str]:
@@ -55,6 +57,8 @@ _UNREAD = dict.fromkeys(("iframe", "frame", "object", "embed"), "embedded object
     ("svg", "canvas"), "drawing"
 )
 _UNREAD |= dict.fromkeys(("audio", "video"), "recording")
+_ROW = re.compile(r"display:(?:inline-)?(?:flex|grid)| (?:d-|inline-)?(?:flex|grid) ")
+_COLOUR = re.compile(r"(?:^|;)color:([#\w]+)")
 _MATH = {
     "msup": ("", ")^("),
     "msub": ("", ")_("),
@@ -65,14 +69,14 @@ _MATH = {
 
 
 def parse(data: bytes, mime: str) -> Document:
-    text, is_known = decode(data, charset_of(data))
+    text, is_known, doubt = decode(data, charset_of(data))
     if not is_known:
         raise Refusal("encoding")
     omissions = Omissions()
-    found = blocks(text, omissions)
-    return (
-        omissions.document(mime, found) if found else Document(mime, (text,))
-    )  # Only its source can be meant.
+    if not (found := blocks(text, omissions)):  # Only its source can be meant.
+        found, omissions = [text], Omissions()
+    omissions.say(doubt)
+    return omissions.document(mime, found)
 
 
 def charset_of(data: bytes) -> str:
@@ -186,9 +190,12 @@ class _Flow:
 
     def _content(self, element: Element, style: Style) -> None:
         self._text(element.text, style)
+        # Boxes side by side have no space between them in the source. A linked style sheet shows only in the classes.
+        is_row = len(element) > 1 and _ROW.search(f"{self._css(element)} {element.get('class', '')} ")
         for one in element:
+            self._text(gap := " " if is_row and one.tag not in ("sup", "sub") else "", style)
             self._element(one, self._style(one, style))
-            self._text(one.tail, style)
+            self._text(gap + (one.tail or ""), style)
 
     def _element(self, element: Element, style: Style) -> None:
         tag = element.tag
@@ -219,11 +226,10 @@ class _Flow:
             if text.strip() != (link := linked(text.strip(), element.get("href", ""))):
                 self._runs[start:] = [(text.replace(text.strip(), link, 1), PLAIN)]
         elif tag not in ("style", "template", "xml", "annotation", "rp", "rt", "datalist"):
-            # Boxes side by side have no space between them in the source.
             gap = (
                 " "
                 if tag in ("button", "label", "textarea")
-                or re.search(r"display:(?:inline-|block|table)", self._css(element))
+                or re.search(r"display:(?:inline-|block|table|flex|grid)|float:[lr]", self._css(element))
                 else ""
             )
             self._text(gap, style)
@@ -262,6 +268,10 @@ class _Flow:
         self._flush(int(tag[1]) if tag in _HEADINGS else 0)
         self._label = "" if tag == "li" else self._label
 
+    def _colours(self, row: Element, cell: Element) -> Iterator[str]:
+        for one in (row, *cell.iter()):
+            yield from (one.get("color", ""), *_COLOUR.findall(self._css(one)))
+
     def _table(self, table: Element, style: Style) -> list[str]:
         grid, before = Grid(), list[str]()
         rows: list[tuple[Element, Style]] = []
@@ -294,15 +304,20 @@ class _Flow:
                 grid.hidden_rows.add(row)
             collect(line, look._replace(is_hidden=style.is_hidden), "td", cells)
             column, width = 0, max(width, len(cells))
-            for cell, look in cells:
+            for at, (cell, look) in enumerate(cells):
+                content = self.of(cell, look)
+                if "hidden" in cell.attrib or "display:none" in self._css(cell):
+                    if content:  # It takes no column in a browser, so it follows the others.
+                        grid.put(row, COLUMNS_MAX + at, content)
+                    continue
+                self._omissions.colours(content, self._colours(line, cell))
                 while taken.get(column, 0) > row:
                     column += 1
                 across = min(max(integer(cell.get("colspan")), 1), SPAN_MAX)
                 down = max(integer(cell.get("rowspan"), 1), 0) or len(rows)
-                if (content := self.of(cell, look)) or "display:none" not in self._css(cell):
-                    grid.put(row, column, content, down, across)
-                    taken |= dict.fromkeys(range(column, column + across), row + down) if down > 1 else {}
-                    column += across
+                grid.put(row, column, content, down, across)
+                taken |= dict.fromkeys(range(column, column + across), row + down) if down > 1 else {}
+                column += across
         is_frame = len(rows) == 1 and table.find(".//table") is not None
         return [*before, *grid.table(is_layout=width < 2 or is_frame)]
 

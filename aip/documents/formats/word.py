@@ -13,6 +13,8 @@ from aip.documents.formats.embedded import embedded
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import (
     CHECKED,
+    DELETED,
+    INSERTED,
     PLAIN,
     UNCHECKED,
     UNKNOWN,
@@ -28,7 +30,6 @@ from aip.documents.formats.word_styles import Numbering, Styles, value
 
 _SIGNS = {"tab": "\t", "ptab": "\t", "br": "\n", "cr": "\n", "noBreakHyphen": "-"}
 _NOTES = {"footnote": "", "endnote": "e", "comment": "c"}
-_DELETED = "tracked deletion", "left out: the text is read with all changes accepted"
 
 
 def parse(data: bytes, mime: str) -> Document:
@@ -120,8 +121,10 @@ class _Word:
             if one.tag in tags:
                 yield one
             elif one.tag in ("del", "moveFrom"):
-                self._omissions.count(*_DELETED)
+                self._omissions.count(*DELETED)
             elif not one.tag.endswith("Pr"):
+                if one.tag == "ins":
+                    self._omissions.count(*INSERTED)
                 yield from self._children(one, *tags)
 
     def _blocks(self, element: Element) -> Iterator[str]:
@@ -164,13 +167,16 @@ class _Word:
         above: dict[int, tuple[list[str], list[int]]] = {}
         for line in self._children(table, "tr"):
             if line.find("trPr/del") is not None:
-                self._omissions.count(*_DELETED)
+                self._omissions.count(*DELETED)
                 continue
             column, current = integer(value(line, "trPr/gridBefore")), {}
             for cell in self._children(line, "tc"):
                 width, blocks = (
                     max(integer(value(cell, "tcPr/gridSpan")), 1),
                     list(filter(None, self._blocks(cell))),
+                )
+                self._omissions.colours(
+                    blocks, (one.get("val", "") for one in cell.iterfind(".//r/rPr/color"))
                 )
                 if _continues(cell, "vMerge") and column in above and not blocks:
                     current[column] = above[column]

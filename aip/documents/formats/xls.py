@@ -11,7 +11,7 @@ from typing import Any
 import xlrd
 
 from aip.documents.document import Document, Refusal
-from aip.documents.formats.cell_values import BUILT_IN, ERRORS, cell_text
+from aip.documents.formats.cell_values import BUILT_IN, ERRORS, cell_text, distortion
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import Omissions, Style, joined
 from aip.documents.formats.sheets import margin, workbook
@@ -36,7 +36,7 @@ def parse(stream: bytes, mime: str) -> Document:
             raise Refusal("encrypted") from None
         raise
     omissions = Omissions()
-    sheets = [_grid(book, one).sheet(one.name, bool(one.visibility)) for one in book.sheets()]
+    sheets = [_grid(book, one).sheet(one.name, bool(one.visibility), omissions) for one in book.sheets()]
     margins = list(dict.fromkeys(_beside_cells(stream, omissions) if book.biff_version >= 80 else ()))
     return workbook(mime, [*sheets, ["", *margins]], omissions)
 
@@ -57,6 +57,7 @@ def _grid(book: Any, sheet: Any) -> Grid:
             if cell.ctype in (xlrd.XL_CELL_NUMBER, xlrd.XL_CELL_DATE):
                 code = getattr(book.format_map.get(look.format_key), "format_str", None)
                 text = cell_text(cell.value, code or BUILT_IN.get(look.format_key, ""), bool(book.datemode))
+                grid.distortions.add(distortion(code or ""))
             elif cell.ctype == xlrd.XL_CELL_BOOLEAN:
                 text = "TRUE" if cell.value else "FALSE"
             elif cell.ctype == xlrd.XL_CELL_ERROR:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from struct import unpack_from
 
 from aip.documents.document import Document
-from aip.documents.formats.cell_values import BUILT_IN, ERRORS, cell_text
+from aip.documents.formats.cell_values import BUILT_IN, ERRORS, cell_text, distortion
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import Omissions
 from aip.documents.formats.package import Package
@@ -81,7 +81,9 @@ def parse(package: Package, main: str, mime: str) -> Document:
             name, part = _string(record, 12 + 2 * len(id)), package.target(main, id)
             omissions.place = f"sheet {name}"
             grid = _grid(package, part, strings, looks, is_1904)
-            sheets.append([*grid.sheet(name, bool(record[0])), *drawings(package, part, omissions)])
+            sheets.append(
+                [*grid.sheet(name, bool(record[0]), omissions), *drawings(package, part, omissions)]
+            )
     omissions.say(
         "Superscripts, strike-through, and page headers and footers of a binary workbook are not read."
     )
@@ -99,7 +101,8 @@ def _grid(package: Package, part: str, strings: list[str], looks: list[str], is_
         elif kind == _SHORT_NUMBER or kind in _NUMBER:
             value = unpack_from("<d", record, 8)[0] if kind in _NUMBER else _short_number(record)
             look = int.from_bytes(record[4:7], "little")
-            text = cell_text(value, looks[look] if look < len(looks) else "", is_1904)
+            text = cell_text(value, code := looks[look] if look < len(looks) else "", is_1904)
+            grid.distortions.add(distortion(code))
         elif kind == _SHARED_STRING:
             text = strings[unpack_from("<I", record, 8)[0]]
         elif kind in _STRING or kind == _RICH_STRING:

@@ -8,7 +8,7 @@ from xml.etree.ElementTree import Element
 
 from aip.documents.document import Document
 from aip.documents.formats import xlsb
-from aip.documents.formats.cell_values import BUILT_IN, cell_text
+from aip.documents.formats.cell_values import BUILT_IN, cell_text, distortion
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import PLAIN, Omissions, Style, is_symbolic, joined
 from aip.documents.formats.package import Package, child, integer, is_on
@@ -114,7 +114,7 @@ class _Workbook:
                     margins = [margin(one.tag[-6:].lower(), one.text or "") for one in element]
         self._comments(part, grid)
         return [
-            *grid.sheet(name, is_hidden),
+            *grid.sheet(name, is_hidden, self._omissions),
             *drawings(self._package, part, self._omissions),
             *dict.fromkeys(margins),
         ]
@@ -131,6 +131,8 @@ class _Workbook:
                 code, style = self._looks.get(cell.get("s", "0"), ("", PLAIN))
                 if text := self._value(cell, code).strip():
                     grid.rows[row][column] = text if style == PLAIN else joined([(text, style)])
+                    if code and cell.get("t", "n") == "n":
+                        grid.distortions.add(distortion(code))
 
     def _value(self, cell: Element, code: str) -> str:
         kind, stored, formula = cell.get("t", "n"), cell.findtext("v"), cell.find("f")
