@@ -23,6 +23,7 @@ from .errors import InvalidPayload, UsageError
 SCHEME = "aip-file:"
 FILES_MAX = 20  # Of one message.
 NAME_BYTES_MAX = 200
+LEFT_OUT = "Left out: "  # Begins a line for a person on what the model has not got of a file.
 
 LINK = re.compile(rf"{SCHEME}([0-9a-f]{{64}})(?:/([\w.~%-]{{0,{3 * NAME_BYTES_MAX}}}[\w~-]))?", re.ASCII)
 

@@ -27,6 +27,7 @@ from aip.errors import (
     InvalidPayload,
     Killed,
 )
+from aip.file import LEFT_OUT
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.ids import TOPIC, type_of
 from aip.messaging import (
@@ -38,6 +39,8 @@ from aip.messaging import (
     queues,
 )
 from aip.messaging.addresses import is_url
+from aip.messaging.chat_output import LEFT_OUT_MAX
+from aip.messaging.delivery import PartlyRead
 from aip.messaging.retries import probe_labels
 from aip.model_input import history_refs
 from aip.runtime import codec
@@ -188,7 +191,7 @@ class Broker(Process):
 
     # Delivering -----------------------------------------------------------------------------------------------------
 
-    async def deliver(self, message: Message, answers: bytes) -> bytes:
+    async def deliver(self, message: Message, answers: bytes) -> bytes | PartlyRead:
         """One attempt: the agent's answer. Raises the error that ended it."""
         try:
             return await self._attempt(message, answers)
@@ -197,7 +200,7 @@ class Broker(Process):
                 self.store.project(message.tenant).messages, message, error
             ) from None
 
-    async def _attempt(self, message: Message, answers: bytes) -> bytes:
+    async def _attempt(self, message: Message, answers: bytes) -> bytes | PartlyRead:
         if type_of(message.recipient) == EFFECTS:
             async with self.store.joined():  # So that the platform stays up.
                 await self._kept_effects.send(message)
@@ -253,10 +256,15 @@ class Broker(Process):
                 parts = cell.stream(*what, answers=answers, **fields)
                 return await self._gather(message.id, updates, parts)
             given = codec.decode(answers) if answers else None
-            answer = await cell.call(
-                *what, answers=given, on_progress=lambda _, text: updates.tell(message.id, text), **fields
-            )
-            return codec.encode(answer)
+            left_out: list[str] = []
+
+            def told(_: float | None, text: str) -> None:
+                updates.tell(message.id, text)
+                if text.startswith(LEFT_OUT) and len(left_out) < LEFT_OUT_MAX:
+                    left_out.append(text.removeprefix(LEFT_OUT))
+
+            answer = codec.encode(await cell.call(*what, answers=given, on_progress=told, **fields))
+            return PartlyRead(answer, tuple(left_out)) if left_out else answer
 
     async def _pass_on(self, message: Message) -> bytes:
         """One attempt of a message to a topic or a URL."""

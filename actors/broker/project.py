@@ -24,6 +24,7 @@ from aip.messaging import (
     timers,
     views,
 )
+from aip.messaging.delivery import PartlyRead
 from aip.messaging.messages import FORM, Written, progress_then
 from aip.messaging.states import Line
 from aip.messaging.wait_index import WaitIndex
@@ -41,7 +42,7 @@ from .files import PeopleFiles
 from .live_turns import LiveTurns
 from .webhooks import WebhookSender, form_named
 
-Deliver = Callable[[Message, bytes], Awaitable[bytes]]  # One attempt, with the answers so far.
+Deliver = Callable[[Message, bytes], Awaitable[bytes | PartlyRead]]  # One attempt, with the answers so far.
 
 _timer_of = attrgetter("timer")
 

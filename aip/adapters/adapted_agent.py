@@ -29,7 +29,7 @@ import msgspec
 from pydantic import BaseModel, ConfigDict, Field
 
 from ..agent import Agent, Approval, Context, add_functions, capability, turn_of
-from ..agent.files import attached
+from ..agent.files import attached, report_left_out
 from ..agent.folders import FOLDER
 from ..errors import UsageError
 from ..file import File
@@ -156,7 +156,9 @@ class AdaptedAgent(Agent):
         prompt = await attached(turn_of(ctx), prompt, files)
         async with self.working(ctx) as (turn, report):
             turn.views.prompt = prompt
-            return await self.answer(prompt, turn, report)
+            answer = await self.answer(prompt, turn, report)
+            report_left_out(ctx, turn.left_out)
+            return answer
 
     @capability(durable=True)
     async def ask_stream(

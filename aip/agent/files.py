@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import textwrap
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from ..errors import AIPError, InvalidPayload
-from ..file import File, from_base64, is_link, load, opened, with_links
+from ..file import LEFT_OUT, File, from_base64, is_link, load, opened, with_links
 from ..runtime import codec
-from .context import Turn
+from .context import Context, Turn
 
 BARE_BYTES_MIN = (
     256  # Fewer bytes without a name are a key or a digest, which an approver can compare as they are.
 )
+LINE_CHARS_MAX = 480  # `ctx.progress` cuts after 500.
 
 
 def _linked(value: Any) -> tuple[bytes, list[File]]:
@@ -101,3 +103,11 @@ async def attached(turn: Turn, prompt: str, files: Sequence[File]) -> str:
     for file in opened(files):
         await turn.store_file(file.name, file.data, True)
     return with_links(prompt, (file.link for file in files))
+
+
+def report_left_out(ctx: Context, gaps: Iterable[str]) -> None:
+    """Tell a caller that gets only the answer what the model has not got. The broker keeps these lines with a message."""
+    for gap in gaps:
+        ctx.log.warning("left out: %s", gap)
+        for line in textwrap.wrap(gap, LINE_CHARS_MAX, subsequent_indent="… "):
+            ctx.progress(None, LEFT_OUT + line)

@@ -414,6 +414,7 @@ def _lines(shown: Json) -> Iterator[str]:
         ("expires" if held else "next", text.moment(shown["due_at"])),
         ("arguments", shown["arguments"]),
         ("answer", shown["answer"]),
+        *(("left out", one) for one in shown.get("left_out", ())),
         ("waits" if shown["state"] in ("held", "scheduled") else "error", error.get("message")),
     ]
     if clean_up := shown.get("clean_up"):

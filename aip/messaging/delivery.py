@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Container, Coroutine, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from ..errors import AIPError, Cancelled, DeadlineExceeded, PlatformUnavailable, to_record
 from ..runtime.backoff import asked_in
@@ -24,8 +24,17 @@ ALARM_S_MAX = 60.0  # A clock may be set, and a machine may sleep.
 DUE_AT_ONCE = 100  # Then other work has its turn.
 
 T = TypeVar("T")
+
+
+class PartlyRead(NamedTuple):
+    """An answer, with what the agent's model has not got of the message's files."""
+
+    answer: bytes
+    left_out: tuple[str, ...]
+
+
 # A message with the answers to its agent's questions; the agent's answer.
-Send = Callable[[Message, bytes], Awaitable[bytes]]
+Send = Callable[[Message, bytes], Awaitable[bytes | PartlyRead]]
 
 
 class Delivery:
@@ -292,7 +301,9 @@ class Delivery:
             return
         error = PlatformUnavailable("the attempt was cut off") if attempt.cancelled() else attempt.exception()
         if error is None:
-            self._end_attempt(id, self._messages.done(id, attempt.result(), self._clock()))
+            result = attempt.result()
+            answer, left_out = result if isinstance(result, PartlyRead) else (result, ())
+            self._end_attempt(id, self._messages.done(id, answer, self._clock(), left_out))
             return
         known = error if isinstance(error, AIPError) else AIPError(f"{type(error).__name__}: {error}")
         self.fail(id, known, began)

@@ -373,8 +373,8 @@ class Messages:
     def begin(self, id: str, now: float) -> Written:
         return self.move(id, State.WORKING, now)
 
-    def done(self, id: str, answer: bytes, now: float) -> Written:
-        return self.move(id, State.DONE, now, answer=answer, error=None)
+    def done(self, id: str, answer: bytes, now: float, left_out: tuple[str, ...] = ()) -> Written:
+        return self.move(id, State.DONE, now, answer=answer, error=None, left_out=left_out)
 
     def failed(self, id: str, error: AIPError, now: float, rng: random.Random) -> Written:
         """An attempt has ended in an error: try again later, ask, or end."""
@@ -825,13 +825,17 @@ def _timer_key(message: Message) -> tuple[str, str]:
 
 def without_answer(progress: Progress) -> bytes:
     """A state as webhooks are told of it. The answer, which may be large, is with the message."""
-    return _encode(msgspec.structs.replace(progress, answer=b""))
+    return _encode(msgspec.structs.replace(progress, answer=b"", left_out=()))
 
 
 def progress_then(state: bytes, now: Progress) -> Progress:
     """A state that `without_answer` has encoded, with the answer if there is one by now."""
     then = _state(state)
-    return msgspec.structs.replace(then, answer=now.answer) if then.state is State.DONE else then
+    return (
+        msgspec.structs.replace(then, answer=now.answer, left_out=now.left_out)
+        if then.state is State.DONE
+        else then
+    )
 
 
 def _size(message: Message, progress: Progress | None = None) -> int:
@@ -840,6 +844,8 @@ def _size(message: Message, progress: Progress | None = None) -> int:
         size_bytes += sum(map(len, message.said))
     if progress and (progress.waits or progress.state is State.HELD or progress.state in UNANSWERED):
         size_bytes += len(_encode((progress.error, progress.waits)))
+    if progress and progress.left_out:
+        size_bytes += sum(map(len, progress.left_out))
     if progress and progress.decided:
         size_bytes += len(_encode(progress.decided))
     return size_bytes + len(progress.answer) + len(progress.answers) if progress else size_bytes

@@ -68,7 +68,7 @@ def whole(message: Message, progress: Progress) -> MessageView:
     if len(progress.waits) > 1 and progress.state in (State.HELD, State.ASKING):
         error = to_record(combined([from_record(one.error) for one in progress.waits]))
     held = (one for one in waits if one["kind"] != "question" and progress.state is State.HELD)
-    return {
+    view: MessageView = {
         **listed(message, progress),  # type: ignore[typeddict-item]  # mypy demands the optional keys here
         "arguments": codec.decode(message.payload),
         "said": [codec.decode(one) for one in message.said],
@@ -77,6 +77,9 @@ def whole(message: Message, progress: Progress) -> MessageView:
         "approval": next(held, None),
         "waits": waits,
     }
+    if progress.left_out:
+        view["left_out"] = list(progress.left_out)
+    return view
 
 
 def shown(messages: Messages, id: str) -> MessageView:

@@ -57,7 +57,7 @@ from typing import Any, ClassVar, Literal, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from ..agent import Agent, Context, add_functions, capability, turn_of
-from ..agent.files import attached
+from ..agent.files import attached, report_left_out
 from ..agent.folders import FOLDER
 from ..errors import AIPError, NotFound, UsageError
 from ..file import File
@@ -233,8 +233,7 @@ class LLMAgent(Agent):
         async with aclosing(self._ask(prompt, ctx, streamed=False)) as parts:
             async for part in parts:
                 if "answer" in part:
-                    for gap in part.get("left_out", ()):  # Its caller gets only the answer.
-                        ctx.log.warning("left out: %s", gap)
+                    report_left_out(ctx, part.get("left_out", ()))
                     return part["answer"]
         raise AssertionError("an ask ends in an answer or an error")
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import json
 import os
 import re
 import subprocess
@@ -9,6 +10,7 @@ import sys
 import tarfile
 import threading
 import time
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,6 +18,8 @@ import httpx2
 import msgspec
 import openai
 import pytest
+from a2a.types import SendMessageResponse, TaskState
+from google.protobuf.json_format import Parse
 
 sys.path += [str(Path(__file__).parents[1] / "models"), str(Path(__file__).parents[1])]
 from document_files import docx, pdf
@@ -66,11 +70,15 @@ agents:
 """
 CLERK = "office.clerk"
 GIF = "R0lGODlhAQABAAAAACwAAAAAAQABAAACAkQBADs="
+GUESSED = File("towns.csv", "Köln;12".encode("cp1252"))
+GUESS = "towns.csv: The file does not name its encoding, so Windows-1252 is assumed."
 
 
 def think(request):
     """Calls the tool that the prompt begins with, on the last digest in it. Else repeats all that users have said."""
     last = request["messages"][-1]
+    if last["role"] == "user" and str(last["content"]).startswith("open"):
+        return Say(calls=(("open_page", {"file": "long.txt", "part": 35}),))
     if last["role"] == "tool":
         return Say(last["content"])
     if called := re.match(r"(shout|archive|later).*([0-9a-f]{64})", str(last["content"]), re.DOTALL):
@@ -289,6 +297,67 @@ def test_a_file_of_a2a_reaches_the_model(office):
     )
 
 
+def test_the_sdk_of_openai_gets_what_is_left_out_and_its_conversation_goes_on(office):
+    part = {"type": "file", "file": {"filename": GUESSED.name, "file_data": GUESSED.model_dump()["data"]}}
+    first = {"role": "user", "content": [part]}
+    with openai.OpenAI(base_url=f"{office.url}/openai/v1", api_key=office.keys["bob"]) as client:
+        ask = partial(client.chat.completions.create, model=CLERK)
+        chunks = list(ask(messages=[first], stream=True, user="streams"))
+        whole = ask(messages=[first], user="waits")
+        text = whole.choices[0].message.content
+        assert text == "".join(one.choices[0].delta.content or "" for one in chunks)
+        assert text.rpartition("\n\n")[2].startswith(f"[Left out of the attachments: {GUESS}")
+        assert whole.aip_left_out == chunks[-1].aip_left_out
+        assert whole.aip_left_out[0].startswith(GUESS)
+        then = ask(
+            messages=[first, {"role": "assistant", "content": text}, {"role": "user", "content": "And?"}],
+            user="waits",
+        )
+    assert not then.model_extra
+    assert "of the attachments" not in str(office.model.requests[-1])
+    assert office.bob.chat.conversations()[0]["turn_count"] == 2
+
+
+def test_a_client_of_ag_ui_gets_what_is_left_out_and_its_conversation_goes_on(office):
+    def run(id, *messages):
+        given = {"threadId": "guess", "runId": id, "messages": messages}
+        lines = http(office, "ada", "POST", f"/ag-ui/{CLERK}", json=given).text.splitlines()
+        return [json.loads(one[5:]) for one in lines if one.startswith("data:")]
+
+    source = {"type": "data", "value": GUESSED.model_dump()["data"], "mimeType": "text/csv"}
+    part = {"type": "document", "source": source, "metadata": {"filename": GUESSED.name}}
+    *texts, closed, custom, finished = run("1", first := {"id": "u", "role": "user", "content": [part]})
+    text = "".join(one.get("delta", "") for one in texts)
+    assert text.startswith(f"{finished['result']}\n\n[Left out of the attachments: {GUESS}")
+    assert (custom["type"], custom["name"], custom["value"][0][: len(GUESS)]) == (
+        "CUSTOM",
+        "aip.left_out",
+        GUESS,
+    )
+    answer = {"id": closed["messageId"], "role": "assistant", "content": text}
+    assert [one["type"] for one in run("2", first, answer)] == ["RUN_STARTED", "CUSTOM", "RUN_FINISHED"]
+    run("3", first, answer, {"id": "v", "role": "user", "content": "And?"})
+    assert "of the attachments" not in str(office.model.requests[-1])
+    assert office.ada.chat.conversation("guess")["turn_count"] == 2
+
+
+def test_a_task_of_a2a_keeps_what_is_left_out(office):
+    part = {"raw": GUESSED.model_dump()["data"], "filename": GUESSED.name, "mediaType": "text/csv"}
+    sent = {"message": {"messageId": "g", "role": "ROLE_USER", "parts": [{"text": "Read"}, part]}}
+    answer = http(office, "eva", "POST", f"/a2a/{CLERK}/message:send", json=sent)
+    task = Parse(answer.text, SendMessageResponse()).task
+    assert (task.status.state, len(task.artifacts[0].parts)) == (TaskState.TASK_STATE_COMPLETED, 1)
+    assert task.status.message.parts[0].text.startswith(f"Left out: {GUESS}")
+    assert task.status.message.metadata["aip.left_out"][0].startswith(GUESS)
+    assert (
+        http(office, "eva", "GET", f"/a2a/{CLERK}/tasks/{task.id}").json()["status"]
+        == answer.json()["task"]["status"]
+    )
+    assert GUESS in command(office, "messages", "show", task.id).decode()
+    streamed = http(office, "eva", "POST", f"/a2a/{CLERK}/message:stream", json=sent).text
+    assert "aip.left_out" in streamed.strip().splitlines()[-1]
+
+
 def command(office, *words):
     environment = {**os.environ, "AIP_HOME": str(office.home.root)}
     return subprocess.run(
@@ -319,6 +388,12 @@ def test_an_agent_in_a_sandbox_takes_and_returns_files(office, tmp_path):
     serve(office.owner, tmp_path, plan.replace('Clerk"', 'Clerk", isolation: container'))
     turn = say(office.owner, "shout", File("c.pdf", pdf("in a box")), agent="boxed.clerk")
     assert returned(office.owner, turn).data == b"IN A BOX"
+    say(office.owner, "See", File("scan.pdf", pdf("", "")), agent="boxed.clerk")
+    assert str(office.model.requests[-1]["messages"]).count("data:image/jpeg") == 2
+    turn = say(office.owner, "open", File("long.txt", "word " * 90_000), agent="boxed.clerk")
+    assert (json.loads(turn["text"])["part"], turn["left_out"][0][:8]) == (35, "long.txt")
+    id = office.owner.send("boxed.clerk/any", {"prompt": "Read", "files": [GUESSED]})
+    assert until(lambda: office.owner.message(id).get("left_out"))[0].startswith(GUESS)
 
 
 @pytest.mark.nightly

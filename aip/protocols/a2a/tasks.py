@@ -11,7 +11,7 @@
     refused                             REJECTED, with the reason
     cancelled                           CANCELED
 
-The id is the same.
+The id is the same. What the model has not got of the files is the status's message of a completed task, and its `LEFT_OUT_KEY`.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from a2a.types import Artifact, Message, Role, Task, TaskState, TaskStatus
 from google.protobuf.struct_pb2 import Struct
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from ...file import LEFT_OUT
 from ...message import TYPE, is_message, text_message
 from ...runtime.codec import as_json
 from ..questions import question_of
@@ -43,6 +44,7 @@ STATES = {
     "cancelled": TaskState.TASK_STATE_CANCELED,
 }
 ENDED = ("done", "failed", "expired", "refused", "cancelled")
+LEFT_OUT_KEY = "aip.left_out"  # In a message's metadata.
 
 Json = Mapping[str, Any]
 
@@ -77,6 +79,8 @@ def _status_message(message: Json) -> Message | None:
         return _agents(message, reason)
     if message["state"] == "done" and is_message(message["answer"]):
         return reply_of(message)
+    if gaps := message.get("left_out"):
+        return _with_left_out(_agents(message, "\n".join(LEFT_OUT + one for one in gaps)), message)
     if message["state"] in ENDED and error:
         text = f"{error['message']}\n{error['hint']}" if error["hint"] else error["message"]
         return _agents(message, text)
@@ -96,7 +100,15 @@ def _agents(message: Json, text: str) -> Message:
 
 def reply_of(message: Json) -> Message:
     """An answer that is a message itself."""
-    return _said(message, {**message["answer"], "role": "agent"}, len(message["said"]))
+    return _with_left_out(
+        _said(message, {**message["answer"], "role": "agent"}, len(message["said"])), message
+    )
+
+
+def _with_left_out(said: Message, message: Json) -> Message:
+    if gaps := message.get("left_out"):
+        said.metadata[LEFT_OUT_KEY] = gaps
+    return said
 
 
 def artifact_of(message: Json) -> Artifact | None:

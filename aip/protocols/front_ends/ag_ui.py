@@ -23,7 +23,7 @@ from pydantic.alias_generators import to_camel
 
 from ...errors import AIPError, UsageError
 from .ag_ui_messages import Messages, call_id, place_of, result_id, turn_named
-from .attachments import texts_with_files
+from .attachments import note_of, texts_with_files, without_note
 from .host import (
     IN_DOUBT,
     INSTRUCTING,
@@ -43,6 +43,7 @@ from .host import (
 )
 
 VERSION = "1.0"
+LEFT_OUT_EVENT = "aip.left_out"  # The name of a custom event.
 ENTRIES_MAX = 100  # Of `resume` and of `context`.
 DECISION = {
     "type": "object",
@@ -161,7 +162,7 @@ def _history(said: Sequence[Message]) -> list[dict[str, str]]:
         named = turn_named(one.id)
         answering = None if one.role == "user" else answering or named
         if not answering or named in (None, answering):
-            kept.append((one.role, one.text))
+            kept.append((one.role, without_note(one.text) if one.role == "assistant" else one.text))
     return history_of(reversed(kept))
 
 
@@ -233,8 +234,13 @@ async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGen
         messages.begin(turn)
         async with aclosing(host.events(turn["conversation"], turn["turn"])) as found:
             async for event in found:
+                if note := event["type"] == "end" and note_of(event):
+                    for one in messages.take({"type": "text", "text": f"\n\n{note}"}):
+                        yield one
                 for one in messages.take(event):
                     yield one
+        if event.get("left_out"):
+            yield {"type": "CUSTOM", "name": LEFT_OUT_EVENT, "value": event["left_out"]}
         if event["state"] in OPEN:
             break
         usages.append(event["usage"])

@@ -2,19 +2,40 @@
 
 Clients send all earlier attachments again. So a bad one fails only the message that is new, and is a note afterwards. A link that
 a user has typed is made plain text: the users of a front end share its key, and must not reach each other's files by digest.
+
+Front ends show only the text of an answer, so a note at its end says what the model has not got of the files. Clients send that
+note back, and it is removed: it is no part of the turn, by whose text a conversation is found.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 from typing import Any
 
 from ...errors import InvalidPayload, UsageError
 from ...file import FILES_MAX, SCHEME, File, from_base64, with_links
-from .host import Host, Part, text_in
+from .host import Host, Json, Part, text_in
 
 ATTACHED_MAX = 200  # Of one request: the newest.
+NOTE = "[Left out of the attachments: "
+
+_NOTE = re.compile(rf"(?:\n\n)?{re.escape(NOTE)}[^\[\]\n]*\]")
+_NO_MARKUP = str.maketrans(
+    "[]<>", "()‹›"
+)  # A sentence may quote a file, and front ends draw Markdown and HTML.
+
+
+def note_of(end: Json) -> str:
+    """The note for the event `end` of a turn, or "". An answer that is a value gets none: a program parses its text."""
+    if not end.get("left_out") or not isinstance(end["answer"], str):
+        return ""
+    return f"{NOTE}{' '.join(' '.join(end['left_out']).translate(_NO_MARKUP).split())}]"
+
+
+def without_note(text: str) -> str:
+    return _NOTE.sub("", text)
 
 
 async def texts_with_files(host: Host, contents: Sequence[Any], is_last_new: bool) -> list[str]:

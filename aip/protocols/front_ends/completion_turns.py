@@ -25,7 +25,7 @@ from typing import Any
 from ...errors import NotFound
 from ...message import text_message
 from ..questions import answers_in
-from .attachments import texts_with_files
+from .attachments import note_of, texts_with_files, without_note
 from .completions import Request, unknown_model
 from .host import (
     IN_DOUBT,
@@ -81,6 +81,7 @@ class Reply:
     turns: Sequence[Json]
     shown_chars: int = 0  # Of the first turn.
     usages: list[Json] = field(default_factory=list)  # Of the turns that have ended.
+    left_out: list[str] = field(default_factory=list)  # Of their files.
     has_failed: bool = False
 
     async def whole(self) -> str:
@@ -121,6 +122,9 @@ class Reply:
                 yield _waiting(turn, event, read_chars)
                 return
             self.usages.append(event["usage"])
+            self.left_out += event.get("left_out", ())
+            yield note_of(event)
+            yield None
             note = f"{REPEATED}{', '.join(event['repeated'])}.]" if event.get("repeated") else ""
             if note:
                 yield note
@@ -147,7 +151,7 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
         if (
             message.role == "assistant"
         ):  # The note is no part of the turn, by whose text a conversation is found.
-            message.content = _REPEATED.sub("", text_in(message.content))
+            message.content = without_note(_REPEATED.sub("", text_in(message.content)))
     *history, last = history_of((one.role, text_in(one.content)) for one in asked.messages)
     text, waited = last["content"], []
     mark = Bookmark.ending(next((one["content"] for one in history[::-1] if one["role"] == "assistant"), ""))

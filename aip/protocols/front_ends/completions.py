@@ -93,15 +93,33 @@ def _head(turn: Json, model: str, kind: str) -> dict[str, Any]:
     return {"id": f"chatcmpl-{turn['turn']}", "object": kind, "created": int(turn["at_s"]), "model": model}
 
 
-def completion(turn: Json, model: str, text: str, usages: Sequence[Json]) -> Json:
+def completion(
+    turn: Json, model: str, text: str, usages: Sequence[Json], left_out: Sequence[str] = ()
+) -> Json:
     message = {"role": "assistant", "content": text, "refusal": None}
     choice = {"index": 0, "message": message, "logprobs": None, "finish_reason": "stop"}
-    return {**_head(turn, model, "chat.completion"), "choices": [choice], "usage": _usage(usages)}
+    return {
+        **_head(turn, model, "chat.completion"),
+        "choices": [choice],
+        "usage": _usage(usages),
+        **_extra(left_out),
+    }
 
 
-def chunk(turn: Json, model: str, delta: Mapping[str, str], finish_reason: str | None = None) -> Json:
+def chunk(
+    turn: Json,
+    model: str,
+    delta: Mapping[str, str],
+    finish_reason: str | None = None,
+    left_out: Sequence[str] = (),
+) -> Json:
     choice = {"index": 0, "delta": delta, "logprobs": None, "finish_reason": finish_reason}
-    return {**_head(turn, model, "chat.completion.chunk"), "choices": [choice]}
+    return {**_head(turn, model, "chat.completion.chunk"), "choices": [choice], **_extra(left_out)}
+
+
+def _extra(left_out: Sequence[str]) -> Json:
+    """OpenAI's SDKs keep fields that they do not know."""
+    return {"aip_left_out": list(left_out)} if left_out else {}
 
 
 def usage_chunk(turn: Json, model: str, usages: Sequence[Json]) -> Json:
