@@ -754,7 +754,7 @@ class Platform(PlatformAPI):
 
     # Deployment -----------------------------------------------------------------------------------------------------
 
-    def deploy(self, folder: Path | str, target: str, isolation: Isolation | None = None) -> str:
+    def deploy(self, folder: Path | str, target: str, isolation: Isolation | str | None = None) -> str:
         """Deploy an agent outside of any plan, and return the address of one of its agents.
 
         Args:

@@ -554,7 +554,7 @@ def single(
     home: Home,
     folder: Path,
     entry: str,
-    isolation: Isolation,
+    isolation: Isolation | str,
     project: str = "",
     like: PoolSpec | None = None,
     image: str = "",
@@ -563,8 +563,11 @@ def single(
 
     `like` is the pool of an older version, whose resources and place it gets.
     """
+    if isolation not in list(Isolation):
+        raise UsageError(f"isolation={isolation!r}: write one of {', '.join(Isolation)}")
     code = Code(*pack(folder, home.code))
-    agent = _plain("", entry, isolation)
+    # A text equals its member but is not that member, so for "container" the code would be imported outside a sandbox.
+    agent = _plain("", entry, Isolation(isolation))
     if like is not None:
         agent = replace(
             agent,

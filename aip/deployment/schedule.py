@@ -42,8 +42,7 @@ def check_schedule(
             raise UsageError(f"inputs.{SCHEDULED_AT} is not a string", hint="declare it as {type: string}")
         given[SCHEDULED_AT] = stamp(int(schedule.created_at), schedule.timezone)
     named = msgspec.structs.replace(schedule, name=schedule.name or plan.name.lower(), plan=plan.name, by=by)
-    checked(named)
-    return given, named
+    return given, checked(named)
 
 
 def of_triggers(plan: Plan, spec: RunSpec, project: str, by: str, now: float) -> Iterator[Schedule]:

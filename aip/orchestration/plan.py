@@ -51,6 +51,8 @@ class Role(StrEnum):
 
 
 class Isolation(StrEnum):
+    """Where an agent runs: in a process that it shares with others, in one of its own, or in a sandbox."""
+
     CELL = "cell"
     PROCESS = "process"
     CONTAINER = "container"  # In a sandbox of its own (aip.compute.sandbox).

@@ -62,19 +62,43 @@ SCHEDULED_AT = "scheduled_at"  # The input by which a plan gets the planned time
 
 
 class Overlap(StrEnum):
+    """What a schedule does with a time at which its earlier run has not ended."""
+
     SKIP = "skip"
     QUEUE = "queue"
     ALLOW = "allow"
 
 
 class CatchUp(StrEnum):
+    """How many missed times a schedule runs after the platform was down. `ALL` is the latest ten."""
+
     NONE = "none"
     ONE = "one"
     ALL = "all"
 
 
 class Schedule(msgspec.Struct, frozen=True):
-    """A schedule as it was declared. `template` names the prepared run that each of its runs is a copy of."""
+    """A schedule as it was declared, and as `Platform.create_schedule` takes it.
+
+        Schedule("morning-report", "0 9 * * 1-5", time.time(), timezone="Europe/Zurich")
+
+    Args:
+        name: Its name; "" for that of the plan.
+        cron: The times, as minute, hour, day, month and weekday.
+        created_at: The current time, in seconds since the Unix epoch. The first run is the first time after it.
+        template: Set by AIP: the prepared run that each of its runs is a copy of.
+        plan: Set by AIP: the name of the plan.
+        by: Set by AIP: the person who has created it.
+        timezone: The time zone of `cron`, such as `Europe/Zurich`.
+        overlap: What to do if an earlier run has not ended.
+        catch_up: How many missed times to run after the platform was down.
+        starts_at: Start no run before this time, in seconds since the Unix epoch.
+        ends_at: Start no run after this time.
+        jitter_s: Start each run up to this much later, at most an hour.
+        service: Set by AIP: the run of the service that declares it.
+        project: Set by AIP: the project of that service.
+        trigger: Set by AIP: the name of that service's trigger. Then each time is a message, and no run.
+    """
 
     name: str
     cron: str
@@ -88,9 +112,9 @@ class Schedule(msgspec.Struct, frozen=True):
     starts_at: float | None = None
     ends_at: float | None = None
     jitter_s: float = 0.0
-    service: str = ""  # The run of the service that declares it.
+    service: str = ""
     project: str = ""
-    trigger: str = ""  # Of that service. Then each time is a message, and no run.
+    trigger: str = ""
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -112,7 +136,12 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 def checked(schedule: Schedule) -> Schedule:
-    """The schedule itself if it is valid. Raises `UsageError`."""
+    """The schedule if it is valid, with members in place of a program's texts for them. Raises `UsageError`."""
+    for field, kind in (("overlap", Overlap), ("catch_up", CatchUp)):
+        value = getattr(schedule, field)
+        if value not in list(kind):
+            raise UsageError(f"{field}: {value!r} is not a rule", hint=f"write one of {', '.join(kind)}")
+        schedule = msgspec.structs.replace(schedule, **{field: kind(value)})
     if not NAME.match(schedule.name):
         raise UsageError(
             f"name: {schedule.name[:80]!r} is not a valid name",

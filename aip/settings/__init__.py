@@ -17,14 +17,17 @@ RECOVERY_RECORD = "keys/recovery.json"
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits of one platform, on everything that an untrusted caller or a mistake could let grow."""
+    """The limits of one platform, on everything that an untrusted caller or a mistake could let grow.
+
+    `aip.testing.platform(limits=Limits(mailbox_max=2))` tests an agent under other limits.
+    """
 
     # Messages
     # A larger value belongs in an artifact: it would delay its whole frame.
     payload_bytes_max: int = 8 * 2**20
     payload_depth_max: int = 64  # Deeper JSON attacks recursive readers.
     frame_items_max: int = 2_000  # One delivery must fit well inside a second of a receiver's loop.
-    frame_bytes_max: int = 16 * 2**20
+    frame_bytes_max: int = 16 * 2**20  # One delivery between two processes.
     call_depth_max: int = 32  # A chain of calls this long is a loop that changes its keys.
     call_timeout_s: float = 60.0  # The deadline of calls that set none.
     # Mailboxes
@@ -33,16 +36,16 @@ class Limits:
     pairs_max: int = 4_096  # Senders whose last sequence number one agent remembers.
     # Cells
     density: int = 500  # Agents of one cell, unless the pool sets another number.
-    agents_per_cell_max: int = 200_000
+    agents_per_cell_max: int = 200_000  # The highest `density` that a plan may set.
     spawn_per_agent_max: int = 10_000  # Children one agent may spawn: spawning without end ends here.
     threads_max: int = 16  # Synchronous capabilities of one cell that run at the same time.
     idle_passivate_s: float = 300.0  # An agent without messages this long is checkpointed and leaves memory.
     idle_pool_s: float = 120.0  # A pool without agents and runs keeps its cells this long.
-    checkpoint_bytes_max: int = 16 * 2**20
+    checkpoint_bytes_max: int = 16 * 2**20  # The state that one `ctx.checkpoint` saves.
     # Audit entries that agents write themselves. They are kept for good, and must not fill the disk: 1.4 GB a day at most.
     note_bytes_max: int = 16 * 2**10
-    notes_per_s: float = 10.0
-    note_bytes_per_s: float = 16 * 2**10
+    notes_per_s: float = 10.0  # The rate of such entries.
+    note_bytes_per_s: float = 16 * 2**10  # The rate of their bytes.
     notes_ahead_s: float = 10.0  # Bursts may use these rates for so many seconds at once.
     stream_window: int = 64  # Chunks of one stream in flight before its agent waits for its reader.
     loop_warn_s: float = 1.0  # The watchdog reports the agent that blocks its cell's loop this long.
@@ -51,29 +54,32 @@ class Limits:
     frozen_s: float = 25.0
     # Failed starts of one agent within agent_restart_window_s before it is given up.
     agent_restarts_max: int = 5
-    agent_restart_window_s: float = 60.0
+    agent_restart_window_s: float = 60.0  # The time in which failed starts are counted.
     idle_stop_s: float = 1_800.0  # A platform that is unused this long ends itself; 0: never.
     # The orchestrator restarts after so many ends of its children. Ray keeps about 15 KB of each in it (`root/leftovers.py`).
     ended_processes_max: int = 10_000
     # Plans
     idle_run_s: float = 15.0  # A run that only waits for a person this long gives up its processes.
-    update_watch_s: float = (
-        3_600.0  # An update of a service whose work fails within this time is rolled back.
-    )
-    plan_bytes_max: int = 8 * 2**20
-    plan_depth_max: int = 50
-    plan_tasks_max: int = 20_000
+    # An update of a service whose work fails within this time is rolled back.
+    update_watch_s: float = 3_600.0
+    plan_bytes_max: int = 8 * 2**20  # The file of a plan.
+    plan_depth_max: int = 50  # Levels of nesting in its YAML.
+    plan_tasks_max: int = 20_000  # Tasks of one plan.
     fan_out_max: int = 100_000  # Items of one for_each.
     inline_bytes_max: int = 4 * 2**10  # Larger results are artifacts; the journal keeps their hashes.
     bundle_bytes_max: int = 32 * 2**20  # Code and data beside a plan, copied to the cells.
     # Journals
-    segment_bytes_max: int = 32 * 2**20
-    record_bytes_max: int = 16 * 2**20
+    segment_bytes_max: int = 32 * 2**20  # One file of a journal.
+    record_bytes_max: int = 16 * 2**20  # One record of a journal.
     # Runs
     run_hosts: int = 2  # Processes that runs share.
 
     def but(self, **changes: float) -> Limits:
-        """A copy with some limits changed."""
+        """A copy with some limits changed.
+
+        Args:
+            changes: New values, by the names of their limits.
+        """
         return replace(self, **changes)  # type: ignore[arg-type]
 
 

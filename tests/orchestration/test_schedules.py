@@ -115,6 +115,8 @@ def test_no_time_lies_before_the_start_or_after_the_end() -> None:
         ({"timezone": "Mars/Base"}, "timezone"),
         ({"timezone": "../etc/passwd"}, "timezone"),
         ({"jitter_s": 4_000.0}, "jitter"),
+        ({"overlap": "never"}, "overlap"),
+        ({"catch_up": "some"}, "catch_up"),
         ({"starts_at": T0 * 3}, "starts"),
     ],
 )
@@ -125,6 +127,10 @@ def test_a_schedule_that_cannot_be_is_refused_with_its_field(
         tt.checked(but(EVERY_MINUTE, **changes))
     assert caught.value.message.startswith(f"{field_named}:")
     assert caught.value.hint
+
+
+def test_a_program_may_write_the_rules_of_a_schedule_as_texts() -> None:
+    assert tt.checked(but(EVERY_MINUTE, overlap="allow")).overlap is tt.Overlap.ALLOW
 
 
 def test_a_date_without_a_zone_is_one_of_the_schedules_own() -> None:

@@ -77,21 +77,38 @@ class Signature(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SignedReset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The document that lowers a kill order, as `Platform.submit_reset` takes it. `decode_reset` reads one.
+
+    Args:
+        reset: The order, and what is to remain of it.
+        signatures: Those of the operators who have signed so far.
+    """
+
     reset: Reset
     signatures: tuple[Signature, ...] = ()
 
     def signed(self, operator: str, key: Ed25519PrivateKey) -> SignedReset:
-        """Add an operator's signature, or replace an earlier one of the same name."""
+        """Add an operator's signature, or replace an earlier one of the same name.
+
+        Args:
+            operator: The name under which the platform knows the operator's public key.
+            key: The operator's private key.
+        """
         mine = Signature(operator, base64.b64encode(key.sign(self.reset.payload())).decode())
         others = tuple(one for one in self.signatures if one.operator != operator)
         return SignedReset(self.reset, (*others, mine))
 
     def encode(self) -> bytes:
+        """The document as JSON, as `aip kill reset make` writes it."""
         return msgspec.json.format(msgspec.json.encode(self)) + b"\n"
 
 
 def decode_reset(document: bytes) -> SignedReset:
-    """Read a reset. Raises `InvalidPayload`."""
+    """Read a reset. Raises `InvalidPayload`.
+
+    Args:
+        document: The JSON that `aip kill reset make` or `sign` has written.
+    """
     if len(document) > DOCUMENT_BYTES_MAX:
         raise InvalidPayload(f"a reset has at most {DOCUMENT_BYTES_MAX} bytes, not {len(document)}")
     try:
