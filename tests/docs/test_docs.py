@@ -65,6 +65,7 @@ OTHER_PROGRAMS = {
     "sudo",
     "systemctl",
     "tail",
+    "tar",
     "useradd",
 }
 # Names in documents that look like files and modules: the version of plans, paths of a policy, attributes of spans.

@@ -25,16 +25,19 @@ STAND_IN_URL = "http://127.0.0.1:8765/v1"
 PROMPT = re.compile(r"^(.*(?:\[y/[nN]\]|reason, for the agent): )(.+)$", re.MULTILINE)
 VARYING = re.compile(
     r"""\b[rmc]-[0-9a-z]{18}(?:/[0-9a-f]+)?  # ids
+      | \bw-[0-9a-f]{32} | \bsha256:[0-9a-f]{64} | \bguard\.\w+[/:][0-9a-f]+  # of work, policies and guarded programs
       | (?:\d{4}-\d\d-\d\d\ )?\d+(?::\d\d)+  # times
       | [\d.,]+\ (?:ms|s|tokens|entries)\b
       | \bin\ [\d.]+s\b(?:\ \([\d:]+\))?  # pytest's duration
       | \$?0\.\d{3,}  # costs
       | \baip_[0-9a-f]{12}_\S+ | (?<=\#code=)\S+  # keys, and codes to sign in
+      | \b\d+\ tests(?::\ \d+)?  # the shipped policy's
     """,
     re.VERBOSE,
 )
 MESSAGE = re.compile(r"\bm-[0-9a-z]{18}")
 KEY = re.compile(r"\baip_[0-9a-f]{12}_\S+")
+PROGRAMS = {"aip": [sys.executable, "-P", "-m", "aip.cli"], "python": [sys.executable]}
 POLL_S = 0.05
 TRIES_IF_EARLY = 100
 
@@ -87,6 +90,13 @@ class Reader:
             "LINES": "50",
         }
 
+    def install(self, folder: Path) -> None:
+        """Put `aip` and `python` on the PATH, for the programs that a page starts."""
+        for name, words in PROGRAMS.items():
+            (folder / name).write_text(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
+            (folder / name).chmod(0o700)
+        self._environment["PATH"] = f"{folder}{os.pathsep}{self._environment['PATH']}"
+
     def follow(self, text: str) -> None:
         folder = self.folder
         commands = list(typed(text))
@@ -99,14 +109,14 @@ class Reader:
                 folder = self.folder / Path(words[0]).name
                 continue
             if program == "export":
-                name, _, value = words[0].partition("=")
-                self._environment[name] = KEY.sub(self._key, value)
+                for name, _, value in (word.partition("=") for word in words):
+                    self._environment[name] = KEY.sub(self._key, value)
                 continue
             pipe = []
             if program == "echo":
                 line, _, program, *words = words
                 pipe = ["sh", "-c", 'echo "$0" | "$@"', line]
-            start = {"aip": [sys.executable, "-P", "-m", "aip.cli"], "python": [sys.executable]}[program]
+            start = PROGRAMS.get(program, [program])
             # Running processes take a new policy a moment after the command has returned, and messages work in the background.
             is_early = before.startswith("aip policy reload") or command.startswith("aip messages show")
             for _ in range(TRIES_IF_EARLY if is_early else 1):

@@ -1,6 +1,7 @@
 """The section "A first example" of each guide, as a reader follows it: its files are written and its commands typed, in order.
 
-A file is a code block after its name and a colon. A later block of the same name replaces it.
+A file is a code block after its name and a colon. A later block of the same name replaces it. The guides in `WHOLE` are
+also followed to their end, at night; there a block without a name is only an excerpt. A guide's `/tmp` is a folder of the test.
 """
 
 from __future__ import annotations
@@ -8,12 +9,14 @@ from __future__ import annotations
 import getpass
 import re
 import socket
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from manual_kit import ROOT, STAND_IN_URL, Reader, stand_in
 from ray_kit import until
+from test_ray_gateway import contained
 
 from aip import Platform
 from aip.actors.launch import launcher
@@ -24,20 +27,22 @@ pytestmark = pytest.mark.ray
 
 EXAMPLE = re.compile(r"^## A first example\n(.*?)(?=^## |\Z)", re.MULTILINE | re.DOTALL)
 BLOCK = re.compile(r"(?:`([\w/-]+\.\w+)`:\n\n)?^(```(\w+)\n(.*?)^```)", re.MULTILINE | re.DOTALL)
-EXAMPLES = {
-    page.stem: found[1]
-    for page in sorted((ROOT / "docs" / "guides").glob("*.md"))
-    if (found := EXAMPLE.search(page.read_text(encoding="utf-8")))
+GUIDES = {
+    page.stem: page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs" / "guides").glob("*.md"))
 }
+EXAMPLES = {name: found[1] for name, text in GUIDES.items() if (found := EXAMPLE.search(text))}
 GATEWAY_PORT = "8700"
 # These take about ten seconds each, or more. The others must fit into a minute of CI together.
 NIGHTLY = {
+    "adapters",
     "approvals",
     "budgets",
     "chat",
     "console",
     "debugging",
+    "effects",
     "front-ends",
+    "guard",
     "knowledge",
     "messages",
     "models",
@@ -47,6 +52,32 @@ NIGHTLY = {
     "transcripts",
     "triggers",
 }
+WHOLE = {
+    "adapters",
+    "approvals",
+    "budgets",
+    "changing-code",
+    "durable",
+    "effects",
+    "guard",
+    "planning",
+    "policies",
+    "rehearsals",
+    "testing",
+    "tools",
+    "transcripts",
+    "typed-output",
+}
+SANDBOXED = {"rehearsals", "sandbox"}
+
+
+def cases() -> Iterator[object]:
+    for name, first in EXAMPLES.items():
+        marks = [contained] * (name in SANDBOXED)
+        if name in WHOLE:
+            yield pytest.param(GUIDES[name], id=f"{name}-whole", marks=[*marks, pytest.mark.nightly])
+        if name not in WHOLE & NIGHTLY:
+            yield pytest.param(first, id=name, marks=marks + [pytest.mark.nightly] * (name in NIGHTLY))
 
 
 @pytest.fixture(scope="module")
@@ -55,13 +86,11 @@ def model_url() -> Iterator[str]:
         yield url
 
 
-@pytest.fixture(
-    params=[pytest.param(one, marks=[pytest.mark.nightly] * (one in NIGHTLY)) for one in EXAMPLES]
-)
+@pytest.fixture(params=cases())
 def example(request: pytest.FixtureRequest, platform: Platform) -> Iterator[str]:
     """The text of an example. Its runs end with the test, since other tests share the platform."""
     with socket.create_server(("127.0.0.1", 0)) as free:
-        text = EXAMPLES[request.param].replace(GATEWAY_PORT, str(free.getsockname()[1]))
+        text = request.param.replace(GATEWAY_PORT, str(free.getsockname()[1]))
     plans = re.findall(r"metadata: {name: ([\w-]+)}", text)
     yield text
 
@@ -79,7 +108,7 @@ def home_of_example(
     example: str, platform: Platform, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Home]:
     """An example that opens a gateway has a platform of its own."""
-    if "aip gateway up" not in example:
+    if "$ aip gateway up" not in example:
         yield platform.home
         return
     home = Home(tmp_path_factory.mktemp("home"))
@@ -87,18 +116,33 @@ def home_of_example(
     launcher.stop(home)
 
 
+@pytest.fixture
+def scratch() -> Iterator[Path]:
+    """Stands for `/tmp`. An example with a platform of its own has its data directory there, as `aip-home`."""
+    with tempfile.TemporaryDirectory(prefix="aip-guide-") as folder:
+        yield Path(folder)
+        if (own := Path(folder) / "aip-home").exists():
+            launcher.stop(Home(own))
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_a_first_example_has_only_files_and_commands(name: str) -> None:
+    blocks = BLOCK.findall(EXAMPLES[name])
+    assert "console" in {language for _, _, language, _ in blocks}
+    assert [block for file, block, language, _ in blocks if not file and language != "console"] == []
+
+
 @pytest.mark.timeout(600)
-def test_the_first_example_prints_what_its_guide_shows(
-    example: str, home_of_example: Home, model_url: str, tmp_path: Path
+def test_an_example_prints_what_its_guide_shows(
+    example: str, home_of_example: Home, model_url: str, tmp_path: Path, scratch: Path
 ) -> None:
     reader = Reader(tmp_path, home_of_example, getpass.getuser())
-    blocks = BLOCK.findall(example)
-    assert "console" in {language for _, _, language, _ in blocks}
-    for name, block, language, text in blocks:
+    reader.install(scratch)
+    here = example.replace(STAND_IN_URL, model_url).replace("/tmp/aip-", f"{scratch}/aip-")
+    for name, block, language, text in BLOCK.findall(here):
         if language == "console":
             reader.follow(block)
-        else:
-            assert name, f"this block is neither a file nor a command:\n{block}"
+        elif name:
             file = reader.folder / name
-            file.parent.mkdir(exist_ok=True)
-            file.write_text(text.replace(STAND_IN_URL, model_url), encoding="utf-8")
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text, encoding="utf-8")
