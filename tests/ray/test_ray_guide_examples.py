@@ -44,6 +44,7 @@ NIGHTLY = {
     "front-ends",
     "guard",
     "knowledge",
+    "mcp",
     "messages",
     "models",
     "rehearsals",
