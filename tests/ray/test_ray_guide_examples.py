@@ -88,8 +88,10 @@ def model_url() -> Iterator[str]:
 
 
 @pytest.fixture(params=cases())
-def example(request: pytest.FixtureRequest, platform: Platform) -> Iterator[str]:
+def example(request: pytest.FixtureRequest, platform: Platform, thorough: bool) -> Iterator[str]:
     """The text of an example. Its runs end with the test, since other tests share the platform."""
+    if thorough and request.param in [EXAMPLES[name] for name in WHOLE]:
+        pytest.skip("the whole guide is followed")
     with socket.create_server(("127.0.0.1", 0)) as free:
         text = request.param.replace(GATEWAY_PORT, str(free.getsockname()[1]))
     plans = re.findall(r"metadata: {name: ([\w-]+)}", text)
