@@ -1,8 +1,11 @@
 """The encoding of plain text.
 
 Unicode shows in the bytes, and mail, HTML and XML may name their encoding. A bare file in a code page does not say which one, and
-its bytes cannot prove it. Such a file is read as Windows-1252, with a sentence that says so. It is refused if the resulting
-words are not spelled as in a Western language, and another code page explains them: `Łódź` in Windows-1250 would give `£ódŸ`.
+its bytes cannot prove it. Such a file is read as Windows-1252, with a sentence that says so.
+
+Some words may then not be spelled as in a Western language, while another code page explains them: `Łódź` in Windows-1250
+gives `£ódŸ`. One or two such words may be typing errors, so the sentence names that code page. A file with more, or with whole
+words beyond ASCII, is refused.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from typing import NamedTuple
 
 HEAD_BYTES = 8192
 ODD_WORDS_SHARE_MAX = 0.02  # Of the different words beyond ASCII. A Western list has a few foreign names.
+TYPING_ERRORS_MAX = 2  # Different odd words that never get a Latin text refused.
 WORDS_MAX = 50_000  # That are judged.
 RIVAL_BYTES_MAX = 2 << 20  # That are tried in other code pages.
 EXAMPLES_MAX, EXAMPLE_CHARS_MAX = 3, 24
@@ -22,6 +26,11 @@ ASSUMED = (
     "The file does not name its encoding, so Windows-1252 is assumed. If letters or signs are wrong, as perhaps in {}, "
     "save it as UTF-8, in Excel as CSV UTF-8."
 )
+RIVAL = (
+    "The file does not name its encoding, so Windows-1252 is assumed, which gives {}. It may well be {}. "
+    "If so, save it as UTF-8, in Excel as CSV UTF-8."
+)
+OTHER_SCRIPT = "in the code page of another script, such as Cyrillic, Chinese or Japanese"
 BROKEN = "Some characters are not valid UTF-8, and are shown as \ufffd. Save the file as UTF-8 again."
 
 # UTF-32 comes first: its mark begins with that of UTF-16.
@@ -62,6 +71,12 @@ _RIVALS = {
     }.items()
 }
 _RIVALS |= {"iso8859-2": _RIVALS["cp1250"]} | dict.fromkeys(("cp850", "mac_roman", "iso8859-15"), _ALPHABETS)
+_NAMES = {
+    "cp850": "code page 850 of DOS",
+    "mac_roman": "Mac Roman",
+    "iso8859-2": "ISO 8859-2",
+    "iso8859-15": "ISO 8859-15",
+}
 _TURKISH_OR_BALTIC = re.compile(
     r"ý.*ý|^ð|[aeiouöüý]þ|þ$"
 )  # They have their own letters in the places of Iceland's.
@@ -136,10 +151,15 @@ def _decode(data: bytes, named: str) -> Decoded:
     is_mac = b"\r" in data and b"\n" not in data  # Old Macs end lines so.
     if is_mac and not odd:
         odd = [one for one in words if re.search(r"\w[ŠšŸ‡]|[a-z]Ž", one)]
-    if len(odd) > ODD_WORDS_SHARE_MAX * len(words) and _is_of_another_code_page(data, words, odd):
+    if len(odd) <= ODD_WORDS_SHARE_MAX * len(words) or not (rival := _rival(data, words, odd)):
+        return Decoded(text, doubt=ASSUMED.format(_examples(odd + words)))
+    if len(odd) > TYPING_ERRORS_MAX or _has_long_runs(text[text.find(words[0]) :][:HEAD_BYTES]):
         return Decoded(text, is_known=False)
-    examples = ", ".join(one[:EXAMPLE_CHARS_MAX] for one in [*dict.fromkeys(odd + words)][:EXAMPLES_MAX])
-    return Decoded(text, doubt=ASSUMED.format(examples))
+    return Decoded(text, doubt=RIVAL.format(_examples(odd), rival))
+
+
+def _examples(words: list[str]) -> str:
+    return ", ".join(one[:EXAMPLE_CHARS_MAX] for one in [*dict.fromkeys(words)][:EXAMPLES_MAX])
 
 
 def _words(text: str) -> list[str]:
@@ -158,21 +178,27 @@ def _is_odd(word: str, is_icelandic: bool = True) -> bool:
     return bool(_ODD.search(word))
 
 
-def _is_of_another_code_page(data: bytes, words: list[str], odd: list[str]) -> bool:
-    """Whether the odd words are those of another script, or are spelled rightly in another Latin code page."""
-    # Western words have single accents. In Cyrillic, Greek or Japanese code pages whole words are beyond ASCII.
-    runs = re.findall(r"[^\0-\x7f]+", " ".join(words))
-    if 2 * sum(len(run) for run in runs if len(set(run)) > 2) > sum(map(len, runs)):
-        return True
-    dense = [one for one in odd if len(set(one)) > 1 and 2 * len(one.encode("ascii", "ignore")) <= len(one)]
-    if 2 * len(dense) > len(words):
-        return True
+def _has_long_runs(text: str) -> bool:
+    """Western words have single accents. In Cyrillic, Greek or Japanese code pages whole words are beyond ASCII."""
+    runs = re.findall(r"[^\0-\x7f]+", text)
+    return 2 * sum(len(run) for run in runs if len(set(run)) > 2) > sum(map(len, runs))
+
+
+def _rival(data: bytes, words: list[str], odd: list[str]) -> str:
+    """The Latin code pages that spell the odd words rightly, or another script, as a part of a sentence. Otherwise ""."""
+    if _has_long_runs(" ".join(words)):
+        return OTHER_SCRIPT
+    readings: dict[str, str] = {}
     for name, alphabets in _RIVALS.items():
         others = _words(data[:RIVAL_BYTES_MAX].decode(name, "replace"))
         wrong = sum(not _fits(one, alphabets) or (alphabets is _ALPHABETS and _is_odd(one)) for one in others)
         if 3 * wrong * len(words) < len(odd) * len(others):
-            return True
-    return False
+            changed = _examples(sorted({*others} - {*words}))
+            readings.setdefault(changed, _NAMES.get(name, name.replace("cp", "Windows-")))
+    if found := [f"{name}, which gives {changed}" for changed, name in readings.items() if changed]:
+        return ", or ".join(found)
+    dense = [one for one in odd if len(set(one)) > 1 and 2 * len(one.encode("ascii", "ignore")) <= len(one)]
+    return OTHER_SCRIPT if 2 * len(dense) > len(words) else ""
 
 
 def _fits(word: str, alphabets: list[frozenset[str]]) -> bool:

@@ -16,7 +16,7 @@ import pytest
 from aip.documents import Document, Reader, Unreadable, mime_of
 from aip.documents.formats.cell_values import cell_text
 from tests import office_files as office
-from tests.document_files import docx, pdf
+from tests.document_files import docx, pdf, xlsx
 from tests.office_files import Cell, excel, word
 
 Read = Callable[..., Document]
@@ -380,6 +380,52 @@ def test_red_numbers_and_tracked_insertions_are_named(read: Read) -> None:
     ]
     page = b'<table><tr><th>a<th>b<tr><td style="background-color:red">7<td><font color="#C00000">800</font></table>'
     assert "a loss: 800." in lacks(read(page, "a.html"))
+    page = b'<table><tr><th>a<th>b<tr><td>7<td style="color: rgb(255, 0, 0)">800 EUR</table>'
+    assert "a loss: 800 EUR." in lacks(read(page, "a.html"))
+
+
+RED = "These numbers are red, which may mean a loss: 800. The text does not show that."
+INSERTION = "1 tracked insertion is read as if accepted."
+
+
+def test_rtf_and_word_97_name_red_numbers_and_insertions(read: Read) -> None:
+    start = rb"{\rtf1{\colortbl;\red0\green0\blue255;\red255\green0\blue0;}\trowd\cellx9\cellx99\intbl "
+    rows = rb"{\cf2 Net}\cell{\cf1 7}\cell\row{\cf2 800}\cell{\cf2 -5}\cell\row\pard "
+    document = read(start + rows + rb"Do {\revised n{\cf1 ot} }pay\par}")
+    assert (document.pages[0][-10:], lacks(document).splitlines()) == ("Do not pay", [INSERTION, RED])
+    assert not read(start + rows.replace(b"cf2", b"cf0") + b"}").left_out
+    cell, row_end = ("\x07", "162401"), ("\x07", "162401 172401")
+    for red in ("422a06", "7068 c0000000"):
+        data = office.doc(("7", "422a02"), cell, ("800", red), cell, row_end, ("not", "010801"), ("\r", ""))
+        assert lacks(read(data)).splitlines() == [INSERTION, RED]
+
+
+@pytest.mark.parametrize("kind", ["text", "spreadsheet", "presentation"])
+@pytest.mark.parametrize("family", ["table-cell", "paragraph", "text"])
+def test_open_documents_name_red_numbers(kind: str, family: str, read: Read) -> None:
+    style = f'<style:style style:name="R" style:family="{family}"><style:text-properties color="#ff0000"/></style:style>'
+    cell = (
+        '<table:table-cell table:style-name="{0}"><text:p text:style-name="{0}">'
+        '<text:span text:style-name="{0}">{1}</text:span></text:p></table:table-cell>'
+    )
+    cells = cell.format("", "7") + cell.format("R", "800") + cell.format("R", "-5")
+    body = f"<table:table><table:table-row>{cells}</table:table-row></table:table>"
+    assert lacks(read(office.open_document(kind, body, style))) == RED
+    changes = "<table:tracked-changes><table:insertion/><table:cell-content-change/></table:tracked-changes>"
+    assert lacks(read(office.open_document(kind, changes + body))).splitlines() == [
+        INSERTION,
+        "1 tracked change is read as if accepted.",
+    ]
+
+
+@pytest.mark.parametrize("colour", ['rgb="FFFF0000"', 'indexed="10"'])
+def test_a_red_font_in_a_workbook_is_named(colour: str, read: Read) -> None:
+    with zipfile.ZipFile(io.BytesIO(xlsx([7, 800, -5]))) as source:
+        parts = {name: source.read(name).decode() for name in source.namelist()}
+    parts = {name: re.sub("<c>(?=<v>[8-])", '<c s="1">', text) for name, text in parts.items()}
+    fonts = f"<fonts><font/><font><color {colour}/></font></fonts>"
+    parts["xl/styles.xml"] = f'<styleSheet>{fonts}<cellXfs><xf/><xf fontId="1"/></cellXfs></styleSheet>'
+    assert lacks(read(office.archive(parts))) == RED
 
 
 def test_a_form_gives_its_answers(read: Read) -> None:
@@ -546,27 +592,38 @@ def test_no_guess_of_an_encoding_is_silent(read: Read) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "encoding"),
+    ("text", "encoding", "rival"),
     [
         *(
-            (one, "cp1250")
+            (one, "cp1250", "Windows-1250")
             for one in ("Łódź", "120 zł", "Gdańsk", "Dvořák", "120 Kč;Plzeň", "Győr", "Petrović", "Bucureşti")
         ),
-        *(
-            ("Işık;Doğan", "cp1254"),
-            ("Kėdainiai;Šiauliai", "cp1257"),
-            ("Иван", "cp1251"),
-            ("Αθήνα", "cp1253"),
-            ("שלום", "cp1255"),
-        ),
-        *(
-            ("コーヒー", "cp932"),
-            ("北京", "gbk"),
-            ("서울", "cp949"),
-            ("Köln", "cp850"),
-            ("Köln;Müller", "mac_roman"),
-            ("12 €", "iso8859-15"),
-        ),
+        ("Işık;Doğan", "cp1254", "Windows-1254"),
+        ("Kėdainiai;Šiauliai", "cp1257", "Windows-1257"),
+        ("Köln", "cp850", "code page 850"),
+        ("Köln;Müller", "mac_roman", "Mac Roman"),
+        ("12 €", "iso8859-15", "ISO 8859-15"),
+    ],
+)
+def test_one_or_two_odd_words_are_read_and_their_code_page_is_named(
+    text: str, encoding: str, rival: str, read: Read
+) -> None:
+    document = read(data := f"name;sum\n{text};120".encode(encoding), "a.csv")
+    assert document.text == data.decode("cp1252", "replace")
+    word = next(one for one in re.split("[ ;]", text) if not one.isascii())
+    assert re.search(f"It may well be .*{rival}.*, which gives .*{word}", lacks(document))
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"),
+    [
+        ("Łódź;120 zł;Białystok", "cp1250"),
+        ("Иван", "cp1251"),
+        ("Αθήνα", "cp1253"),
+        ("שלום", "cp1255"),
+        ("コーヒー;ケーキ;サービス", "cp932"),
+        ("北京", "gbk"),
+        ("서울", "cp949"),
     ],
 )
 def test_text_in_another_code_page_is_refused(text: str, encoding: str, read: Read) -> None:

@@ -4,7 +4,7 @@ import os
 import random
 import sys
 import textwrap
-from itertools import accumulate
+from itertools import accumulate, zip_longest
 from pathlib import Path
 
 import pytest
@@ -15,6 +15,7 @@ from pdf_pages import SCANNED, at, box, rule, width, written
 from aip.documents import LeftOut
 from aip.documents.document import SCAN
 from aip.documents.formats import pdf
+from aip.documents.formats.pdf_seams import MAY_BE_HEADER, MAY_BE_ROW, SIDE_BY_SIDE
 from aip.documents.formats.pdf_tables import IRREGULAR, UNCLEAR_REACH
 
 SEEDS = int(os.environ.get("AIP_PDF_SEEDS", "200"))
@@ -160,6 +161,124 @@ def test_a_wrapped_name_stays_in_its_column_without_a_note():
     names = ["Qty", "Price", "Tax", "Net", "due", "Sum"]
     header, notes = under(at(210, 102, "Unit") + at(390, 102, "Now"), names)
     assert (header, notes) == (["Qty", "Unit Price", "Tax", "Net", "Now due", "Sum"], [])
+    assert under(at(210, 102, "Unit"), names) == (["Qty", "Unit Price", *names[2:]], [])
+
+
+@pytest.mark.parametrize(
+    "above",
+    [
+        at(210, 102, "Plan", font="bold"),
+        at(210, 96, "Plan"),
+        at(210, 100, "Plan") + rule(40, 103, 500, 103),
+        at(150, 102, "Plan") + at(330, 102, "Actual"),
+    ],
+    ids=["font", "gap", "rule", "equal groups"],
+)
+def test_a_header_that_lines_up_with_one_name_is_named_if_it_looks_like_a_group(above):
+    assert under(above, ["Qty", "Price", "Tax", "Net", "Fee", "Sum"])[1] == [UNCLEAR_REACH.format("Plan")]
+
+
+OWNERS = [["Task", "Owner"], ["Audit", "Ada"], ["Budget", "Bob"], ["Hiring", "Cleo"]]
+DEPUTIES = [["Room", "Deputy"], ["North", "Dan"], ["South", "Eve"], ["West", "Finn"]]
+INCOME = [["Source", "Received"], ["Sales", "900.00"], ["Grants", "50.00"], ["Interest", "4.00"]]
+COSTS = [["Purpose", "Paid"], ["Rent", "800.00"], ["Power", "70.00"], ["Post", "6.00"]]
+
+
+def drawn(rows, y=100, xs=(50, 130), look="", size=10):
+    """The lines of a table. `look` is that of its header, or `grid`."""
+    lines = [
+        "".join(
+            at(x, y + 14 * place, text, size, "bold" if look == "bold" and not place else "plain")
+            for x, text in zip(xs, row, strict=True)
+        )
+        for place, row in enumerate(rows)
+    ]
+    edges, ys = [*(x - 4 for x in xs), xs[-1] + 60], [y - 10 + 14 * place for place in range(len(rows) + 1)]
+    across = {"grid": ys, "rule": ys[1:2]}.get(look, [])
+    lines[0] += "".join(rule(edges[0], one, edges[-1], one) for one in across)
+    lines[0] += "".join(rule(x, ys[0], x, ys[-1]) for x in edges if look == "grid")
+    return lines
+
+
+def notes_of(*pages):
+    return [one.what for one in read(*pages).left_out]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [(OWNERS, DEPUTIES), (OWNERS, COSTS), (INCOME, DEPUTIES), (INCOME, COSTS)]
+)
+@pytest.mark.parametrize(
+    ("look", "caption"), [("bold", ""), ("rule", ""), ("grid", ""), ("", "Table 2"), ("bold", "Others")]
+)
+def test_tables_that_follow_each_other_are_split(first, second, look, caption):
+    between = at(50, 158, caption, font="bold" if look else "plain")
+    document = read(
+        "".join([*drawn(first, look=look), between, *drawn(second, 172 if caption else 166, look=look)])
+    )
+    blocks = document.text.split("\n\n")
+    assert [rows_in(one) for one in blocks] == [first, *[[]] * bool(caption), second]
+
+
+@pytest.mark.parametrize(("look", "y"), [("bold", 156), ("rule", 156), ("", 166)])
+def test_a_row_with_one_sign_of_a_header_is_named(look, y):
+    page = "".join(drawn(OWNERS, look=look) + drawn(DEPUTIES, y, look=look))
+    assert notes_of(page) == [MAY_BE_HEADER.format("Room, Deputy")]
+
+
+def test_a_second_table_keeps_its_header_of_two_lines():
+    xs, rows = (50, 130, 210), [[*one, other[1]] for one, other in zip(OWNERS, DEPUTIES, strict=True)]
+    upper = at(130, 170, "First", font="bold") + at(210, 170, "Second", font="bold")
+    text = read("".join([*drawn(rows, xs=xs, look="bold"), upper, *drawn(rows, 182, xs, "bold")])).text
+    assert [rows_in(one) for one in text.split("\n\n")] == [
+        rows,
+        [["Task", "First Owner", "Second Deputy"], *rows[1:]],
+    ]
+
+
+def test_a_lone_wrapped_name_heads_a_table_of_text():
+    rows = [[*one, other[1]] for one, other in zip(OWNERS, DEPUTIES, strict=True)]
+    document = read(at(130, 88, "First") + "".join(drawn(rows, xs=(50, 130, 210))))
+    assert (rows_in(document.text), document.left_out) == ([["Task", "First Owner", "Deputy"], *rows[1:]], ())
+
+
+def test_a_row_of_text_that_heads_the_next_page_is_named():
+    first = "".join(drawn(OWNERS, look="bold"))
+    assert notes_of(first, "".join(drawn(DEPUTIES[1:]))) == [MAY_BE_ROW.format("North, Dan")]
+    assert not notes_of(first, first, "".join(drawn(DEPUTIES, look="bold")))
+
+
+@pytest.mark.parametrize("look", ["", "bold", "rule", "grid"])
+def test_a_single_table_gets_no_note(look):
+    items = [
+        ["Item", "Qty", "Unit", "Price"],
+        *([name, "2", "box", "4.00"] for name in ("Pens", "Ink", "Tape")),
+    ]
+    people = [[*one, *other] for one, other in zip(OWNERS, DEPUTIES, strict=True)]
+    for rows in (items, people + people[1:]):
+        document = read("".join(drawn(rows, xs=(50, 130, 210, 290), look=look)))
+        assert (rows_in(document.text), document.left_out) == (rows, ())
+    if look in ("bold", "rule"):  # Groups of rows.
+        assert not notes_of("".join(drawn(OWNERS, look=look) + drawn(DEPUTIES[1:], 166)))
+
+
+@pytest.mark.parametrize(
+    "sign", ["names", "rule", "grid", "order", "captions", "font", "gap", "baselines", "length", "totals"]
+)
+def test_tables_side_by_side_are_named(sign):
+    left = INCOME + {"length": [["Fees", "1.00"], ["Gifts", "2.00"]], "totals": [["Total in", "954.00"]]}.get(
+        sign, []
+    )
+    right = (
+        [["Purpose", "Received"], *COSTS[1:]]
+        if sign == "names"
+        else COSTS + [["Total out", "876.00"]] * (sign == "totals")
+    )
+    x = 350 if sign == "gap" else 210
+    one = drawn(left, look=sign)
+    other = drawn(right, 107 if sign == "baselines" else 100, (x, x + 80), sign, 8 if sign == "font" else 10)
+    lines = one + other if sign == "order" else [a + b for a, b in zip_longest(one, other, fillvalue="")]
+    captions = at(50, 82, "Club", 12, "bold") + at(x, 82, "School", 12, "bold") if sign == "captions" else ""
+    assert any(note.startswith(SIDE_BY_SIDE[:40]) for note in notes_of(captions + "".join(lines)))
 
 
 def test_a_form_whose_values_do_not_line_up_is_named():

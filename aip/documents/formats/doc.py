@@ -35,7 +35,9 @@ _DELETED, _SHIFT, _FONT, _SYMBOL, _STYLE, _IS_FORM, _DATA_AT = (
     0x0806,
     0x6A03,
 )
-_SWITCHES = {_DELETED: "del", 0x0837: "strike", 0x2A53: "dstrike", 0x083C: "vanish"}
+_INSERTED, _COLOUR, _PALETTE_COLOUR = 0x0801, 0x6870, 0x2A42
+_PALETTE_RED = 6
+_SWITCHES = {_DELETED: "del", _INSERTED: "ins", 0x0837: "strike", 0x2A53: "dstrike", 0x083C: "vanish"}
 _IN_TABLE, _ROW_END, _DEPTH, _INNER_CELL, _INNER_ROW, _TABLE, _HUGE = (
     0x2416,
     0x2417,
@@ -53,6 +55,8 @@ _SHORT = {
     0x18: _IN_TABLE,
     0x19: _ROW_END,
     0x41: _DELETED,
+    0x42: _INSERTED,
+    0x62: _PALETTE_COLOUR,
     0x57: 0x0837,
     0x5C: 0x083C,
     0x68: _SHIFT,
@@ -246,6 +250,10 @@ class _Doc:
         }
         if _SHIFT in modifiers:
             look["vertAlign"] = {1: "superscript", 2: "subscript"}.get(_number(modifiers[_SHIFT]), "baseline")
+        if _COLOUR in modifiers:
+            look["color"] = modifiers[_COLOUR][:3].hex()
+        elif _PALETTE_COLOUR in modifiers:
+            look["color"] = "red" if _number(modifiers[_PALETTE_COLOUR]) == _PALETTE_RED else "auto"
         if _FONT in modifiers:
             look["rFonts"] = self._font(modifiers[_FONT])
         if _STYLE in modifiers:

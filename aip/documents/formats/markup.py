@@ -15,7 +15,7 @@ CHECKED, UNCHECKED = "☒", "☐"
 UNKNOWN = "\ufffd"
 DELETED = "tracked deletion", "left out: the text is read with all changes accepted"
 INSERTED = "tracked insertion", "read as if accepted"
-UNSIGNED = re.compile(r"[$€£¥]? ?\d[\d.,'’ \xa0]*[%$€£]?")
+UNSIGNED = re.compile(r"(?:[$€£¥]|[A-Z]{3}\b)?\s?\d[\d.,'’ \xa0]*(?:[%$€£¥]|[A-Z]{3})?")
 
 # These fonts draw other signs than their characters stand for: the `m` of Symbol is the µ of 50 µg.
 _SYMBOL = " !∀#∃%&∋()∗+,-./0123456789:;<=>?≅ΑΒΧΔΕΦΓΗΙϑΚΛΜΝΟΠΘΡΣΤΥςΩΞΨΖ[∴]⊥_‾αβχδεφγηιϕκλµνοπθρστυϖωξψζ{|}∼"
@@ -36,7 +36,9 @@ _SHIFTED = {
     1: str.maketrans(_SHIFTABLE, "⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻⁻⁻⁼⁽⁾ "),
     -1: str.maketrans(_SHIFTABLE, "₀₁₂₃₄₅₆₇₈₉₊₋₋₋₌₍₎ "),
 }
-_RED = re.compile(r"(?i)red|#f00|#?[9a-f][0-9a-f](?:[0-3][0-9a-f]){2}")
+_RED = re.compile(
+    r"(?i)red|#f00|#?[9a-f][0-9a-f](?:[0-3][0-9a-f]){2}|rgb\((?:1[5-9]|2\d)\d(?:,[1-5]?\d){2}\)"
+)
 _ORNAMENT = re.compile(r"st|nd|rd|th|er|ère|ème|[^\w]+|[¹²³]+")
 _ROMAN = (1000, 900, 500, 400, 100, 90, 50, 40, 10, 9, 5, 4, 1), "m cm d cd c xc l xl x ix v iv i"
 
@@ -56,6 +58,11 @@ Run = tuple[str, Style]
 
 def is_symbolic(font: str) -> bool:
     return font.lower() in _FONTS
+
+
+def is_red(colour: str) -> bool:
+    """A colour is `red`, hexadecimal, or `rgb(…)` without spaces."""
+    return _RED.fullmatch(colour) is not None
 
 
 def joined(runs: Iterable[Run]) -> str:
@@ -129,8 +136,8 @@ class Omissions:
         self._places.setdefault((thing, fate), []).append(self.place)
 
     def colours(self, blocks: list[str], colours: Iterable[str]) -> None:
-        """Note a cell that has only a red number. A table from Excel may show a loss so. A colour is `red` or hexadecimal."""
-        if len(blocks) == 1 and UNSIGNED.fullmatch(blocks[0]) and any(map(_RED.fullmatch, colours)):
+        """Note a cell that has only a red number. A table from Excel may show a loss so."""
+        if len(blocks) == 1 and UNSIGNED.fullmatch(blocks[0]) and any(map(is_red, colours)):
             self._red.append(blocks[0])
 
     def say(self, sentence: str) -> None:

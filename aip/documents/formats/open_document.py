@@ -192,6 +192,8 @@ class _OpenDocument:
                     self._omissions.count(*DELETED)
                 for _ in element.iter("insertion"):
                     self._omissions.count(*INSERTED)
+                for _ in (*element.iter("cell-content-change"), *element.iter("movement")):
+                    self._omissions.count("tracked change", INSERTED[1])
             case "control":
                 yield self._control(element)
             case tag if tag in _THINGS:
@@ -302,8 +304,8 @@ class _OpenDocument:
                 case "table-row":
                     row = self._row(one, row, grid, columns)
                     one.clear()
-                case "shapes":
-                    shapes += self._blocks(one)
+                case "shapes" | "tracked-changes":
+                    shapes += self._block(one)
                 case "table":
                     is_hidden = (
                         self._property("table", one.get("style-name"), "table-properties", "display")
@@ -322,6 +324,7 @@ class _OpenDocument:
         for cell in line:
             count = integer(cell.get("number-columns-repeated"), 1)
             if column_styles is None:
+                name = cell.get("style-name") or line.get("default-cell-style-name", "")
                 blocks = list(self._blocks(cell))
             else:
                 name = cell.get("style-name") or "".join(column_styles[column : column + 1])
@@ -330,6 +333,9 @@ class _OpenDocument:
                     if len(cell) or cell.get("value-type") or cell.get("formula")
                     else []
                 )
+            if any(blocks):
+                colours = self._colours(cell, self._colour("table-cell", name))
+                self._omissions.colours(list(filter(None, blocks)), colours)
             if any(blocks) or (column_styles is None and cell.tag == "table-cell"):
                 self._cells += count * repeats
                 if self._cells > CELLS_MAX:
@@ -345,6 +351,18 @@ class _OpenDocument:
                         grid.hidden_rows.add(down)
             column += count
         return row + repeats
+
+    def _colour(self, family: str, name: str | None) -> str:
+        return self._property(family, name, "text-properties", "color") or ""
+
+    def _colours(self, element: Element, outer: str) -> Iterator[str]:
+        """The colour of each text within an element."""
+        family = {"p": "paragraph", "h": "paragraph", "span": "text"}.get(element.tag)
+        own = (family and self._colour(family, element.get("style-name"))) or outer
+        if any(text and text.strip() for text in (element.text, *(one.tail for one in element))):
+            yield own
+        for one in element:
+            yield from self._colours(one, own)
 
     def _cell(self, cell: Element, name: str, grid: Grid) -> str:
         style = self._style("table-cell", name, PLAIN)._replace(shift=0)

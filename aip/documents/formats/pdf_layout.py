@@ -14,6 +14,7 @@ from itertools import groupby, pairwise
 from statistics import median
 
 from aip.documents.formats.pdf_lines import RIGHT_TO_LEFT, Cell, Line, Rules, Word, lines_of, with_scripts
+from aip.documents.formats.pdf_seams import doubts_of, doubts_of_first, tables_in
 from aip.documents.formats.pdf_tables import HEADER_LINES_MAX, Table, is_value, pipe_table, table_of
 
 SPLITS_MAX = 6  # Of a page into columns, within each other.
@@ -82,11 +83,14 @@ class Layout:
         before = self._table
         for column in _columns(lines_of(with_scripts(words), rules), rules, SPLITS_MAX):
             text: list[Line] = []
-            for lines in _runs(column):
+            for lines in (part for run in _runs(column) for part in tables_in(run, rules)):
                 if table := table_of(lines, rules, self._table):
+                    doubts = [*table.doubts, *doubts_of(table, lines, rules, text[-1] if text else None)]
+                    if before and self._table is before:
+                        doubts += doubts_of_first(table, lines, rules, before)
                     blocks += [
                         *_paragraphs(text),
-                        Block(pipe_table([table.header, *table.rows]), doubts=table.doubts),
+                        Block(pipe_table([table.header, *table.rows]), doubts=tuple(doubts)),
                     ]
                     text = []
                     if any(table.header):
@@ -197,8 +201,23 @@ def _runs(lines: list[Line]) -> Iterator[list[Line]]:
         end = start + 1
         if len(lines[start].cells) > 1 or _is_in_cell(lines[start]):
             end = _end_of_table(lines, start)
+        elif end < len(lines) and _is_above_a_name(lines[start], lines[end]):
+            end = last if (last := _end_of_table(lines, end)) > end + 1 else end
         yield lines[start:end]
         start = end
+
+
+def _is_above_a_name(line: Line, below: Line) -> bool:
+    """Whether a lone text lines up with one inner name of a header. At the ends of a table it is a title or a unit."""
+    cell = line.cells[0]
+    under = [one for one in below.cells if one.x0 < cell.x1 and cell.x0 < one.x1]
+    if len(under) != 1 or under[0] not in below.cells[1:-1] or not cell.text[0].isalnum():
+        return False
+    if _has_facts(line) or _has_facts(below):
+        return False
+    x0, x1 = under[0].x0 - cell.x0, under[0].x1 - cell.x1
+    is_near = below.y - line.y < 2 * below.size and line.size < HEADING_SIZE_MIN * below.size
+    return is_near and min(abs(x0), abs(x1), abs(x0 + x1) / 2) < 2
 
 
 def _is_in_cell(line: Line) -> bool:

@@ -108,6 +108,11 @@ class Rules:
     def crossing(self, y: float) -> list[float]:
         return [x for x, top, bottom in self._down if top <= y <= bottom]
 
+    def extent(self, y: float) -> tuple[float, float]:
+        """The top and bottom of the vertical rules that cross a height."""
+        ends = [end for _, top, bottom in self._down if top <= y <= bottom for end in (top, bottom)]
+        return min(ends, default=y), max(ends, default=y)
+
     def between(self, top: float, bottom: float) -> list[tuple[float, float]]:
         """The ends of the horizontal rules between two heights."""
         return [

@@ -19,6 +19,7 @@ from aip.documents.formats.pdf_lines import Cell, Line, Rules, is_amount
 
 HEADER_LINES_MAX = 8
 NAME_CHARS_MAX = 40  # Of a name in a doubt.
+WRAPPED_PITCH_MAX = 1.5  # Between the lines of one name, in sizes of the font.
 ASTRIDE_SHARE_MAX = 0.2  # Of the cells of a table, that reach into several columns.
 UNCLEAR_REACH = 'It is a guess which columns of a table the header "{}" stands above.'
 IRREGULAR = "A table or form is irregular, so a value may be in the wrong row or column."
@@ -125,12 +126,14 @@ def _widen(line: Line, after: Line, heads: list[Row], rules: Rules, columns: lis
             unclear.append(cell)
     free = {at for at in range(first, len(row)) if below[at] and not row[at]}
     texts = [cell.text for cell in line.cells]
+    is_tier = _is_tier(line, after, [at for at in range(first, len(row)) if row[at]], range(first, len(row)))
+    ruled_off = [cell for cell in unclear if any(x0 < cell.x1 and cell.x0 < x1 for x0, x1 in underlines)]
     return [
         cell.text
         for cell in unclear
         if (reaches[cell][1:] or texts.count(cell.text) == 1)
         and (
-            _may_reach_further(cell, after, reaches[cell], free, below)
+            _may_reach_further(cell, after, reaches[cell], free, below, is_tier or cell in ruled_off)
             or any(taken.count(at) > 1 for at in reaches[cell] if reaches[cell][1:])
         )
     ]
@@ -147,7 +150,20 @@ def _repeated(names: Row) -> list[list[int]]:
     return []
 
 
-def _may_reach_further(cell: Cell, after: Line, reach: list[int], free: set[int], below: Row) -> bool:
+def _is_tier(line: Line, after: Line, named: list[int], columns: range) -> bool:
+    """Whether a line of a header has its own font, stands apart, or divides the columns into equal groups."""
+    fonts = [
+        {(word.is_bold, round(word.size)) for cell in one.cells for word in cell.words}
+        for one in (line, after)
+    ]
+    size = len(columns) // len(named) if named[1:] else 0
+    is_even = size > 1 and size * len(named) == len(columns) and named == [*columns[::size]]
+    return is_even or fonts[0].isdisjoint(fonts[1]) or after.y - line.y > WRAPPED_PITCH_MAX * after.size
+
+
+def _may_reach_further(
+    cell: Cell, after: Line, reach: list[int], free: set[int], below: Row, is_apart: bool
+) -> bool:
     """Whether a name has a column without one beside it, and is more than the first line of a wrapped name."""
     beside = [at for at in (reach[0] - 1, reach[-1] + 1) if at in free]
     own = below[reach[0]]
@@ -159,7 +175,7 @@ def _may_reach_further(cell: Cell, after: Line, reach: list[int], free: set[int]
         return False
     is_flush = any(abs(one.x0 - cell.x0) < 2 or abs(one.x1 - cell.x1) < 2 for one in after.cells)
     is_centred = any(abs(one.x0 + one.x1 - cell.x0 - cell.x1) < 4 for one in after.cells)
-    return bool(_YEAR.search(cell.text)) or not (is_flush or (is_centred and len(beside) < 2))
+    return is_apart or bool(_YEAR.search(cell.text)) or not (is_flush or (is_centred and len(beside) < 2))
 
 
 def _is_irregular(lines: list[Line], columns: list[Span]) -> bool:
@@ -186,16 +202,23 @@ def _continued(lines: list[Line], rules: Rules, before: Table) -> Table | None:
     full = [line for line in lines if len(line.cells) > 1]
     if not full or not _has_values(full[0]) or 2 * max(len(line.cells) for line in full) <= len(columns):
         return None
-    for line in full:
-        hits = [_overlapped(span, columns) for span in _spans(line)]
-        if any(len(one) != 1 for one in hits) or len({one[0] for one in hits}) < len(hits):
-            return None
+    if not fits(full, columns):
+        return None
     rows = [_row(line, columns) for line in lines]
     last = before.rows[-3:]
-    if any(row[at] and not is_amount(row[at]) for at in _amount_columns(rows) for row in last):
+    if any(row[at] and not is_amount(row[at]) for at in amount_columns(rows) for row in last):
         return None
     doubts = tuple(one for one in before.doubts if one != IRREGULAR)
     return Table(columns, before.header, _rows(lines, rows, rules, columns), doubts)
+
+
+def fits(lines: list[Line], columns: list[Span]) -> bool:
+    """Whether each cell of the rows lies in a column of its own."""
+    for line in (one for one in lines if len(one.cells) > 1):
+        hits = [_overlapped(span, columns) for span in _spans(line)]
+        if any(len(one) != 1 for one in hits) or len({one[0] for one in hits}) < len(hits):
+            return False
+    return True
 
 
 def _spans(line: Line) -> list[Span]:
@@ -279,7 +302,7 @@ def _row(line: Line, columns: list[Span], repeats: bool = False) -> Row:
     return row
 
 
-def _amount_columns(rows: list[Row]) -> set[int]:
+def amount_columns(rows: list[Row]) -> set[int]:
     cells = ([text for text in column if text] for column in zip(*rows, strict=True))
     return {at for at, texts in enumerate(cells) if texts and 2 * sum(map(is_value, texts)) >= len(texts)}
 
@@ -292,14 +315,18 @@ def _header_lines(lines: list[Line], rows: list[Row], rules: Rules, columns: lis
     first = next((place for place, row in enumerate(rows) if _is_data(row)), len(rows))
     if first == 0 or any(text.endswith(":") for text in rows[0]):
         return 0
-    amounts = _amount_columns(rows[first:]) - {0}
+    amounts = amount_columns(rows[first:]) - {0}
     named = [place for place, row in enumerate(rows[:first]) if any(row[at] for at in amounts)]
     if named and named[-1] < HEADER_LINES_MAX:
         if len(columns) == 2 and len(named) > 1 and all(rows[place][0] for place in named):
             return 0  # Labels with their values.
         count = named[-1] + 1
-    else:
-        count = 1
+    else:  # No amounts show where the body begins.
+        is_bold = (all(word.is_bold for cell in line.cells for word in cell.words) for line in lines[:first])
+        bold = next((place for place, one in enumerate(is_bold) if not one), 0)
+        count = min(2, first) if len(lines[0].cells) == 1 and not rows[0][0] and not lines[0].is_ruled else 1
+        if count < bold <= HEADER_LINES_MAX and len(lines[bold - 1].cells) > 1:
+            count = bold
     if lines[0].is_ruled:
         ends = (
             place

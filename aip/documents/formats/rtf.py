@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from xml.etree.ElementTree import Element
@@ -41,13 +42,14 @@ _CHARACTERS = {
     "rdblquote": "”",
 }
 _CHARACTERS |= {"~": "\xa0", "emspace": " ", "enspace": " ", "qmspace": " "}
-_SWITCHES = {"strike": "strike", "striked": "dstrike", "v": "vanish", "deleted": "del"}
+_SWITCHES = {"strike": "strike", "striked": "dstrike", "v": "vanish", "deleted": "del", "revised": "ins"}
+_SWITCHES |= {"mvf": "del", "mvt": "ins"}  # Moved from here, and to here.
+_PRIMARIES = ("red", "green", "blue")
 _SHIFTS = {"super": "superscript", "sub": "subscript", "nosupersub": "baseline"}
 _MERGES = {"clvmgf": ("vMerge", "restart"), "clvmrg": ("vMerge", "continue"), "clmrg": ("hMerge", "continue")}
 _THINGS = {"pict": "imagedata", "object": "object", "mmath": "object"}
 _SKIPPED = (
     "info",
-    "colortbl",
     "nonshppict",
     "nonesttables",
     "shprslt",
@@ -86,7 +88,7 @@ class _Group:
     font: int = 0
     fallback_chars: int = 1  # They follow each Unicode character, for old readers.
     collected: list[str] | None = None  # Its text, if that is no part of a story.
-    table: str = ""  # Of fonts or of styles.
+    table: str = ""  # Of fonts, styles or colours.
     is_skipped: bool = False
     on_end: Callable[[], object] | None = None
 
@@ -98,6 +100,8 @@ class _Rtf:
         self._code_page, self._default_font, self._author = 1252, 0, list[str]()
         self._names: dict[tuple[str, int], list[str]] = {}
         self._font_pages: dict[int, int] = {}
+        self._colours: defaultdict[int, bytearray] = defaultdict(lambda: bytearray(3))
+        self._colour_count = 0
         self._bytes, self._to_skip = bytearray(), 0
         self._edges, self._merges, self._merge = [0], list[Properties](), dict[str, object]()
         self._field, self._form, self._entries = Element(""), dict[str, int](), list[list[str]]()
@@ -164,7 +168,9 @@ class _Rtf:
             self._bytes.clear()
 
     def _write(self, text: str, group: _Group) -> None:
-        if group.collected is not None:
+        if group.table == "colortbl":
+            self._colour_count += text.count(";")
+        elif group.collected is not None:
             group.collected.append(text)
         else:
             group.story.write(text.replace("\0", ""), {**group.look, "rFonts": self._font(group)})
@@ -178,6 +184,9 @@ class _Rtf:
             group.fallback_chars = max(value, 0)
         elif name in _SKIPPED:
             group.is_skipped = True
+        elif group.table == "colortbl":
+            if name in _PRIMARIES:
+                self._colours[self._colour_count][_PRIMARIES.index(name)] = value & 0xFF
         elif group.table:
             if name == ("f" if group.table == "fonttbl" else "s"):
                 group.font, group.collected = value, self._names.setdefault((group.table, value), [])
@@ -196,6 +205,8 @@ class _Rtf:
                 **group.look,
                 "position": (6 if number is None else number) * (1 if name == "up" else -1),
             }
+        elif name == "cf":
+            group.look = {**group.look, "color": self._colours[value].hex()}
         elif name == "plain":
             group.look, group.font = {}, self._default_font
         elif name == "f":
@@ -244,7 +255,7 @@ class _Rtf:
     def _destination(self, name: str, group: _Group) -> None:
         outer, look, inner = group.story, group.look, Story()
         match name:
-            case "fonttbl" | "stylesheet":
+            case "fonttbl" | "stylesheet" | "colortbl":
                 group.table, group.collected = name, []
             case "pict" | "object" | "mmath":
                 outer.add(node("pict", {_THINGS[name]: ""}), look)

@@ -58,7 +58,7 @@ _UNREAD = dict.fromkeys(("iframe", "frame", "object", "embed"), "embedded object
 )
 _UNREAD |= dict.fromkeys(("audio", "video"), "recording")
 _ROW = re.compile(r"display:(?:inline-)?(?:flex|grid)| (?:d-|inline-)?(?:flex|grid) ")
-_COLOUR = re.compile(r"(?:^|;)color:([#\w]+)")
+_COLOUR = re.compile(r"(?:^|;)color:(rgb\([\d,]+\)|[#\w]+)")
 _MATH = {
     "msup": ("", ")^("),
     "msub": ("", ")_("),

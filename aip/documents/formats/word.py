@@ -175,9 +175,7 @@ class _Word:
                     max(integer(value(cell, "tcPr/gridSpan")), 1),
                     list(filter(None, self._blocks(cell))),
                 )
-                self._omissions.colours(
-                    blocks, (one.get("val", "") for one in cell.iterfind(".//r/rPr/color"))
-                )
+                self._omissions.colours(blocks, self._styles.colours(cell))
                 if _continues(cell, "vMerge") and column in above and not blocks:
                     current[column] = above[column]
                     above[column][1][0] += 1

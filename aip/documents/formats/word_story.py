@@ -41,8 +41,11 @@ class Story:
         self._texts: list[tuple[Element, list[str]]] = []
 
     def add(self, content: Element, look: Properties) -> None:
-        """Add to the open paragraph. `look` has the properties of the run, and `del` if it is deleted."""
-        run = SubElement(SubElement(self._paragraph, "del") if look.get("del") else self._paragraph, "r")
+        """Add to the open paragraph. `look` has the properties of the run, and `del` or `ins` if it is a tracked change."""
+        parent = self._paragraph
+        if change := next(filter(look.get, ("del", "ins")), None):
+            parent = parent[-1] if len(parent) and parent[-1].tag == change else SubElement(parent, change)
+        run = SubElement(parent, "r")
         run.extend([node("rPr", look), content])
         self._last = None
 

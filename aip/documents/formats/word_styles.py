@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from xml.etree.ElementTree import Element
 
 from aip.documents.formats.markup import CHECKED, UNCHECKED, Style, joined, numeral
@@ -53,6 +54,18 @@ class Styles:
             if found := re.fullmatch(r"(?i)heading ?([1-9])|title", name):
                 return int(found[1] or 1)
         return 0
+
+    def colours(self, cell: Element) -> Iterator[str]:
+        """The colour of each run that has text and is not deleted."""
+        deleted = {run for one in cell.iter("del") for run in one}
+        for paragraph in cell.iter("p"):
+            for run in paragraph.iter("r"):
+                if run.findtext("t", "").strip() and run not in deleted:
+                    styles = [
+                        *self.chain(value(run, "rPr/rStyle")),
+                        *self.chain(value(paragraph, "pPr/pStyle")),
+                    ]
+                    yield _first([run, *styles], "rPr/color")
 
     def of_run(self, run: Element, paragraph_style: str) -> Style:
         own = child(run, "rPr")

@@ -13,7 +13,7 @@ import xlrd
 from aip.documents.document import Document, Refusal
 from aip.documents.formats.cell_values import BUILT_IN, ERRORS, cell_text, distortion
 from aip.documents.formats.grid import Grid
-from aip.documents.formats.markup import Omissions, Style, joined
+from aip.documents.formats.markup import Omissions, Style, is_red, joined
 from aip.documents.formats.sheets import margin, workbook
 
 # Records and kinds of objects, as in [MS-XLS] 2.3 and 2.5.143.
@@ -36,19 +36,22 @@ def parse(stream: bytes, mime: str) -> Document:
             raise Refusal("encrypted") from None
         raise
     omissions = Omissions()
-    sheets = [_grid(book, one).sheet(one.name, bool(one.visibility), omissions) for one in book.sheets()]
+    sheets = [
+        _grid(book, one, omissions).sheet(one.name, bool(one.visibility), omissions) for one in book.sheets()
+    ]
     margins = list(dict.fromkeys(_beside_cells(stream, omissions) if book.biff_version >= 80 else ()))
     return workbook(mime, [*sheets, ["", *margins]], omissions)
 
 
-def _grid(book: Any, sheet: Any) -> Grid:
+def _grid(book: Any, sheet: Any, omissions: Omissions) -> Grid:
     def style(font: int) -> Style:
         if font >= len(book.font_list):
             return Style()
         found = book.font_list[font]
         return Style(found.name, {1: 1, 2: -1}.get(found.escapement, 0), bool(found.struck_out))
 
-    grid = Grid()
+    colours = (bytes(book.colour_map.get(one.colour_index) or ()).hex() for one in book.font_list)
+    grid, reds = Grid(), {at for at, one in enumerate(colours) if is_red(one)}
     for row in range(sheet.nrows):
         for column, cell in enumerate(sheet.row(row)):
             if cell.ctype in (xlrd.XL_CELL_EMPTY, xlrd.XL_CELL_BLANK):
@@ -73,6 +76,8 @@ def _grid(book: Any, sheet: Any) -> Grid:
             )
             if shown := joined(runs).strip():
                 grid.rows[row][column] = shown
+                if look.font_index in reds:
+                    omissions.colours([shown], ["red"])
     grid.hidden_rows = {row for row, one in sheet.rowinfo_map.items() if one.hidden}
     grid.hidden_columns = {column for column, one in sheet.colinfo_map.items() if one.hidden}
     grid.merges = [(top, left, bottom - 1, right - 1) for top, bottom, left, right in sheet.merged_cells]

@@ -85,7 +85,7 @@ def parse(package: Package, main: str, mime: str) -> Document:
                 [*grid.sheet(name, bool(record[0]), omissions), *drawings(package, part, omissions)]
             )
     omissions.say(
-        "Superscripts, strike-through, and page headers and footers of a binary workbook are not read."
+        "Colours, superscripts, strike-through, and page headers and footers of a binary workbook are not read."
     )
     return workbook(mime, sheets, omissions)
 

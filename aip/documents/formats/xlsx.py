@@ -10,10 +10,11 @@ from aip.documents.document import Document
 from aip.documents.formats import xlsb
 from aip.documents.formats.cell_values import BUILT_IN, cell_text, distortion
 from aip.documents.formats.grid import Grid
-from aip.documents.formats.markup import PLAIN, Omissions, Style, is_symbolic, joined
+from aip.documents.formats.markup import PLAIN, Omissions, Style, is_red, is_symbolic, joined
 from aip.documents.formats.package import Package, child, integer, is_on
 from aip.documents.formats.sheets import COLUMNS_MAX, drawings, margin, workbook
 
+_PALETTE_REDS = (2, 10)  # ECMA-376, 18.8.27.
 _ESCAPE = re.compile(r"_x((?![dD][89a-fA-F])[0-9a-fA-F]{4})_")
 
 
@@ -40,6 +41,13 @@ def _style(font: Element) -> Style:
     shift = {"superscript": 1, "subscript": -1}.get(child(font, "vertAlign").get("val", ""), 0)
     is_struck = any(is_on(one.get("val", "1")) for one in font.iterfind("strike"))
     return Style(name if is_symbolic(name) else "", shift, is_struck)
+
+
+def _colour(font: Element, palette: list[str]) -> str:
+    colour = child(font, "color")
+    if (index := integer(colour.get("indexed"), -1)) < 0:
+        return colour.get("rgb", "")[-6:]
+    return palette[index][-6:] if index < len(palette) else "red" * (index in _PALETTE_REDS)
 
 
 def _unescaped(text: str) -> str:
@@ -75,6 +83,13 @@ class _Workbook:
                 fonts.get(integer(one.get("fontId")), PLAIN),
             )
             for at, one in enumerate(child(styles, "cellXfs").iter("xf"))
+        }
+        palette = [one.get("rgb", "") for one in styles.iterfind("colors/indexedColors/*")]
+        reds = {at for at, one in enumerate(child(styles, "fonts")) if is_red(_colour(one, palette))}
+        self._red_looks = {
+            str(at)
+            for at, one in enumerate(child(styles, "cellXfs").iter("xf"))
+            if integer(one.get("fontId")) in reds
         }
         self._strings = []
         part = package.first(main, "sharedStrings", "xl/sharedStrings.xml")
@@ -131,6 +146,8 @@ class _Workbook:
                 code, style = self._looks.get(cell.get("s", "0"), ("", PLAIN))
                 if text := self._value(cell, code).strip():
                     grid.rows[row][column] = text if style == PLAIN else joined([(text, style)])
+                    if cell.get("s", "0") in self._red_looks:
+                        self._omissions.colours([text], ["red"])
                     if code and cell.get("t", "n") == "n":
                         grid.distortions.add(distortion(code))
 

@@ -1,0 +1,261 @@
+"""Where lines of a PDF that look like one table are two. Pure.
+
+Tables that follow each other are split where two signs agree: a line of names is set off, and it looks like a header. One sign
+gives a doubt. Tables side by side are never split, since a wrong split would part values from their rows: any sign gives a doubt.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from itertools import pairwise
+from statistics import median
+from typing import NamedTuple
+
+from aip.documents.formats.pdf_lines import SNAP_POINTS, Cell, Line, Rules, is_amount
+from aip.documents.formats.pdf_tables import NAME_CHARS_MAX, Table, amount_columns, fits, is_value
+
+WIDE_GAP_MIN = 1.5  # Times the other gaps between rows or columns.
+TOTALS_MAX = 3  # Rows at the end of a table that have only its last columns.
+MAY_BE_HEADER = 'The row "{}" may be the header of another table, so the values below it may have the wrong names of columns.'
+MAY_BE_ROW = 'The header "{}" may be a row that continues the table of the page before.'
+SIDE_BY_SIDE = (
+    'Two tables may stand side by side, so the columns from "{}" on may not belong to the rows at their left.'
+)
+
+_NO_NAME = re.compile(r":$|^\W*\d+[.,]\d+(?![\d.])")
+_CAPTION = re.compile(r"(?i)(?:tab(?:le|elle|leau|la|el|ella|ela|\.)|exhibit|schedule) [A-Z]?\d")
+
+
+class _Signs(NamedTuple):
+    """Of a line of names at `at`. Its caption, if it has one, begins at `top`."""
+
+    top: int
+    at: int
+    is_set_off: bool
+    is_marked: bool
+
+
+def tables_in(lines: list[Line], rules: Rules) -> Iterator[list[Line]]:
+    """The lines of each table, and of each caption between them."""
+    start = 0
+    for top, at, is_set_off, is_marked in _headers(lines, rules):
+        if is_set_off and is_marked and top > start + 1:
+            yield from (lines[start:top], *([line] for line in lines[top:at]))
+            start = at
+    yield lines[start:]
+
+
+def doubts_of(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> Iterator[str]:
+    """`above` is the line of text before the table."""
+    for signs in _headers(lines, rules) if any(table.header) else ():
+        if _texts(lines[signs.at]) != _texts(lines[0]):
+            yield MAY_BE_HEADER.format(_name(_texts(lines[signs.at])))
+            break
+    if seam := _seam(table, lines, rules, above):
+        yield SIDE_BY_SIDE.format(
+            _name([next((row[seam] for row in (table.header, *table.rows) if row[seam]), "")])
+        )
+
+
+def doubts_of_first(table: Table, lines: list[Line], rules: Rules, before: Table) -> Iterator[str]:
+    """Of the first table of a page. Without amounts, only its look tells a header from a row."""
+    is_new = (
+        any(table.header)
+        and _texts(lines[0]) != list(filter(None, before.header))
+        and table.header != before.header
+    )
+    if is_new and len(table.columns) == len(before.columns) and fits(lines, before.columns):
+        is_plain = _font(lines[0].cells) == _font(lines[-1].cells) and not _is_underlined(lines, 0, rules)
+        if is_plain and _has_names(lines[0]) and not amount_columns(table.rows):
+            yield MAY_BE_ROW.format(_name(table.header))
+
+
+def _texts(line: Line) -> list[str]:
+    return [cell.text for cell in line.cells]
+
+
+def _name(texts: list[str]) -> str:
+    return ", ".join(texts)[:NAME_CHARS_MAX]
+
+
+def _font(cells: list[Cell]) -> tuple[bool, int]:
+    """Whether all words are bold, and their usual size."""
+    words = [word for cell in cells for word in cell.words]
+    return all(word.is_bold for word in words), round(median(word.size for word in words))
+
+
+# One below the other ----------------------------------------------------------------------------------------------------
+
+
+def _headers(lines: list[Line], rules: Rules) -> Iterator[_Signs]:
+    """The lines of names within a table that show a sign of heading another one."""
+    full = [at for at, line in enumerate(lines) if len(line.cells) > 1]
+    names = [
+        place
+        for place, (at, after) in enumerate(pairwise(full))
+        if place > 1 and _has_names(lines[at]) and _covers(lines[at], lines[after])
+    ]
+    if not names:
+        return
+    fonts = [_font(lines[at].cells) for at in full]
+    counts = Counter(fonts)
+    body = min(counts, key=lambda one: (-counts[one], one))
+    first_row = fonts.index(body, 1) if body in fonts[1:] else len(fonts)
+    underlined = [_is_underlined(lines, at, rules) for at in full]
+    is_header_marked = fonts[0] > body or underlined[0]
+    rises = [0.0, *(line.y - above.y for above, line in pairwise(lines))]
+    start = 0
+    for place in (one for one in names if one > first_row):
+        at, top = full[place], full[place - 1] + 1
+        pitch = max(rises[start + 1 : top], default=0.0)
+        while (
+            top < at and rises[top] <= WIDE_GAP_MIN * pitch and not _is_caption(lines[top], lines[at], body)
+        ):
+            top += 1  # The last line of a wrapped cell.
+        is_set_off = top < at or rises[at] > WIDE_GAP_MIN * max(pitch, rises[at + 1])
+        is_marked = (
+            (
+                fonts[place] > body
+                and (is_set_off or fonts[place - 1] == body)
+                and body in fonts[place : place + 4]
+            )
+            or (underlined[0] and underlined[place] and place + 2 < len(full) + is_set_off)
+            or _texts(lines[at]) == _texts(lines[0])
+        )
+        if _begins_grid(lines, at, rules) or any(_CAPTION.match(line.text) for line in lines[top:at]):
+            is_set_off = is_marked = True
+        if is_marked or (is_set_off and not is_header_marked):
+            yield _Signs(top, at, is_set_off, is_marked)
+            start = at
+
+
+def _has_names(line: Line) -> bool:
+    """Whether a line has no value, no label of a form and no bullet."""
+    texts = _texts(line)
+    return any(map(str.isalnum, texts[0])) and not any(is_value(one) or _NO_NAME.search(one) for one in texts)
+
+
+def _covers(line: Line, below: Line) -> bool:
+    """Whether a line has a name for each cell below it but the label, or begins a bold header of several lines."""
+    has_no_label = line.cells[0].x0 > below.cells[0].x1
+    is_upper = _has_names(below) and all(_font(one.cells)[0] for one in (line, below))
+    return is_upper or len(line.cells) + has_no_label >= len(below.cells)
+
+
+def _is_caption(line: Line, below: Line, body: tuple[bool, int]) -> bool:
+    is_first = line.cells[0].x0 < below.cells[0].x1
+    return bool(_CAPTION.match(line.text)) or (is_first and _font(line.cells) > body)
+
+
+def _is_underlined(lines: list[Line], at: int, rules: Rules) -> bool:
+    """Whether a rule runs under a line, and none between the next two: in a grid it says nothing."""
+
+    def has_rule(place: int) -> bool:
+        line, below = lines[place : place + 2]
+        width = sum(x1 - x0 for x0, x1 in rules.between(line.y, below.y - below.size / 2))
+        return width > (line.cells[-1].x1 - line.cells[0].x0) / 2
+
+    if at + 1 >= len(lines) or not has_rule(at):
+        return False
+    ruled = sum(map(has_rule, range(max(at - 2, 0), min(at + 3, len(lines) - 1))))
+    is_row = sum(len(line.cells) > 1 for line in lines[at + 1 : at + 3]) == len(lines[at + 1 : at + 3])
+    return is_row and ruled <= 1 + (at > 0) and not (at + 2 < len(lines) and has_rule(at + 1))
+
+
+def _begins_grid(lines: list[Line], at: int, rules: Rules) -> bool:
+    """Whether a grid of several rows ends above a line that lies in another."""
+    above, line = lines[at - 1], lines[at]
+    if not (above.is_ruled and line.is_ruled):
+        return False
+    top, bottom = rules.extent(above.y - above.size / 3)
+    inner = rules.between(top + SNAP_POINTS, bottom - SNAP_POINTS)
+    return bottom < line.y - line.size and any(x0 < above.rules[0] + SNAP_POINTS for x0, _ in inner)
+
+
+# Side by side -----------------------------------------------------------------------------------------------------------
+
+
+def _seam(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> int:
+    """The column with which a second table seems to begin, or 0."""
+    columns, rows, header = table.columns, table.rows, table.header
+    if len(columns) < 4 or len(rows) < 2:
+        return 0
+    amounts = amount_columns(rows)
+    gaps = [after[0] - one[1] for one, after in pairwise(columns)]
+    across = rules.between(lines[0].y - 1.5 * lines[0].size, lines[-1].y + lines[-1].size)
+    middles = [(x0 + x1) / 2 for x0, x1 in columns]
+    reaches = {tuple(at for at, x in enumerate(middles) if x0 < x < x1) for x0, x1 in across}
+    for at in range(2, len(columns) - 1):
+        labels = [row[at] for row in rows if row[at]]
+        if 2 * sum(text.endswith(":") for text in labels) > len(labels):
+            continue  # Each value of a form has its own label.
+        x = (columns[at - 1][1] + columns[at][0]) / 2
+        left = [[cell for cell in line.cells if cell.x0 + cell.x1 < 2 * x] for line in lines]
+        right = [[cell for cell in line.cells if cell.x0 + cell.x1 >= 2 * x] for line in lines]
+        is_text = sum(not is_amount(text) for text in labels) > max(1, len(labels) / 2)
+        is_open = not any(at - 1 in one and at in one for one in reaches)
+        sides = tuple(range(at)) in reaches, tuple(range(at, len(columns))) in reaches
+        if (
+            (header[0] and header[at] == header[0])
+            or (
+                is_text
+                and all(header[1:at])
+                and header[at] != header[at - 1]
+                and header[1:at] == header[at + 1 : 2 * at]
+            )
+            or (is_open and (all(sides) or (any(sides) and is_text)))
+            or _is_written_apart(left, right)
+            or (is_text and (_has_captions(lines, above, table, at) or _has_other_font(left, right)))
+        ):
+            return at
+        # Labels after amounts are usual in one table too, as in Item, Quantity, Unit, Price.
+        if is_text and at - 1 in amounts and max(amounts) > at and not amounts.issuperset(range(at)):
+            is_wide = gaps[at - 1] > WIDE_GAP_MIN * max(gaps[: at - 1] + gaps[at:])
+            totals = [text.partition(" ")[0] for text in (rows[-1][0], rows[-1][at])]
+            if is_wide or (totals[0] and totals[0] == totals[1]) or _has_other_rows(left, right):
+                return at
+    return 0
+
+
+def _is_written_apart(left: list[list[Cell]], right: list[list[Cell]]) -> bool:
+    """Whether the file has one side after the other, and each of them row by row."""
+    one, other = (
+        [[cell.words[0].order for cell in row] for row in side if row[1:]] for side in (left, right)
+    )
+    if len(one) < 3 or len(other) < 3:
+        return False
+    is_by_rows = all(max(row) < min(after) for side in (one, other) for row, after in pairwise(side))
+    return is_by_rows and (max(one[-1]) < min(other[0]) or max(other[-1]) < min(one[0]))
+
+
+def _has_captions(lines: list[Line], above: Line | None, table: Table, at: int) -> bool:
+    """Whether a line at the top has one text for each side, which is no part of a wrapped name."""
+    for line, below in pairwise([above, *lines[:2]] if above else lines[:2]):
+        if len(line.cells) == 2 and len(below.cells) > 3 and below.y - line.y < 4 * line.size:
+            first, second = line.cells
+            is_flush = all(
+                abs(cell.x0 - table.columns[one][0]) < line.size for cell, one in ((first, 0), (second, at))
+            )
+            is_own = _font(line.cells) != _font(below.cells) or below.y - line.y > WIDE_GAP_MIN * line.size
+            if (is_flush and (is_own or 2 * at == len(table.columns))) or _CAPTION.match(second.text):
+                return True
+    return False
+
+
+def _has_other_font(left: list[list[Cell]], right: list[list[Cell]]) -> bool:
+    """Whether each side has one size of its own. In one table, single columns are smaller."""
+    one, other = ({_font([cell])[1] for row in side[1:] for cell in row} for side in (left, right))
+    return len(one) == len(other) == 1 and one != other
+
+
+def _has_other_rows(left: list[list[Cell]], right: list[list[Cell]]) -> bool:
+    """Whether the rows of the sides alternate, or those of one side go on after the other has ended."""
+    kinds = "".join(
+        "b" if one and other else "l" if one else "r"
+        for one, other in zip(left, right, strict=True)
+        if one[1:] or other[1:]
+    )
+    is_alternating = kinds.count("lr") > 1 or kinds.count("rl") > 1
+    return is_alternating or bool(re.fullmatch(f"b+(?:ll+|r{{{TOTALS_MAX + 1},}})", kinds))
