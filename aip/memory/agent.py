@@ -124,9 +124,10 @@ class Memory(Agent):
     """Remembers texts and relations, and finds them again by words, meaning, relation and time."""
 
     _leaving: ClassVar[int] = 0  # Memories of this process that are stopping.
+    _home_of_test: ClassVar[Home | None] = None  # Set in a subclass by `aip.testing`.
 
     async def on_start(self, ctx: Context) -> None:
-        self._home, self._address = Home.find(), ctx.agent
+        self._home, self._address = Home.find(self._home_of_test), ctx.agent
         self._store = await asyncio.to_thread(MemoryStore, folder_of(self._home, ctx.agent), new_index)
         self._has_news = True
         self._embedding = asyncio.ensure_future(self._embed())

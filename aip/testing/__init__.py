@@ -15,6 +15,7 @@ cells call each other as functions, and checkpoints and recorded steps are kept 
     platform(Clerk, ScriptedModel("writer", "Hi"))    gives agents a model that follows a script
     platform(Clerk, policy="rules.yaml")              enforces a policy: rules, or a bundle
     platform(Clerk, data_dir=tmp_path)                is `ctx.data_dir` of all agents; without it, a temporary folder
+    platform(Memory, memory_home=tmp_path)            keeps memories in this data directory; without it, in a temporary one
     platform(Clerk, skip_time=True)                   ends each `ctx.sleep` at once, by moving the clock
     p.check_replay("clerk/a", "pay", usd=5)           is `p.call`, after interrupting the work at every step
     p.cancel("clerk/a")                               cancels a call that waits, so that its `finally` blocks run

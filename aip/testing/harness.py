@@ -25,6 +25,7 @@ from ..runtime.turns.context_propagation import contain
 from ..settings import DEFAULT_LIMITS, Limits
 from .folders import with_folder_agents
 from .local_platform import CREDENTIALS, Approver, LocalPlatform, Work
+from .memories import keep_memories
 from .ports import Outside
 
 if TYPE_CHECKING:
@@ -106,6 +107,7 @@ async def platform(
     skip_time: bool = False,
     ungoverned: Literal["allow", "refuse"] = "allow",
     repeat_framework_tools: Sequence[str] | None = None,
+    memory_home: str | os.PathLike[str] | None = None,
 ) -> AsyncIterator[TestPlatform]:
     """A platform with these agents, in this process. At the end each agent's `on_stop` runs.
 
@@ -124,6 +126,8 @@ async def platform(
         skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
         ungoverned: As in a plan: whether agents may send requests to vendors past the guard.
         repeat_framework_tools: As in a plan: the tools that run again after a crash has cut them off; by default all.
+        memory_home: The data directory in which `Memory` reads and writes. By default it is a temporary folder of this
+            platform, or `AIP_HOME` if that is set to a temporary folder in which no real platform has run.
     """
     if isinstance(repeat_framework_tools, str):
         raise UsageError(f"repeat_framework_tools={repeat_framework_tools!r}: write a list of names")
@@ -150,6 +154,9 @@ async def platform(
             kind.repeated_tools = tuple(repeat_framework_tools)
     running = TestPlatform(
         kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver, policy, skip_time
+    )
+    keep_memories(
+        kinds, memory_home, lambda: running.closing.enter_context(TemporaryDirectory(prefix="aip-memory-"))
     )
     loop = asyncio.get_running_loop()
     factory = loop.get_task_factory()

@@ -1,0 +1,34 @@
+"""The place of a test's memories, which is never a real data directory unless the test names it."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from tempfile import gettempdir
+
+from ..runtime.turns.agent_type import AgentType
+from ..settings import Home
+
+
+def keep_memories(
+    kinds: Sequence[AgentType], given: str | os.PathLike[str] | None, new_folder: Callable[[], str]
+) -> None:
+    """Give the memories among these types the `given` data directory, else a scratch `AIP_HOME`, else a new folder."""
+    module = sys.modules.get("aip.memory.agent")  # Without it no class is a memory, and its import is saved.
+    memories = [kind for kind in kinds if module and kind.cls and issubclass(kind.cls, module.Memory)]
+    if not memories:
+        return
+    home = Home.find(os.fspath(given) if given else _scratch_home() or new_folder())
+    for kind in memories:
+        cls = kind.load()
+        kind.cls = type(cls.__name__, (cls,), {"__module__": cls.__module__, "_home_of_test": home})
+
+
+def _scratch_home() -> Home | None:
+    """`AIP_HOME`, if it is set to a temporary folder in which no platform has run. Tests set it to share memories."""
+    home = Home.find()
+    is_temporary = home.root.resolve().is_relative_to(Path(gettempdir()).resolve())
+    is_used = home.state.exists() or home.platform.exists()
+    return home if os.environ.get("AIP_HOME") and is_temporary and not is_used else None
