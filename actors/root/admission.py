@@ -21,13 +21,14 @@ from aip.stored_runs import last_view
 
 from ..base.process import Process
 from ..clients.orchestrator import OrchestratorClient
+from ..clients.run import RunClient
 from ..ipc.request import handles
 from ..records.declarations import Declarations, Kind, RunRecord
 from ..records.run_spec import RunSpec, ownership, plan_name, plans_of, read_spec
 from ..retention.wiring import Retention
 from ..runs.service import service_pool
 from .capacity import node_capacity, refuse_unplaceable, slot_requests, slots_in_reach
-from .pools import Pools, refuse_in_lockdown
+from .pools import LOOK_EVERY_S, Pools, refuse_in_lockdown
 from .project_quotas import ProjectQuotas
 from .run_queue import RunQueue
 from .run_supervisors import RunSupervisors, journaled_bytes
@@ -36,6 +37,7 @@ from .slot_markets import Money, SlotMarkets
 
 START_AGAIN_S = 1.0  # On a full disk.
 STARTED_WITHIN_S = 1.0  # A submission waits so long for a running host, so that its client need not poll.
+NAMES_FREE_WITHIN_S = 20.0  # A service that has ended keeps its names for about a second.
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -81,6 +83,7 @@ class Runs:
     @handles(OrchestratorClient.submit)
     async def submit(self, spec: RunSpec, is_bound: bool = False) -> str:
         self.mark_used()
+        await self.wait_for_names(spec)
         naming = self.pools.naming if spec.serves else contextlib.nullcontext()
         async with self.accepting.setdefault(spec.idempotency_key or spec.run, asyncio.Lock()), naming:
             run = await self._accept(spec, is_bound)
@@ -88,6 +91,31 @@ class Runs:
             with contextlib.suppress(TimeoutError):
                 await self.supervisors.started(run, STARTED_WITHIN_S)
         return run
+
+    async def wait_for_names(self, spec: RunSpec) -> None:
+        """Wait until an ended service of the same plan has given up its names. One that still serves is not waited for."""
+        if (service := service_pool(spec)) is None:
+            return
+        pools, earlier = self.pools, self.pools.run_of(service.spec)
+        with contextlib.suppress(TimeoutError):  # Then the names are refused as taken.
+            async with asyncio.timeout(NAMES_FREE_WITHIN_S):
+                has_ended = bool(earlier) and await self._has_ended(earlier)
+                while service.spec.pool in pools.ending or (  # noqa: ASYNC110 - rare, and short
+                    has_ended and pools.run_of(service.spec) == earlier
+                ):
+                    await asyncio.sleep(LOOK_EVERY_S)
+
+    async def _has_ended(self, run: str) -> bool:
+        """Whether clients see the run as ended. Its process shows that before it writes its last view."""
+        if run in self._active:
+            with contextlib.suppress(AIPError):
+                return (await RunClient(self.process.peers, run).short.within(STARTED_WITHIN_S)())[
+                    "state"
+                ] in ENDED
+        with contextlib.suppress(AIPError):
+            last = await asyncio.to_thread(last_view, self._home, run)
+            return last is not None and last["state"] in ENDED
+        return False
 
     async def _accept(self, run: RunSpec, is_bound: bool) -> str:
         refuse_in_lockdown(

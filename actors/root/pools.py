@@ -75,6 +75,7 @@ class Pools:
     code: CodeRemover
     mark_used: Callable[[], None]
     naming: asyncio.Lock = field(default_factory=asyncio.Lock)  # Held while names are compared and declared.
+    ending: set[str] = field(default_factory=set)  # The pools of services whose names are being retracted.
     _well_known: set[str] = field(default_factory=set)  # Such types that this process has declared.
 
     @cached_property
@@ -217,8 +218,12 @@ class Pools:
         ended, empty = pool.spec, msgspec.structs.replace(pool.spec, types={}, configs={})
         self.write(Kind.POOL, _encode(empty))
         pool.spec = empty
-        for kind in ended.types:
-            await with_room(partial(RegistryClient(self.process.peers).retract, kind))
+        self.ending.add(ended.pool)
+        try:
+            for kind in ended.types:
+                await with_room(partial(RegistryClient(self.process.peers).retract, kind))
+        finally:
+            self.ending.discard(ended.pool)
         await self.membership.publish()
 
     # Cells

@@ -85,6 +85,7 @@ class ServiceUpdates:
                 "an update takes no idempotency key", hint="leave it out: an update is safe to repeat"
             )
         async with self._one_at_a_time(service):
+            await self.runs.wait_for_names(spec)
             run = self.pools.run_of(service.spec)
             if not run:
                 if preflight:

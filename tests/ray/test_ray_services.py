@@ -68,6 +68,31 @@ def test_a_service_answers_in_the_name_of_its_run_also_after_it_has_slept(platfo
         ask("ada", "anybody?")
 
 
+def test_a_service_starts_anew_as_soon_as_it_shows_as_cancelled(platform: Platform, tmp_path: Path) -> None:
+    (tmp_path / "again.py").write_text(AGAIN)
+    plan = tmp_path / "plan.yaml"
+    plan.write_text(
+        "{apiVersion: aip/v1, kind: Plan, metadata: {name: again}, agents: {echo: {use: 'again:Echo'}}}"
+    )
+    runs = []
+    for update in (False, False, True):
+        runs.append(platform.submit(plan, {}, update=update))
+        assert platform.call("again.echo/ada", "echo", {"word": "hello"}) == "hello"
+        platform.cancel(runs[-1])
+        until(lambda: platform.run(runs[-1])["state"] == "cancelled")
+    assert len(set(runs)) == 3
+
+
+AGAIN = """
+import aip
+
+
+class Echo(aip.Agent):
+    @aip.capability
+    async def echo(self, word: str) -> str:
+        return word
+"""
+
 CLOSED = """
 apiVersion: aip/v1
 kind: Plan
