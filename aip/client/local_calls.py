@@ -16,7 +16,7 @@ from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import sockets_of
 
 from .. import stores
-from ..errors import AIPError
+from ..errors import AIPError, NotFound
 from ..governance.kill import Fence
 from ..ids import is_channel, project_of
 from ..runtime.guard.credential import OWNER_ROLE, Claims
@@ -76,7 +76,10 @@ class Caller:
         platform = self._platform
         cell = platform.get(self._joined())
         # Not `whoami()`: turns are sent as the platform's owner, and LOGNAME may name another account, as after `su`.
-        self._owner = self._owner or platform.get(cell.registry.owner())
+        try:
+            self._owner = self._owner or platform.get(cell.registry.owner())
+        except NotFound:  # The platform still runs an earlier version of AIP, which has no such request.
+            self._owner = whoami()
         return LocalChat(cell, self._owner, platform.get, platform._each)
 
     def send(self, messages: Sequence[Sent]) -> list[str | AIPError]:

@@ -13,6 +13,8 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
 from ray_kit import CommandLine, kill9, pids, until
 from scripted_server import Say, Stall, scripted
 
+from aip import connect
+from aip.actors.clients.registry import RegistryClient
 from aip.actors.launch.ray_head import free_port
 from aip.actors.records.processes import process_costs
 from aip.actors.serving import deployment as serving
@@ -133,6 +135,17 @@ def test_the_owner_chats_though_logname_names_another_account(
             assert conversation["state"] == "done"
         finally:
             platform.cancel(run)
+
+
+def test_chat_works_with_a_platform_that_cannot_name_its_owner(
+    platform: Platform, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def earlier_version(_: RegistryClient) -> str:
+        raise NotFound("registry has no method 'owner'")
+
+    monkeypatch.setattr(RegistryClient, "owner", earlier_version)
+    with connect(platform.home) as client:
+        assert client.chat.conversations() == platform.chat.conversations()
 
 
 @pytest.mark.apart  # Ray Serve would stay for all later tests.
