@@ -26,10 +26,18 @@ class KnownTool(NamedTuple):
         return None if schema.get("additionalProperties") else schema.get("properties")
 
 
-def unknown_names(book: RuleBook, tools: Sequence[KnownTool]) -> Iterator[str]:
-    agents = [KnownAgent(one.names, (one.capability,)) for one in tools]
-    near = {one.message: f"; {one.suggestion}" for one in typos(book, agents)}
-    untrusted, needs = book.untrusted, Needs(book)
+# The calls of guarded programs, which no plan declares. `aip.models.proxy` has their routes, but is slow to import.
+PROXY_CALLS = [
+    KnownTool((f"models.{vendor}",), capability, {})
+    for vendor, capabilities in (("openai", ("chat", "embed")), ("anthropic", ("chat",)))
+    for capability in (*capabilities, "count_tokens", "list")
+]
+SERVERS = "tools."
+
+
+def _patterns(book: RuleBook) -> list[tuple[str, str]]:
+    """Each pattern of a capability, after the place that has it."""
+    untrusted = book.untrusted
     listed = [(f"the rule {one.name}", one.capability) for one in book.rules]
     listed += [
         (f"`untrusted.{key}`", getattr(untrusted, key)) for key in ("sources", "trusted", "writes", "reads")
@@ -38,10 +46,24 @@ def unknown_names(book: RuleBook, tools: Sequence[KnownTool]) -> Iterator[str]:
         (f"`untrusted.known.{kind}`", tuple(known_field(one)[0] for one in fields))
         for kind, fields in untrusted.known.items()
     ]
-    for place, patterns in listed:
-        for pattern in patterns:
-            if not pattern.startswith(CONNECTORS) and not _named(tools, [pattern]):
-                message = f"`{pattern}` of {place} matches no known capability"
+    return [(place, pattern) for place, patterns in listed for pattern in patterns]
+
+
+def unknown_server_tools(book: RuleBook, tools: Sequence[KnownTool]) -> list[str]:
+    """The patterns that name a tool of an MCP server, and none of `tools`. Only the running server knows its tools."""
+    return sorted({one for _, one in _patterns(book) if one.startswith(SERVERS) and not _named(tools, [one])})
+
+
+def unknown_names(book: RuleBook, tools: Sequence[KnownTool], unchecked: Sequence[str] = ()) -> Iterator[str]:
+    """A warning for each name that `tools` lack. A pattern in `unchecked` gets one only if it looks like a typo."""
+    agents = [KnownAgent(one.names, (one.capability,)) for one in tools]
+    near = {one.message: f"; {one.suggestion}" for one in typos(book, agents)}
+    needs = Needs(book)
+    for place, pattern in _patterns(book):
+        known = [*tools, *PROXY_CALLS] if pattern.startswith("models.") else tools
+        if not pattern.startswith(CONNECTORS) and not _named(known, [pattern]):
+            message = f"`{pattern}` of {place} matches no known capability"
+            if message in near or pattern not in unchecked:
                 yield message + near.get(message, "")
     for rule in book.rules:
         yield from _unknown_arguments(rule, _named(tools, rule.capability), dict(_arguments_of(rule)))

@@ -10,12 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aip.actors.guard.rule_conditions import check_conditions
-from aip.actors.guard.rule_names import KnownTool, unknown_names
+from aip.actors.guard.rule_names import PROXY_CALLS, KnownTool, unknown_names
 from aip.cli.policy.draft import lines_of
 from aip.compute.inspection import inspect_code
 from aip.governance.policy import rollout
 from aip.governance.policy.rules import RuleBook
 from aip.governance.policy.rules_file import RulesFile
+from aip.models.proxy.request import ROUTES
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
@@ -41,6 +42,10 @@ def book_of(text):
     ("rule", "said"),
     [
         ("capability: [refund, tools.mail.*], when: 'has(args.to) && args.to == person.id'", ""),
+        ("capability: [models.openai.chat, models.anthropic.*], unless: args.model == 'small'", ""),
+        ("capability: models.openai.chats", "`models.openai.chats` of the rule rule_1 matches no known"),
+        ("capability: list", "`list` of the rule rule_1 matches no known"),
+        ("capability: tools.files.delete", "`tools.files.delete` of the rule rule_1 matches no known"),
         ("capability: close", "`close` of the rule rule_1 matches no known capability"),
         ("capability: refund, when: has(args.uds)", "`uds`, which refund does not have; did you mean `usd`?"),
         (
@@ -64,6 +69,29 @@ def book_of(text):
 def test_unknown_tools_and_arguments_are_named(rule, said):
     found = [*unknown_names(book_of(f"rules: [{{{rule}, then: deny}}]"), TOOLS)]
     assert [said in one for one in found] == [True] * bool(said)
+
+
+def test_every_call_of_the_model_proxy_is_a_known_name():
+    routed = {
+        (vendor, name) for vendor, routes in ROUTES.items() for _, name in (*routes.values(), ("", "list"))
+    }
+    assert {(one.names[0].removeprefix("models."), one.capability) for one in PROXY_CALLS} == routed
+
+
+def test_a_tool_of_a_guarded_server_is_reported_as_not_checked(typed, tmp_path):
+    rules = tmp_path / "rules.yaml"
+    rules.write_text("rules: [{capability: tools.files.delete, then: deny}]")
+    said = typed("policy", "reload", str(rules)).output
+    assert "not checked, since only a running MCP server knows its tools: tools.files.delete" in said
+    assert "warning" not in said
+
+
+def test_a_name_that_is_not_checked_still_warns_if_it_looks_like_a_typo():
+    names = ["tools.files.delete", "tools.mail.sendd"]
+    book = book_of(f"rules: [{{capability: {names}, then: deny}}]")
+    assert [one.partition("; ")[2] for one in unknown_names(book, TOOLS, names)] == [
+        "did you mean `tools.mail.send`?"
+    ]
 
 
 @given(st.text(min_size=1, max_size=30), st.text(), st.lists(st.text(max_size=12), max_size=3))

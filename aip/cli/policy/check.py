@@ -122,7 +122,7 @@ def warn_of_names(session: Session, bundle: Bundle, plans: Sequence[Path] = ()) 
 
     if (book := RuleBook(bundle.data)).is_empty:
         return []
-    from aip.actors.guard.rule_names import KnownTool, unknown_names
+    from aip.actors.guard.rule_names import KnownTool, unknown_names, unknown_server_tools
     from aip.actors.records.deployed_types import deployed_types
 
     from ...ids import plain_type
@@ -140,11 +140,18 @@ def warn_of_names(session: Session, bundle: Bundle, plans: Sequence[Path] = ()) 
                 tools += [
                     KnownTool((plain_type(name),), *one) for one in deployed.manifest["capabilities"].items()
                 ]
-    warnings = [*dict.fromkeys(unknown_names(book, tools))]
+    unchecked = [] if plans else unknown_server_tools(book, tools)
+    warnings = [*dict.fromkeys(unknown_names(book, tools, unchecked))]
     if not session.machine:
         for warning in warnings if tools or plans else ():
             session.say(text.line(f"warning: {warning}"))
-        if warnings and not plans:
+        if unchecked:
+            session.say(
+                text.line(
+                    f"not checked, since only a running MCP server knows its tools: {', '.join(unchecked)}"
+                )
+            )
+        if (warnings or unchecked) and not plans:
             session.say(
                 "the names in the rules are checked fully with --plan PLAN, which also asks its MCP servers"
             )
@@ -157,8 +164,8 @@ def refuse_unknown_names(warnings: Sequence[str], plans: Sequence[Path]) -> None
     if warnings and plans:
         raise BundleRejected(
             f"the rules have {text.count(len(warnings), 'name')} that the plans lack: {warnings[0]}",
-            hint="correct them, or give each plan that they are for. A framework's tools and the names of `ctx.effect` are "
-            "known only when they run: for rules on those, leave --plan out",
+            hint="correct them, or give each plan that they are for. A framework's tools, those behind `aip mcp guard` "
+            "and the names of `ctx.effect` are known only when they run: for rules on those, leave --plan out",
             warnings=list(warnings),
         )
 
