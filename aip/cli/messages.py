@@ -108,14 +108,32 @@ def send(
     capability: str,
     key: str,
 ) -> None:
-    """Send a message to an agent and print its id. The message is then on disk, and is delivered even after a crash."""
+    """Send a message to an agent and print its id. The message is then on disk, and is delivered even after a crash.
+
+    TARGET is an address such as greeter/ada. All of it after the slash is the agent's key, also dots: name the capability with
+    --capability.
+    """
     if words is not None and inputs:
         raise UsageError("TEXT and -i exclude each other", hint="leave out TEXT or -i")
     given = collect_inputs(inputs)
     with session.started_platform() as platform:
+        if not capability:
+            _warn_of_capability_in_key(session, platform, target)
         content = words if words is not None else _arguments(session, platform, target, capability, given)
         id = platform.send(target, content, capability, idempotency_key=key)
     show_value(session, {"message": id}, lambda: session.write(id))
+
+
+def _warn_of_capability_in_key(session: Session, platform: PlatformAPI, target: str) -> None:
+    """`aip agents call` reads `greeter/ada.greet` as a capability of `greeter/ada`. Here it is another agent."""
+    from .agents import manifest_of_class, type_of
+
+    agent, _, last = target.rpartition(".")
+    if "/" not in agent or is_channel(target):
+        return
+    if last in (manifest_of_class(session, agent) or type_of(platform, agent)).get("capabilities", {}):
+        cure = f"for the capability, write `{agent} --capability {last}`"
+        session.say(text.line(f"warning: `.{last}` counts as a part of the agent's key; {cure}"))
 
 
 def _arguments(session: Session, platform: PlatformAPI, target: str, capability: str, given: Json) -> Json:

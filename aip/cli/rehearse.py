@@ -138,9 +138,7 @@ def rehearse(
             explain(session, platform, view)
         else:
             session.say(f"{view.state}: {text.line(view.reason or 'not finished')}")
-            more = "".join(
-                f" --budget {text.unit_name(one.unit)}=AMOUNT" for one in view.budget[:1] if view.cause
-            )
+            more = f" --budget {view.lacking_unit}=AMOUNT" if view.cause and view.budget else ""
             session.say(f"  next  aip rehearse --resume {run}{more}")
     ctx.exit(of_run(view.state, view.cause) or (ExitCode.FAILED if result["violations"] else ExitCode.OK))
 

@@ -64,6 +64,13 @@ def test_arguments_have_their_types_however_the_agent_is_named(words: str) -> No
     assert {"name": "12345", "times": 2} in platform.acts[-2]
 
 
+@pytest.mark.parametrize(("key", "warns"), [("ada.greet", True), ("ada@example.com", False)])
+def test_a_message_warns_of_a_capability_at_the_end_of_its_key(key: str, warns: bool) -> None:
+    words = ["messages", "send", f"greeter/{key}", "-i", "name=Ada"]
+    said = CliRunner().invoke(command, words, obj=Session(client=Double())).stderr
+    assert ("greeter/ada --capability greet" in said) == warns
+
+
 def test_a_message_without_a_schema_keeps_its_texts() -> None:
     platform = Double()
     typed(platform, "messages send queue/orders -i order=12345")

@@ -319,6 +319,20 @@ RESTS: list[tuple[dict[str, Any], int, str]] = [
         6,
         "next  aip resume r-new --budget tokens=AMOUNT",
     ),
+    (
+        run_view(
+            "r-new",
+            "paused",
+            reason="not enough model_calls is left to start c",
+            spend={
+                "spent": {"model_calls": 2},
+                "reserved": {},
+                "limits": {"usd_micro": 1_000_000, "model_calls": 2},
+            },
+        ),
+        6,
+        "next  aip resume r-new --budget model_calls=AMOUNT",
+    ),
 ]
 
 
@@ -327,7 +341,7 @@ def test_submit_ends_as_its_run_does(
     view: dict[str, Any], code: int, words: str, hello: Path, typed: Type, platform: Double
 ) -> None:
     platform.next_views = [run_view("r-new", "running"), view]
-    by = "budget" if "tokens" in view["reason"] else "user:ada"
+    by = "budget" if "not enough" in view["reason"] else "user:ada"
     platform.journal = [{"event": "run_moved", "by": by, "state": view["state"]}]
     result = typed("submit", str(hello))
     assert result.exit_code == code, result.output

@@ -190,8 +190,7 @@ def explain(session: Session, runs: RunReader, view: RunView) -> None:
                 f"  next  aip approve {run_id}/{gate.task}{more}   or   aip approve --deny {run_id}/{gate.task}"
             )
     elif view.state == "paused":
-        unit = text.unit_name(view.budget[0].unit) if view.budget else "UNIT"
-        more = f" --budget {unit}=AMOUNT" if view.cause else ""
+        more = f" --budget {view.lacking_unit}=AMOUNT" if view.cause else ""
         session.say(f"paused: {text.line(view.reason)}")
         is_killed = view.moved_by == BY_KILL_ORDER
         session.say("  next  aip kill --list" if is_killed else f"  next  aip resume {run_id}{more}")

@@ -137,6 +137,13 @@ class RunView:
             return {"code": "refused.budget", "message": self.reason}
         return None
 
+    @property
+    def lacking_unit(self) -> str:
+        """The unit of the budget to raise: the one that the reason of the pause names, else the first."""
+        units = [text.unit_name(one.unit) for one in self.budget]
+        named = [text.unit_name(word) for word in self.reason.split()]
+        return next((one for one in units if one in named), units[0] if units else "UNIT")
+
 
 def read(view: Json) -> RunView:
     """The values of a run's JSON."""

@@ -231,9 +231,8 @@ class KillCheck:
 
 def refusal(order: KillOrder) -> Killed:
     done = "was killed" if order.level >= ENDING else f"is under {order.level}"
-    return Killed(
-        f"{order.target} {done} by {order.by}: {order.reason}", target=order.target, level=str(order.level)
-    )
+    why = f": {order.reason}" if order.reason else ""
+    return Killed(f"{order.target} {done} by {order.by}{why}", target=order.target, level=str(order.level))
 
 
 class ThrottleRate:
