@@ -48,6 +48,7 @@ NIGHTLY = {
     "messages",
     "models",
     "rehearsals",
+    "rules",
     "testing",
     "tools",
     "transcripts",
