@@ -51,6 +51,7 @@ from bench_rows import (
     rules,
     run_machine,
     sealing,
+    service_load,
     sleepers,
     small_runs,
     start,
@@ -177,6 +178,13 @@ def chatting(_: Options) -> Iterator[Plain]:
         yield from plain(chat.rows(platform))
 
 
+def loaded_service(options: Options) -> Iterator[Plain]:
+    with stage() as platform:
+        say("turns and webhooks at a rising rate, then a crowd at once")
+        crowd = service_load.CROWD_LARGE if options.large else service_load.CROWD
+        yield from plain(service_load.rows(platform, crowd=crowd))
+
+
 def guarded_server(_: Options) -> Iterator[Plain]:
     with stage() as platform:
         say("calling a tool server with and without the guard")
@@ -282,6 +290,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "kill": killing,
     "gateway": http,
     "chat": chatting,
+    "service": loaded_service,
     "conversations": lambda options: plain(
         conversations.rows(conversations.COUNT_LARGE if options.large else conversations.COUNT)
     ),

@@ -2,7 +2,7 @@
 
     send       conversation and message in one write → fsync → the turn
     deliver    `ask_stream(prompt, history)` → each part into the turn's log, and the journal (`live_turns.py`)
-    events     a reader asks for what lies behind its cursor, and waits up to `WAIT_S` for it
+    events     a reader asks for what lies behind its cursor, and waits some time for it
 
 `aip/messaging/chats.py` has the order of turns and the limits.
 """
@@ -217,8 +217,8 @@ class BrokerChat:
         self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool
     ) -> ChatNews:
         loop, cursor = asyncio.get_running_loop(), Cursor.parse(after)
-        until = loop.time() + WAIT_S
         project, chat = self._find(who, conversation)
+        until = loop.time() + project.turns.wait_s(WAIT_S)
         project.turns.attend(_turn_of(chat, turn).id)
         while True:
             found, now_told = self._news(who, project, chat, _turn_of(chat, turn), cursor, told, wait)

@@ -24,6 +24,7 @@ from aip.runtime.guard.sessions import REPLACED, turn_mark
 
 RECONNECT_S = 2.0  # OpenAI's SDKs try again after half a second, and then after one.
 EFFECT_S_MAX = 30.0  # For which an effect outlives its turn.
+EMPTY_ANSWERS_PER_S = 100  # To all readers of a project whose conversations have no news.
 RETRY_S = 3_600.0  # For a request that a program may send again.
 
 
@@ -123,6 +124,10 @@ class LiveTurns:
     def _wake(self, chat: Chat) -> None:
         for reader in self._readers.pop((chat.sender, chat.id), ()):
             _release(reader)
+
+    def wait_s(self, least_s: float) -> float:
+        """How long a reader waits for news. With many readers it is longer, so that their asking costs no more."""
+        return max(least_s, len(self._readers) / EMPTY_ANSWERS_PER_S)
 
     async def change(self, chat: Chat, until: float) -> None:
         """Return at the next news of a conversation, and at this time of the loop at the latest."""

@@ -17,6 +17,7 @@ FORK_SERVER = "AIP_FORK_SERVER"  # The environment variable with the path of the
 WORKER = "ray._private.workers.default_worker"
 TAKEN = b"+"
 PLAIN_ENVIRONMENT = "--runtime-env-hash=0"
+SERVE = "AIP_GATEWAY"  # The runtime environment with this variable has only variables, which Ray Serve reads at its import.
 
 
 def fork(
@@ -42,7 +43,8 @@ def fork(
 
 def main() -> None:
     arguments, path = sys.argv[1:], os.environ.get(FORK_SERVER, "")
-    if path and PLAIN_ENVIRONMENT in arguments and fork(path, WORKER, arguments, os.environ, [0, 1, 2]):
+    is_plain = PLAIN_ENVIRONMENT in arguments or SERVE in os.environ
+    if path and is_plain and fork(path, WORKER, arguments, os.environ, [0, 1, 2]):
         return
     ray = importlib.util.find_spec("ray")
     folder = os.path.dirname(str(ray.origin if ray else ""))

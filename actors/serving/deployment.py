@@ -27,7 +27,7 @@ from aip.errors import PlatformUnavailable
 from aip.settings import Home
 from aip.system import require_linux
 
-from ..launch import launcher
+from ..launch import launcher, worker
 from ..launch.ray_head import import_path
 from ..records import platform as record
 from ..records.frozen import watched
@@ -42,8 +42,12 @@ PROXY_READY_S = 60.0  # With its own 5 s, Serve kills a proxy that is still star
 HEALTH_EVERY_S = 2.0
 # Both are ten times a second by default, and each round of the controller asks Ray's control store three times. To replace a
 # replica takes some rounds, for which the short period of the health check makes up.
-SERVE_PERIODS = {"RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.5", "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000"}
-DEPLOYMENT = "AIP_GATEWAY"  # This variable gives the deployment to the replicas.
+SERVE_PERIODS = {
+    "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.5",
+    "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000",
+    "RAY_SERVE_EVENT_LOOP_MONITORING_INTERVAL_S": "60",  # Each look lists all tasks, of which a stream has three.
+}
+DEPLOYMENT = worker.SERVE  # This variable gives the deployment to the replicas.
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,11 +14,11 @@ from typing import Any
 import httpx2
 
 from ..errors import PlatformUnavailable
-from . import remote
+from . import patient_http, remote
 from .interface import Call, Place, T
 from .local import Platform, close_parts, next_part
 
-CONNECTIONS_MAX = 1_000  # Half of what a gateway takes. Further calls wait for one.
+CONNECTIONS_MAX = 1_000  # Further calls wait for one.
 
 
 async def finished(future: Future[T]) -> T:
@@ -50,7 +50,7 @@ class Remote(remote.RemotePlatform):
     def __init__(self, place: Place) -> None:
         super().__init__(place)
         limits = httpx2.Limits(max_connections=CONNECTIONS_MAX, max_keepalive_connections=20)
-        self.http = httpx2.AsyncClient(**self._options, limits=limits)
+        self.http = patient_http.AsyncClient(**self._options, limits=limits)
 
     async def answer(self, call: Call) -> Any:
         with self._reaching():

@@ -16,6 +16,7 @@ from ..runtime import codec
 from ..settings import Limits
 
 JSON, MSGPACK, EVENT = "application/json", "application/vnd.msgpack", "msgpack"
+UNHANDLED = "AIP-Unhandled"  # The header of a refusal after which any request may be sent again.
 
 # A body wraps its values. The gateway limits its size, and the platform each value.
 _LIMITS = Limits(payload_bytes_max=sys.maxsize, payload_depth_max=200)

@@ -31,6 +31,7 @@ from ..errors import AIPError, ErrorRecord, Unavailable, Undelivered, from_recor
 from ..governance.kill.reset import LIFE_DEFAULT_S, SignedReset
 from ..runtime import codec
 from ..runtime.batcher import REQUESTS_MAX
+from . import patient_http
 from .chat import ChatAPI
 from .http_values import EVENT, JSON, MSGPACK, encode_body
 from .interface import Call, Json, Place, PlatformAPI, Sent
@@ -95,7 +96,7 @@ class RemotePlatform(PlatformAPI):
             "timeout": httpx2.Timeout(ANSWER_S, connect=CONNECT_S),
             "verify": place.trust() if place.url.startswith("https:") else True,
         }
-        self._http = httpx2.Client(**self._options, transport=transport)
+        self._http = patient_http.Client(**self._options, transport=transport)
 
     def close(self) -> None:
         self._http.close()

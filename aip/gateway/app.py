@@ -21,7 +21,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from aip.actors.records.frozen import GATEWAY, watched
 
-from ..errors import AIPError, NotFound, UsageError
+from ..errors import AIPError, BulkheadFull, NotFound, UsageError
 from ..settings import Home
 from ..settings.dev_records import offer
 from . import console, hooks, protocols, settings, sign_on
@@ -33,9 +33,10 @@ from .listen import Endpoint, listening
 from .login_routes import LOGIN_ROUTES
 from .mount import Mount, Mounted
 from .openapi import PAGE_HEADERS, document, page
+from .overload import OverloadMiddleware, capacity
 from .paid_calls import is_for_sale
 from .people import People
-from .problem import WrongMethod, problem_response, shown_error
+from .problem import WrongMethod, problem_response, shown_error, unhandled
 from .resource_metadata import ResourceMetadata
 from .routes import IDENTITY_PATHS, ROUTES, identity_routes
 from .secret_routes import SECRET_ROUTES
@@ -102,6 +103,7 @@ def application(
         **{path: per_s for _, paths in public_paths for path, per_s in paths.items()},
     }
     respond = partial(refusal_response, mounts, metadata)
+    requests_max, connections_max = capacity(chosen.limits)
     signatures = Middleware(
         SignatureMiddleware,
         rules=chosen.dids,
@@ -126,7 +128,7 @@ def application(
             await stack.enter_async_context(service.replicas.opened(app, service.sockets))
             for one in mounted:  # The lifespan of a mounted app never runs by itself.
                 await stack.enter_async_context(one.opened())
-            await stack.enter_async_context(listening(app, places, home))
+            await stack.enter_async_context(listening(app, places, home, connections_max))
             if url:
                 stack.enter_context(offer(home, "console", url))
             yield
@@ -143,6 +145,7 @@ def application(
         ],
         middleware=[
             Middleware(CrossOriginMiddleware, mounts=mounts, origins=chosen.origins),
+            Middleware(OverloadMiddleware, requests_max=requests_max, respond=respond),
             *([signatures] if chosen.dids else []),
             Middleware(
                 AuthMiddleware,
@@ -199,11 +202,22 @@ class RestRouter(Router):
     `/runs/` to `/runs`, which some clients follow without the body of a POST, and to http behind a proxy that ends TLS.
     """
 
+    def __init__(self, routes: Sequence[Route]) -> None:
+        super().__init__(routes)
+        names = {
+            _first_segment(one.path) for one in routes
+        }  # So that a request is compared with few of the routes.
+        self._by_segment = {
+            name: Router([one for one in routes if _first_segment(one.path) == name], redirect_slashes=False)
+            for name in names
+        }
+
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
             scope["path"] = scope["path"].rstrip("/")
         try:
-            await super().__call__(scope, receive, send)
+            router = self._by_segment.get(_first_segment(scope["path"].removeprefix(scope["root_path"])))
+            await (router or super().__call__)(scope, receive, send)
         except HTTPException as error:
             if error.status_code != 405:
                 raise
@@ -218,9 +232,15 @@ class RestRouter(Router):
                 yield from route.methods or ()
 
 
+def _first_segment(path: str) -> str:
+    return path[1:].partition("/")[0]
+
+
 async def error_response(request: Request, error: Exception) -> Response:
     if refusal := refusal_of(request.scope, error):
         request.app.state.service.refusals.add(refusal)
+    if request.method == "GET" and isinstance(error, BulkheadFull):
+        unhandled(error)
     return problem_response(error)
 
 

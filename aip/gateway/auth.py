@@ -54,7 +54,8 @@ from ..principals import AS_SENT, person_of_issuer
 from ..projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
 from ..projects.project import MEMBER, id_of, is_key, proven, user_of
 from . import end_users
-from .listen import CLIENT_CERTIFICATE
+from .http_server import CLIENT_CERTIFICATE
+from .overload import is_urgent
 from .people import People
 from .problem import problem_response
 from .rate_limits import CallerLimits, PublicLimits, UnauthenticatedLimits, client_address
@@ -186,7 +187,7 @@ class AuthMiddleware:
                     state["stranger"] = self._stranger(client_address(scope))
                 else:
                     state["caller"] = await self._admit(
-                        headers, client_address(scope), certified_person(scope)
+                        headers, client_address(scope), certified_person(scope), is_urgent(scope)
                     )
                     self._check_path(scope, state["caller"])
             except AIPError as error:
@@ -222,8 +223,8 @@ class AuthMiddleware:
         self._unauthenticated.failed(address, "", time.monotonic())
         return Stranger(address, lambda: self._unauthenticated.paid(address, time.monotonic()))
 
-    async def _admit(self, headers: Headers, address: str, certified: str) -> Caller:
-        """The caller, if it may send a request now. Notes a refusal."""
+    async def _admit(self, headers: Headers, address: str, certified: str, is_urgent: bool) -> Caller:
+        """The caller, if it may send a request now. Notes a refusal. Urgent requests have a rate limit of their own."""
         name = project = person = ""
         try:
             credential = bearer_of(headers)
@@ -238,7 +239,7 @@ class AuthMiddleware:
                 self._unauthenticated.failed(address, known, time.monotonic())
                 raise
             name, project, person = caller.name, caller.project.name, caller.person
-            self._callers.count(name, time.monotonic())
+            self._callers.count(f"{name} urgent" if is_urgent else name, time.monotonic())
             if "aip-user" in headers:
                 caller = caller.as_user(
                     headers["aip-user"].encode("latin-1").decode(errors="surrogateescape")

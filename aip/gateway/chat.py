@@ -78,9 +78,9 @@ class CallersChat:
                     f"there is no agent {agent[:80]!r} to chat with", hint="GET /v1/chat/agents lists them"
                 )
         await self._service.check_stored(self._caller)
-        return shown(
-            self._caller, await client.send(text, agent, conversation, history, key, temporary, **how)
-        )
+        async with self._service.chat_load.sending:
+            sent = await client.send(text, agent, conversation, history, key, temporary, **how)
+        return shown(self._caller, sent)
 
     async def upload(self, file: File) -> str:
         client = self._client()

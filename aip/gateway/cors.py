@@ -12,7 +12,7 @@ from starlette.datastructures import Headers
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from .listen import CLIENT_CERTIFICATE
+from .http_server import CLIENT_CERTIFICATE
 from .mount import Mount, foreign_page
 
 EXPOSED = ("Retry-After", "WWW-Authenticate", "X-Should-Retry")

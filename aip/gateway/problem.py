@@ -14,6 +14,7 @@ from http import HTTPStatus
 import msgspec
 from starlette.responses import Response
 
+from ..client.http_values import UNHANDLED
 from ..errors import (
     AIPError,
     ApprovalNeeded,
@@ -129,6 +130,12 @@ def shown_error(error: Exception) -> AIPError:
     return known if isinstance(known, AIPError) else AIPError("internal error: see the gateway's log")
 
 
+def unhandled(error: AIPError) -> AIPError:
+    """Mark the gateway's refusal of a request of which it has done nothing. It is no detail, since an agent can raise any."""
+    vars(error)["is_unhandled"] = True
+    return error
+
+
 def headers_of(problem: Response) -> dict[str, str]:
     """The headers of a problem that also hold for the same error in another protocol's form."""
     return {name: value for name, value in problem.headers.items() if not name.startswith("content-")}
@@ -150,6 +157,8 @@ def problem_response(error: BaseException) -> Response:
         headers["Allow"] = ", ".join(error.details["allow"])
     if isinstance(error, AIPError) and "retry_after_s" in error.details:
         headers["Retry-After"] = str(math.ceil(error.details["retry_after_s"]))
+    if isinstance(error, AIPError) and vars(error).get("is_unhandled"):
+        headers[UNHANDLED] = "true"
     body = {
         "type": f"urn:aip:error:{record.code}",
         "title": HTTPStatus(status).phrase,

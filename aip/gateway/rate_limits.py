@@ -22,6 +22,7 @@ from starlette.types import Scope
 
 from ..errors import Refused
 from ..runtime.token_bucket import TokenBucket, TokenBuckets
+from .problem import unhandled
 from .settings import Limits
 
 NAMES_MAX = 10_000  # Whose requests are counted at a time: some 2 MB.
@@ -47,8 +48,8 @@ class CallerLimits:
         """Raises `TooOften`."""
         if wait_s := self._buckets.try_acquire(caller, now):
             per_s = self._buckets.per_s
-            raise TooOften(
-                f"rate limit exceeded: more than {per_s:g} requests a second", retry_after_s=wait_s
+            raise unhandled(
+                TooOften(f"rate limit exceeded: more than {per_s:g} requests a second", retry_after_s=wait_s)
             )
 
 

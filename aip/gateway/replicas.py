@@ -24,7 +24,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from ..errors import NotFound, PlatformUnavailable
 from .disconnect import while_connected
-from .listen import CLIENT_CERTIFICATE, listening_locally
+from .http_server import CLIENT_CERTIFICATE
+from .listen import listening_locally
 
 NAME_BYTES = 6
 CONNECT_S = 5.0  # On one machine: a replica that takes longer is gone.

@@ -73,6 +73,7 @@ from . import privacy
 from .auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
 from .chat_load import ChatLoad
 from .credentials import CredentialExchange, give_once
+from .overload import IS_URGENT
 from .replicas import Replicas
 from .settings import GatewaySettings
 from .untrusted_plan import missing_secrets, violations
@@ -103,6 +104,7 @@ class Service:
         self.configured_url = chosen.url  # "" if gateway.yaml names none.
         self._exchange = CredentialExchange(chosen.credentials, self.projects, url)
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="gateway")
+        self._urgent_threads = ThreadPoolExecutor(THREADS, thread_name_prefix="urgent")
         self._followers = ThreadPoolExecutor(limits.streams, thread_name_prefix="follow")
         self._following = 0
         self._owners: dict[str, str] = {}
@@ -140,8 +142,8 @@ class Service:
         self.refusals.report(self.cell.note)
         await self.cell.leave()
         await asyncio.to_thread(self.platform.close)
-        self._threads.shutdown(wait=False, cancel_futures=True)
-        self._followers.shutdown(wait=False, cancel_futures=True)
+        for threads in (self._threads, self._urgent_threads, self._followers):
+            threads.shutdown(wait=False, cancel_futures=True)
 
     async def unready(self) -> str:
         """The code of the error that keeps the platform from journaling or auditing; "" if it is ready.
@@ -161,7 +163,8 @@ class Service:
         return code
 
     async def _in_thread(self, work: Callable[[*Ts], T], *arguments: *Ts) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
+        threads = self._urgent_threads if IS_URGENT.get() else self._threads
+        return await asyncio.get_running_loop().run_in_executor(threads, work, *arguments)
 
     # Agents ---------------------------------------------------------------------------------------------------------
 

@@ -244,13 +244,16 @@ class Limits(_Section):
 
     # Enough for a busy program; it stops a runaway loop.
     requests_per_s: Annotated[float, Field(gt=0)] = 500.0
-    burst: Annotated[int, Field(ge=1)] = 1_000
+    burst: Annotated[int, Field(ge=1)] = 25_000  # A front end may have one key for 10,000 people.
     # Requests without a valid key: enough for a person who mistypes, too few for a program that guesses.
     strangers_per_s: Annotated[float, Field(gt=0)] = 1.0
     all_strangers_per_s: Annotated[float, Field(gt=0)] = 50.0
     streams: Annotated[int, Field(ge=1, le=500)] = 100  # Each that is followed holds a thread.
-    chat_streams: Annotated[int, Field(ge=1)] = 1_500  # Of the 2,000 connections that it takes.
-    chat_streams_per_person: Annotated[int, Field(ge=1)] = 1_000  # A front end may have one key for all.
+    requests_at_once: Annotated[int, Field(ge=1, le=1_000_000)] = 15_000  # With the streams (`overload.py`).
+    chat_streams: Annotated[int, Field(ge=1)] = 12_000
+    chat_streams_per_person: Annotated[int, Field(ge=1)] | None = (
+        None  # None: as `chat_load.py` has it for their role.
+    )
     request_bytes: Annotated[int, Field(ge=1_024)] = 8 * 2**20  # As large as a message may be.
     call_s: Annotated[float, Field(gt=0)] = 300.0  # Longer work belongs in a run.
 

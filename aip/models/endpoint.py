@@ -19,8 +19,8 @@ import io
 import math
 import os
 import time
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
-from contextlib import aclosing, contextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -59,6 +59,8 @@ CONNECT_S_MAX = 10.0  # A host that does not answer within it is down or not the
 ERROR_BYTES_MAX = 2**20  # The most that is read of the body of an error status.
 SINGLE_MAX = 8  # The first texts of a stream are not joined, so that a short answer keeps its parts.
 JOIN_S = 0.05  # Between two texts of a stream. Each costs a message in every process on its way.
+# So many streams together join theirs for longer: to about this many texts a second, and at most for `JOIN_S_MAX`.
+TEXTS_PER_S, JOIN_S_MAX = 500, 1.0
 # Below the five seconds of common servers: a request on a connection that is being closed is charged in full.
 KEEP_ALIVE_S = 4.0
 
@@ -105,6 +107,7 @@ class Endpoint:
         self._config = config
         self._key = ApiKey.fixed(key) if isinstance(key, str) else key
         self._client: ClientSession | None = None
+        self._streams = 0  # That are open.
         self.rate_headers = RateHeaders()
         self._secret_headers: dict[str, ApiKey] = {}
         self._dialect = Dialect(config)
@@ -154,9 +157,9 @@ class Endpoint:
 
     async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]:
         """The answer's texts as they come, and at last the answer. Raises the errors of `errors.py`."""
-        answer_stream, single = self._dialect.codec.stream(), SINGLE_MAX
+        answer_stream, single = self._dialect.codec.stream(), SINGLE_MAX if self._join_s() == JOIN_S else 0
         idle_s, chars, pace = self._config.idle_timeout_s, 0, _Pace()
-        async with aclosing(self._bytes(request, timeout_s, idle_s, pace)) as parts:
+        async with self._counted(self._bytes(request, timeout_s, idle_s, pace)) as parts:
             async for part in parts:
                 texts: list[str] = []
                 try:
@@ -169,7 +172,7 @@ class Endpoint:
                 for text in filter(None, [*texts[:single], "".join(texts[single:])]):
                     single = max(0, single - 1)
                     chars += len(text)
-                    pace.due_at = asyncio.get_running_loop().time() + JOIN_S
+                    pace.due_at = asyncio.get_running_loop().time() + self._join_s()
                     yield text
                 if answer_stream.done:
                     await _read_to_its_end(parts)
@@ -179,6 +182,20 @@ class Endpoint:
         if rest := answer.text[chars:]:  # Text that came in no delta.
             yield rest
         yield self._dialect.marked(answer)
+
+    def _join_s(self) -> float:
+        return min(max(JOIN_S, self._streams / TEXTS_PER_S), JOIN_S_MAX)
+
+    @asynccontextmanager
+    async def _counted(
+        self, parts: AsyncGenerator[bytes, None]
+    ) -> AsyncIterator[AsyncGenerator[bytes, None]]:
+        self._streams += 1
+        try:
+            yield parts
+        finally:
+            self._streams -= 1
+            await parts.aclose()
 
     async def _bytes(
         self, request: Request, timeout_s: float, idle_s: float, pace: _Pace | None = None

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 
 from ..errors import PlatformUnavailable
 
-CONNECTIONS_MAX = 2_000  # As many as the gateway takes.
+CONNECTIONS_MAX = 16_000  # As many as a replica of the gateway takes.
 CONNECT_WITHIN_S = 3.0
 REQUEST_WITHIN_S = 5.0  # For a refused client to send its request, and to read the answer.
 PART_BYTES = 2**16
@@ -24,7 +24,7 @@ class Forwarder:
         self._open: dict[asyncio.StreamWriter, Address] = {}  # By connection to a gateway.
 
     async def listen(self, host: str, port: int) -> asyncio.Server:
-        return await asyncio.start_server(self._serve, host, port, backlog=1_024)
+        return await asyncio.start_server(self._serve, host, port, backlog=4_096)
 
     def drop_others(self) -> None:
         """End the connections to former heads. A machine that is lost closes none, so their clients would wait."""

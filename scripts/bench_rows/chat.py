@@ -61,22 +61,12 @@ Talk = Callable[[Link, str, str, Heard], Awaitable[Heard]]  # With a key, a text
 
 
 def rows(stage: Stage, *, conversations: int = CONVERSATIONS, rounds: int = ROUNDS) -> list[Row]:
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    with ProjectStore(stage.home).changed(lambda changes: None) as page:
-        minted = [mint(DEFAULT, Role.OPERATOR, f"user:{number}", time.time()) for number in range(PEOPLE)]
-        for record, _ in minted:
-            page.add_key(record)
-    keys, port = [shown for _, shown in minted], free_port()
-    with _model() as model:
-        list(stage.platform.watch(stage.platform.submit(stage.plan("chat", PLAN.format(port=model)), {})))
-        place = {"host": "127.0.0.1", "port": port}
-        serving.up(stage.home, serving.Deployment("aip.gateway.app:replica", (place,)))
+    with service(stage) as (port, keys, model):
         ours, mounted, direct = [], [], []
         for _ in range(rounds + 1):  # The first one starts the processes.
-            ours.append(asyncio.run(_first_token_ms(port, keys[0], _turn)))
-            mounted.append(asyncio.run(_first_token_ms(port, keys[0], _completion)))
-            direct.append(asyncio.run(_first_token_ms(model, "", _completion)))
+            ours.append(asyncio.run(first_token_ms(port, keys[0], turn)))
+            mounted.append(asyncio.run(first_token_ms(port, keys[0], completion)))
+            direct.append(asyncio.run(first_token_ms(model, "", completion)))
         cpu_s, began = stage.cpu_s(), time.perf_counter()
         outcomes = asyncio.run(_together(port, keys, conversations))
         took_s, cpu_s = time.perf_counter() - began, stage.cpu_s() - cpu_s
@@ -118,16 +108,36 @@ def rows(stage: Stage, *, conversations: int = CONVERSATIONS, rounds: int = ROUN
 
 
 @contextmanager
+def service(stage: Stage, more: str = "") -> Iterator[tuple[int, list[str], int]]:
+    """The service behind a gateway, with `more` in its plan: the gateway's port, people's keys, and the model's port."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    with ProjectStore(stage.home).changed(lambda changes: None) as page:
+        minted = [mint(DEFAULT, Role.OPERATOR, f"user:{number}", time.time()) for number in range(PEOPLE)]
+        for record, _ in minted:
+            page.add_key(record)
+    with _model() as model:
+        list(
+            stage.platform.watch(
+                stage.platform.submit(stage.plan("chat", PLAN.format(port=model) + more), {})
+            )
+        )
+        place = {"host": "127.0.0.1", "port": (port := free_port())}
+        serving.up(stage.home, serving.Deployment("aip.gateway.app:replica", (place,)))
+        yield port, [shown for _, shown in minted], model
+
+
+@contextmanager
 def _model() -> Iterator[int]:
     with subprocess.Popen([sys.executable, ENDPOINT], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as model:
         assert model.stdout is not None
         yield int(model.stdout.readline())
 
 
-async def _first_token_ms(port: int, key: str, turn: Talk) -> float:
+async def first_token_ms(port: int, key: str, talk: Talk) -> float:
     link, heard, took = await asyncio.open_connection("127.0.0.1", port), Heard(0.0, ""), []
     for _ in range(TURNS):
-        heard = await turn(link, key, f"3 0.01 1 {next(NUMBERS)}", heard)
+        heard = await talk(link, key, f"3 0.01 1 {next(NUMBERS)}", heard)
         took.append(heard.first_s * 1_000)
         await asyncio.sleep(TURN_PAUSE_S)
     link[1].close()
@@ -135,37 +145,37 @@ async def _first_token_ms(port: int, key: str, turn: Talk) -> float:
 
 
 async def _together(port: int, keys: list[str], count: int) -> list[Heard | BaseException]:
-    async def one(key: str, turn: Talk) -> Heard:
+    async def one(key: str, talk: Talk) -> Heard:
         async with asyncio.timeout(ALL_S_MAX):
             link = await asyncio.open_connection("127.0.0.1", port)
             try:
-                return await turn(link, key, f"{WORDS} {PAUSE_S} {count} {next(NUMBERS)}", Heard(0.0, ""))
+                return await talk(link, key, f"{WORDS} {PAUSE_S} {count} {next(NUMBERS)}", Heard(0.0, ""))
             finally:
                 link[1].close()
 
-    each = (one(keys[n % len(keys)], (_turn, _completion)[n % 2]) for n in range(count))
+    each = (one(keys[n % len(keys)], (turn, completion)[n % 2]) for n in range(count))
     return await asyncio.gather(*each, return_exceptions=True)
 
 
-async def _turn(link: Link, key: str, text: str, before: Heard) -> Heard:
+async def turn(link: Link, key: str, text: str, before: Heard) -> Heard:
     began, first_s, said = time.perf_counter(), 0.0, ""
     body = {"text": text, "agent": AGENT, "conversation": before.conversation}
-    (turn,) = [one async for one in _request(link, "/v1/chat/turns", key, body)]
-    path = f"/v1/chat/conversations/{turn['conversation']}/turns/{turn['turn']}/events"
-    async for event in _request(link, path, key):
+    (sent,) = [one async for one in request(link, "/v1/chat/turns", key, body)]
+    path = f"/v1/chat/conversations/{sent['conversation']}/turns/{sent['turn']}/events"
+    async for event in request(link, path, key):
         if event.get("type") == "text":
             first_s, said = first_s or time.perf_counter() - began, said + event["text"]
         elif event and event.get("state") != "done":
             raise RuntimeError(event)
-    return Heard(first_s, said, turn["conversation"])
+    return Heard(first_s, said, sent["conversation"])
 
 
-async def _completion(link: Link, key: str, text: str, before: Heard) -> Heard:
+async def completion(link: Link, key: str, text: str, before: Heard) -> Heard:
     """A turn with its whole history, at the gateway's mount or at the model, which answers under any path."""
     began, first_s, said = time.perf_counter(), 0.0, ""
     messages = (*before.messages, {"role": "user", "content": text})
     body = {"model": AGENT, "messages": messages, "stream": True}
-    async for chunk in _request(link, "/openai/v1/chat/completions", key, body):
+    async for chunk in request(link, "/openai/v1/chat/completions", key, body):
         if "error" in chunk:
             raise RuntimeError(chunk)
         if piece := "".join(one["delta"].get("content") or "" for one in chunk["choices"]):
@@ -173,12 +183,13 @@ async def _completion(link: Link, key: str, text: str, before: Heard) -> Heard:
     return Heard(first_s, said, messages=(*messages, {"role": "assistant", "content": said}))
 
 
-async def _request(link: Link, path: str, key: str, content: object = None) -> AsyncIterator[Any]:
+async def request(
+    link: Link, path: str, key: str, content: object = None, headers: str = ""
+) -> AsyncIterator[Any]:
     """The JSON of an answer, or that of each of its Server-Sent Events. Without `content` the request is a GET."""
     (reader, writer), body = link, b"" if content is None else json.dumps(content).encode()
-    line = (
-        f"{'POST' if body else 'GET'} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Bearer {key}\r\n"
-    )
+    headers += f"Authorization: Bearer {key}\r\n" if key else ""
+    line = f"{'POST' if body else 'GET'} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n{headers}"
     writer.write(f"{line}Content-Length: {len(body)}\r\n\r\n".encode() + body)
     head = (await reader.readuntil(b"\r\n\r\n")).lower()
     if b"content-length:" in head:

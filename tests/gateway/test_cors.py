@@ -14,7 +14,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from aip.gateway import settings
 from aip.gateway.app import application
-from aip.gateway.listen import CLIENT_CERTIFICATE
+from aip.gateway.http_server import CLIENT_CERTIFICATE
 from aip.gateway.mount import Mount, Mounted
 from aip.gateway.service import Service
 from aip.projects import DEFAULT, ProjectStore, Role

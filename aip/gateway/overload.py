@@ -1,0 +1,72 @@
+"""The limit on the requests that one replica has in progress, and the requests that are answered beyond it."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from contextvars import ContextVar
+
+from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from ..errors import AIPError, PlatformUnavailable
+from ..system import open_files_max, raise_open_files
+from .problem import unhandled
+from .settings import Limits
+
+SPARE_CONNECTIONS = 1_000  # For urgent requests and refusals.
+OWN_FILES = 1_000  # Journals, the sockets of the platform's processes, and connections to vendors.
+RETRY_AFTER_S = 1.0
+
+IS_URGENT = ContextVar("is_urgent", default=False)  # Of the present request.
+_URGENT = re.compile(
+    r"/v1/(?:health|ready|(?:kill|approvals|inbox|effects)(?:/.*)?|chat/conversations/[^/]+/(?:resume|stop))/?"
+)
+
+
+class GatewayFull(PlatformUnavailable):
+    """The gateway has too many requests in progress, and has not handled this one (503, with `Retry-After`)."""
+
+    code = "platform.unavailable.full"
+    default_hint = "send it again after `Retry-After`; the platform's owner can add replicas: aip gateway up --replicas N"
+
+
+def is_urgent(scope: Scope) -> bool:
+    """Whether a request is for readiness, an approval or the kill switch, or stops a turn."""
+    return _URGENT.fullmatch(scope["path"]) is not None
+
+
+def capacity(limits: Limits) -> tuple[int, int]:
+    """The most requests in progress, and the most connections. The limit on open files is raised for them, and may lower them."""
+    wanted = limits.requests_at_once + SPARE_CONNECTIONS + OWN_FILES
+    raise_open_files(wanted)
+    files = min(wanted, open_files_max(os.getpid()) or wanted)
+    connections = files - min(OWN_FILES, files // 2)
+    return min(limits.requests_at_once, connections - min(SPARE_CONNECTIONS, connections // 4)), connections
+
+
+class OverloadMiddleware:
+    def __init__(
+        self, app: ASGIApp, requests_max: int, respond: Callable[[Scope, AIPError], Response]
+    ) -> None:
+        self._app, self._requests_max, self._respond = app, requests_max, respond
+        self._count = 0
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http" or is_urgent(scope):
+            IS_URGENT.set(scope["type"] == "http")
+            await self._app(scope, receive, send)
+        elif self._count >= self._requests_max:
+            error = GatewayFull(
+                f"this replica of the gateway has {self._requests_max:,} requests in progress, its limit",
+                retry_after_s=RETRY_AFTER_S,
+            )
+            await self._respond(scope, unhandled(error))(scope, receive, send)
+        else:
+            self._count += 1
+            IS_URGENT.set(False)  # A request may inherit the context of the one before it on its connection.
+            try:
+                await self._app(scope, receive, send)
+            finally:
+                self._count -= 1
