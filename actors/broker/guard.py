@@ -65,8 +65,8 @@ class TypeCache:
         self._registry = RegistryClient(peers)
         self._types: dict[str, TypeRecord] = {}
         self._read_at = float("-inf")  # Without an answer of the registry.
-        self._tried_at = float("-inf")
-        self._reading = asyncio.Lock()
+        self._reading: asyncio.Future[None] | None = None  # The latest read,
+        self._has_begun = True  # and whether it has asked the registry.
 
     async def read(self, recipients: Iterable[str]) -> None:
         """Read the descriptions of the deployed types again, if they are old or lack that of one of these agents.
@@ -101,19 +101,22 @@ class TypeCache:
         return found
 
     async def _read(self) -> None:
-        """Requests that come during one read share the next."""
-        asked_at = time.monotonic()
-        async with self._reading:
-            if self._tried_at > asked_at:
-                return
-            self._tried_at = time.monotonic()
-            try:
-                found = await self._registry.manifests()
-            except PlatformUnavailable:
-                self._read_at = float("-inf")
-                return
-            self._types = {one.name: one for one in found}
-            self._read_at = time.monotonic()
+        """Requests that come during one read share the next. Not by a lock, which lets one go in each round of the loop."""
+        if self._reading is None or self._has_begun:
+            self._reading, self._has_begun = asyncio.ensure_future(self._read_after(self._reading)), False
+        await asyncio.shield(self._reading)
+
+    async def _read_after(self, before: asyncio.Future[None] | None) -> None:
+        if before is not None and not before.done():
+            await asyncio.wait([before])
+        self._has_begun = True
+        try:
+            found = await self._registry.manifests()
+        except PlatformUnavailable:
+            self._read_at = float("-inf")
+            return
+        self._types = {one.name: one for one in found}
+        self._read_at = time.monotonic()
 
     def manifest(self, kind: str) -> Mapping[str, Any]:
         """The description of a type, among those that were read. Raises `NotFound`."""
