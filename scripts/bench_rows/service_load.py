@@ -29,6 +29,7 @@ FIRST_PER_S, GROWTH, STEPS_MAX, STEP_S = 10.0, 1.3, 20, 10.0
 WEBHOOK_SHARE = 0.2
 CROWD, CROWD_LARGE, CROWD_S_MAX, MEMORY_GOAL_GIB = 1_000, 10_000, 900.0, 3.0
 LOOK_EVERY_S = 5.0
+URGENT = ("/v1/ready", "/v1/approvals", "/v1/kill/orders")
 SECRET = "whsec_" + "YmVuY2gt" * 4
 WHOLE = "".join(f"w{number} " for number in range(WORDS))
 TRIGGER = f"""
@@ -70,16 +71,17 @@ def rows(
 
 def crowd_rows(stage: Stage, port: int, keys: list[str], count: int) -> list[Row]:
     """So many people begin a conversation at the same moment."""
-    memory_bytes = 0
+    memory_bytes, urgent_s = 0, 0.0
 
     async def together() -> list[float | BaseException]:
-        nonlocal memory_bytes
+        nonlocal memory_bytes, urgent_s
         turns = (
             asyncio.wait_for(_turn(port, keys[one % len(keys)], 0.0), CROWD_S_MAX) for one in range(count)
         )
         outcomes = asyncio.gather(*turns, return_exceptions=True)
         while not outcomes.done():
             await asyncio.wait([outcomes], timeout=LOOK_EVERY_S)
+            urgent_s = max(urgent_s, *await asyncio.gather(*(_get_s(port, keys[0], path) for path in URGENT)))
             costs = await asyncio.to_thread(process_costs, stage.home)
             memory_bytes = max(memory_bytes, sum(one.pss_bytes or one.rss_bytes for one in costs))
         return outcomes.result()
@@ -90,6 +92,7 @@ def crowd_rows(stage: Stage, port: int, keys: list[str], count: int) -> list[Row
     return [
         Row(BENCH, f"{name}: failed", len(failed), "", goal=0, note=repr(failed[0])[:300] if failed else ""),
         Row(BENCH, f"{name}: until the last word", took_s, "s"),
+        Row(BENCH, f"{name}: slowest answer of readiness, approvals and kill switch", urgent_s, "s"),
         Row(BENCH, f"{name}: CPU of a turn", 1e3 * cpu_s / count, "ms"),
         Row(BENCH, f"{name}: peak memory", memory_bytes / 2**30, "GiB", goal=MEMORY_GOAL_GIB),
     ]
@@ -119,6 +122,15 @@ async def _turn(port: int, key: str, due: float) -> float:
     if heard.text != WHOLE:
         raise RuntimeError(f"the answer was {heard.text!r}")
     return late_s + heard.first_s
+
+
+async def _get_s(port: int, key: str, path: str) -> float:
+    """The time of a request on a new connection. Raises if it is refused."""
+    began, link = time.perf_counter(), await asyncio.open_connection("127.0.0.1", port)
+    with closing(link[1]):
+        async for _ in chat.request(link, path, key):
+            pass
+    return time.perf_counter() - began
 
 
 async def _webhook(port: int) -> None:
