@@ -40,6 +40,7 @@ HEAD = "node:__internal_head__"
 DEPLOY_S = 240.0  # Two replicas take 100 s on a machine that is overloaded.
 PROXY_READY_S = 60.0  # With its own 5 s, Serve kills a proxy that is still starting on a busy machine.
 HEALTH_EVERY_S = 2.0
+POLL_S = 0.1  # Whether the replicas run. Serve's own is a second.
 # Both are ten times a second by default, and each round of the controller asks Ray's control store three times. To replace a
 # replica takes some rounds, for which the short period of the health check makes up.
 SERVE_PERIODS = {
@@ -208,7 +209,9 @@ def _deploy(address: str, wanted: Deployment) -> None:
         os.environ |= environment  # Serve reads them at its import, in this process too.
     import ray
     from ray import serve
+    from ray.serve._private import client
 
+    vars(client)["CLIENT_POLLING_INTERVAL_S"] = POLL_S  # If Ray renames it, the start is only slower.
     ray.init(
         address=address,
         namespace=NAMESPACE,

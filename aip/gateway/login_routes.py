@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from starlette.requests import Request
 from starlette.responses import Response
 
 from ..errors import NotFound, UsageError
-from ..protocols.mcp.personal_login import DONE, PersonalStorage, logins_of
 from ..runtime.guard.question import LOGIN_FIELD
 from .console import CALLBACK_BYTES_MAX, Callback, callback_url, guarded
 from .openapi import Operation
 from .requests import caller_of, json_response, read_body, service_of
 
+if TYPE_CHECKING:
+    from ..protocols.mcp.personal_login import PersonalStorage
+
 
 def _own(request: Request) -> list[PersonalStorage]:
+    from ..protocols.mcp.personal_login import logins_of  # With the MCP SDK, which most replicas never need.
+
     caller = caller_of(request, "agents", request.state.caller.role)
     return logins_of(service_of(request).home, caller.person, caller.project.name)
 
@@ -47,6 +52,8 @@ async def finish(request: Request) -> Response:
 
 async def _resume(request: Request, storage: PersonalStorage) -> bool:
     """Answer the questions for this login in the caller's own work. Returns whether there were any."""
+    from ..protocols.mcp.personal_login import DONE
+
     service, caller = service_of(request), request.state.caller
     asked = [
         row["id"]

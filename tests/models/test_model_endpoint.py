@@ -74,6 +74,19 @@ async def test_an_answer_with_text_calls_and_usage_is_read_whole_and_streamed_al
     assert server.requests[1]["stream_options"] == {"include_usage": True}
 
 
+async def test_many_open_streams_join_their_texts_for_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("aip.models.endpoint.TEXTS_PER_S", 1 / 3_600)
+    monkeypatch.setattr("aip.models.endpoint.JOIN_S_MAX", 3_600.0)
+    with scripted(Stall("first "), Say("a b c d e"), Say("a b c d e")) as server:
+        async with endpoint(server.url) as one:
+            await anext(other := one.stream(ASKED, 600.0))
+            beside = [part async for part in one.stream(ASKED, 600.0)][:-1]
+            await other.aclose()
+            alone = [part async for part in one.stream(ASKED, 600.0)][:-1]
+    assert "".join(beside) == "".join(alone) == "a b c d e"
+    assert len(beside) <= 2 < len(alone)
+
+
 @pytest.mark.parametrize(
     ("entry", "error", "details"),
     [
