@@ -21,7 +21,7 @@ async def test_requests_that_come_during_a_read_share_the_next_and_go_on_togethe
 
     cache._registry = SimpleNamespace(manifests=manifests)
     first = asyncio.ensure_future(cache.records(is_fresh=True))
-    while not reads:  # noqa: ASYNC110
+    while not reads:
         await asyncio.sleep(0)
     waiting = asyncio.gather(first, *(cache.records(is_fresh=True) for _ in range(count)))
     while not waiting.done():

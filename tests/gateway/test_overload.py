@@ -108,7 +108,10 @@ async def test_the_client_waits_for_room_and_its_call_is_made_once(full, monkeyp
 
 async def test_the_client_gives_up_with_the_gateways_error(full, monkeypatch):
     monkeypatch.setattr(patient_http, "WAIT_S_MAX", 0.0)
-    with RemotePlatform(Place(full.url, "")) as remote, pytest.raises(AIPError, match="2 requests in progress"):
+    with (
+        RemotePlatform(Place(full.url, "")) as remote,
+        pytest.raises(AIPError, match="2 requests in progress"),
+    ):
         await asyncio.to_thread(remote._post, "/pay", {})
 
 
