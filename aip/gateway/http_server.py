@@ -78,7 +78,10 @@ class _Acceptor:
         else:
             return
         now = time.monotonic()
-        idle = sorted((one for one in connections if one.is_idle(now)), key=lambda one: one.made_at)
+        idle = sorted(
+            (one for one in connections if isinstance(one, Connection) and one.is_idle(now)),
+            key=lambda one: one.made_at,
+        )
         for one in idle[:CLOSED_AT_ONCE]:
             one.transport.close()
         self._loop.remove_reader(self._listener)

@@ -127,7 +127,7 @@ async def platform(
         ungoverned: As in a plan: whether agents may send requests to vendors past the guard.
         repeat_framework_tools: As in a plan: the tools that run again after a crash has cut them off; by default all.
         memory_home: The data directory in which `Memory` reads and writes. By default it is a temporary folder of this
-            platform, or `AIP_HOME` if that is set to a temporary folder in which no real platform has run.
+            platform, or `AIP_HOME` if that is set to a folder in which no real platform has run.
     """
     if isinstance(repeat_framework_tools, str):
         raise UsageError(f"repeat_framework_tools={repeat_framework_tools!r}: write a list of names")

@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Sequence
-from pathlib import Path
-from tempfile import gettempdir
 
 from ..runtime.turns.agent_type import AgentType
 from ..settings import Home
@@ -27,8 +25,7 @@ def keep_memories(
 
 
 def _scratch_home() -> Home | None:
-    """`AIP_HOME`, if it is set to a temporary folder in which no platform has run. Tests set it to share memories."""
+    """`AIP_HOME`, if it is set to a folder in which no platform has run. Tests set it to share memories."""
     home = Home.find()
-    is_temporary = home.root.resolve().is_relative_to(Path(gettempdir()).resolve())
     is_used = home.state.exists() or home.platform.exists()
-    return home if os.environ.get("AIP_HOME") and is_temporary and not is_used else None
+    return home if os.environ.get("AIP_HOME") and not is_used else None

@@ -41,7 +41,7 @@ def files(folder: Path) -> dict[Path, bytes]:
 
 @pytest.mark.parametrize("kind", [Memory, Notes])
 @pytest.mark.parametrize(
-    ("place", "is_set", "has_run"), [(".aip", False, False), ("srv", True, False), ("tmp/home", True, True)]
+    ("place", "is_set", "has_run"), [(".aip", False, False), ("srv", True, True), ("tmp/home", True, True)]
 )
 async def test_real_memories_are_neither_read_nor_written(
     tmp_path: Path,
@@ -69,8 +69,8 @@ async def test_a_named_home_keeps_memories_for_the_next_platform(tmp_path: Path)
     assert await known_after("two", memory_home=str(tmp_path / "prepared")) == ["one", "two"]
 
 
-async def test_a_scratch_aip_home_keeps_them_too(temporary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("AIP_HOME", str(temporary / "scratch"))
+async def test_a_scratch_aip_home_keeps_them_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AIP_HOME", str(tmp_path / "scratch"))
     await known_after("one")
     assert await known_after("two") == ["one", "two"]
-    assert await known_after("three", memory_home=temporary / "other") == ["three"]
+    assert await known_after("three", memory_home=tmp_path / "other") == ["three"]
