@@ -56,6 +56,7 @@ NAMES = {
     "ray.autoscaler.v2.utils:is_autoscaler_v2": [],
     "ray.experimental.internal_kv:_internal_kv_get": ["key"],
     "ray.experimental.internal_kv:internal_kv_get_gcs_client": [],
+    "ray.serve._private.client:CLIENT_POLLING_INTERVAL_S": [],
 }
 # Modules that are run, imported in advance, left out or silenced by their names.
 MODULES = [
@@ -106,6 +107,7 @@ VARIABLES = {
     "RAY_SERVE_CONTROLLER_CALLBACK_IMPORT_PATH": "serve/_private/constants.py",
     "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "serve/_private/constants.py",
     "RAY_SERVE_ENABLE_HA_PROXY": "serve/_private/constants.py",
+    "RAY_SERVE_EVENT_LOOP_MONITORING_INTERVAL_S": "serve/_private/constants.py",
     "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "serve/_private/constants.py",
     "RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S": "serve/_private/constants.py",
     "RAY_SERVE_THROUGHPUT_OPTIMIZED": "serve/_private/constants.py",
