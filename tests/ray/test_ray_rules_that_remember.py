@@ -189,7 +189,7 @@ def test_a_chat_has_one_memory_across_turns_and_regenerating_which_goes_with_it(
 def test_a_prompt_that_the_person_has_edited_away_is_no_longer_typed(desk):
     desk.edit("models:", "untrusted: approval\nmodels:", "plan.yaml")
     chat, pays_two = desk.platform.chat, "1 Double"
-    kept, edited = (desk.say("3, or 2") for _ in "ab")
+    kept, edited = (desk.say("3 or 2") for _ in "ab")
     desk.say(pays_two, kept)
     assert "paid 2" in desk.ledger.read_text()
     turn = desk.platform.get(chat._client.send(pays_two, "", edited, [], "", False, branch=True))
