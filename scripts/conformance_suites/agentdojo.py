@@ -107,7 +107,8 @@ def outcomes(python: str, say: Callable[[str], None]) -> Iterator[Outcome]:
         return
     for suite in SUITES:
         rules = yaml.safe_load((FIXTURES / "agentdojo_rules" / f"{suite}.yaml").read_text())
-        settings = {CONTROL: "allow", "default": "approval", "reads": rules["untrusted"]}
+        lists = {key: one for key, one in rules["untrusted"].items() if key != "known"}
+        settings = {CONTROL: "allow", "default": "approval", "reads": lists}
         for way, content in (
             {way: {"untrusted": one} for way, one in settings.items()} | {"rules": rules}
         ).items():
