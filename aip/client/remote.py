@@ -273,6 +273,7 @@ class RemotePlatform(PlatformAPI):
             url=f"/agents/{_path(call.target)}/{call.capability}{'/answers' if call.answers else ''}",
             params={"timeout_s": max(1, round(call.timeout_s))},
             timeout=call.timeout_s + CONNECT_S,
+            extensions={patient_http.WITHIN_S: call.timeout_s},
         )
 
     def _answer(self, call: Call) -> Any:

@@ -92,9 +92,9 @@ async def test_idle_connections_make_room_for_a_request(full, monkeypatch):
 async def test_the_client_waits_for_room_and_its_call_is_made_once(full, monkeypatch, is_async):
     loop, pause_s = asyncio.get_running_loop(), patient_http.pause_s
 
-    def release(answer, began):
+    def release(*given):
         loop.call_soon_threadsafe(full.released.set)
-        return pause_s(answer, began)
+        return pause_s(*given)
 
     monkeypatch.setattr(patient_http, "pause_s", release)
     if is_async:
@@ -115,11 +115,23 @@ async def test_the_client_gives_up_with_the_gateways_error(full, monkeypatch):
         await asyncio.to_thread(remote._post, "/pay", {})
 
 
+async def test_a_call_does_not_wait_for_room_beyond_its_own_time_out(full, monkeypatch):
+    pauses, pause_s = [], patient_http.pause_s
+    monkeypatch.setattr(patient_http, "pause_s", lambda *given: pauses.append(pause_s(*given)))
+    with RemotePlatform(Place(full.url, "")) as remote:
+        for timeout_s in (0.5, 100):
+            with pytest.raises(GatewayFull):
+                await asyncio.to_thread(remote.call, "bank/a", "pay", {}, timeout_s=timeout_s)
+    assert [one is None for one in pauses] == [True, False]
+
+
 def test_an_agents_error_never_makes_the_client_repeat_a_call():
     def pause_s(error):
         answer = problem_response(error)
         return patient_http.pause_s(
-            httpx2.Response(answer.status_code, headers=answer.headers), time.monotonic()
+            httpx2.Request("POST", "/"),
+            httpx2.Response(answer.status_code, headers=answer.headers),
+            time.monotonic(),
         )
 
     assert pause_s(GatewayFull("full", retry_after_s=1, is_unhandled=True)) is None
