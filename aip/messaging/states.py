@@ -193,7 +193,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     starts: int = 0  # The stalls in code without a record.
     probes_until: float = 0.0  # Until then, an attempt probes the cause of the last one first.
     decided: tuple[Decided, ...] = ()
-    left_out: tuple[str, ...] = ()  # What the agent's model has not got of the message's files.
+    left_out: tuple[str, ...] = ()  # The parts of the message's files that the model has not got.
 
 
 def with_decided(progress: Progress, *more: Decided) -> tuple[Decided, ...]:

@@ -62,7 +62,7 @@ SCHEDULED_AT = "scheduled_at"  # The input by which a plan gets the planned time
 
 
 class Overlap(StrEnum):
-    """What a schedule does with a time at which its earlier run has not ended."""
+    """The treatment of a scheduled time at which the earlier run has not ended."""
 
     SKIP = "skip"
     QUEUE = "queue"

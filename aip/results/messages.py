@@ -70,7 +70,7 @@ class MessageView(MessageRow):
     approval: WaitingMessage | None
     waits: list[WaitingMessage]  # All that it needs of people. `approval` is the first that holds it.
     clean_up: NotRequired[CleanUpView]
-    left_out: NotRequired[list[str]]  # What the model has not got of its files, as sentences.
+    left_out: NotRequired[list[str]]  # The parts of its files that the model has not got, as sentences.
 
 
 class WatchedMessage(MessageView):
