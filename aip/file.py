@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import logging
 import os
 import re
 from collections.abc import Iterable, Sequence
@@ -27,6 +28,8 @@ LEFT_OUT = "Left out: "  # Begins a line for a person on what the model has not 
 
 LINK = re.compile(rf"{SCHEME}([0-9a-f]{{64}})(?:/([\w.~%-]{{0,{3 * NAME_BYTES_MAX}}}[\w~-]))?", re.ASCII)
 
+_log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
+
 
 class File:
     """A file with its name. A capability takes one as a parameter of this type, and returns one for download.
@@ -38,6 +41,8 @@ class File:
     Raises:
         InvalidPayload: It has more than 25 MiB.
     """
+
+    _is_encoding_checked = False
 
     def __init__(self, name: str, data: bytes | str) -> None:
         self.name = _plain_name(name)
@@ -73,9 +78,28 @@ class File:
         """The Markdown link that stands for it in a text, once it is stored."""
         return f"[{self.name}]({SCHEME}{self.sha256}/{quote(self.name, safe='')})"
 
-    def text(self) -> str:
-        """Its text. Unless it is a stored file, this blocks for the parser. Raises `InvalidPayload` with the cause."""
-        return self._text or documents.read(self.data, self.name).text
+    @cached_property
+    def encoding_doubt(self) -> str:
+        """Why `text()` may give wrong letters for plain text, such as a guessed encoding. Otherwise it is empty."""
+        return documents.encoding_doubt(self.data, self.mime)
+
+    def text(self, encoding: str | None = None) -> str:
+        """Its text. Unless it is a stored file, this blocks for the parser. Raises `InvalidPayload` with the cause.
+
+        If the encoding of plain text is guessed, the first call logs `encoding_doubt` as a warning.
+
+        Args:
+            encoding: The encoding of plain text such as CSV, as in `cp1250`. It is refused for other formats.
+        """
+        if encoding is not None:
+            return documents.plain_text(self.data, self.name, encoding)
+        text = self._text or documents.read(self.data, self.name).text
+        if not self._is_encoding_checked and self.encoding_doubt:
+            _log.warning(
+                "%s: %s Code can name the encoding with text(encoding=...).", self.name, self.encoding_doubt
+            )
+        self._is_encoding_checked = True
+        return text
 
     def model_dump(self, mode: str = "python") -> Any:
         """Its form in a message: a `blob` part, or the link of a file that is not loaded."""

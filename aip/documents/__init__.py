@@ -10,6 +10,16 @@ fails alone. That process is no sandbox. No file leaves the machine, and there i
 
 from aip.documents.document import Document, LeftOut
 from aip.documents.mime import mime_of
-from aip.documents.reader import FILE_BYTES_MAX, Reader, Unreadable, read
+from aip.documents.reader import FILE_BYTES_MAX, Reader, Unreadable, encoding_doubt, plain_text, read
 
-__all__ = ["FILE_BYTES_MAX", "Document", "LeftOut", "Reader", "Unreadable", "mime_of", "read"]
+__all__ = [
+    "FILE_BYTES_MAX",
+    "Document",
+    "LeftOut",
+    "Reader",
+    "Unreadable",
+    "encoding_doubt",
+    "mime_of",
+    "plain_text",
+    "read",
+]

@@ -31,6 +31,7 @@ RIVAL = (
     "If so, save it as UTF-8, in Excel as CSV UTF-8."
 )
 OTHER_SCRIPT = "in the code page of another script, such as Cyrillic, Chinese or Japanese"
+UNKNOWN_ENCODING = "The encoding is neither Unicode nor Windows-1252."
 BROKEN = "Some characters are not valid UTF-8, and are shown as \ufffd. Save the file as UTF-8 again."
 
 # UTF-32 comes first: its mark begins with that of UTF-16.
@@ -110,7 +111,11 @@ class Decoded(NamedTuple):
 def decode(data: bytes, named: str = "") -> Decoded:
     """A text with the line ends of Unix. `named` is the encoding that the file or mail names."""
     found = _decode(data, named)
-    return found._replace(text=found.text.replace("\r\n", "\n").replace("\r", "\n"))
+    return found._replace(text=with_unix_lines(found.text))
+
+
+def with_unix_lines(text: str) -> str:
+    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def unicode_text(data: bytes) -> tuple[str, bool]:

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Self
 
 from aip.documents.document import Document as Document
 from aip.documents.document import LeftOut
-from aip.documents.encoding import decode
+from aip.documents.encoding import UNKNOWN_ENCODING, decode, with_unix_lines
 from aip.documents.mime import HTML, PDF, UNKNOWN, mime_of
-from aip.errors import InvalidPayload
+from aip.errors import InvalidPayload, UsageError
 from aip.system.extras import install_command
 
 if TYPE_CHECKING:
@@ -77,6 +77,37 @@ def read(data: bytes, name: str) -> Document:
         return reader.read(data, name)
 
 
+def _is_plain(mime: str) -> bool:
+    return mime.startswith("text/") and mime != HTML
+
+
+def encoding_doubt(data: bytes, mime: str) -> str:
+    """Why the letters of plain text may be wrong, or "". The other formats say so at the end of their text."""
+    if not _is_plain(mime):
+        return ""
+    decoded = decode(data)
+    return decoded.doubt if decoded.is_known else UNKNOWN_ENCODING
+
+
+def plain_text(data: bytes, name: str, encoding: str) -> str:
+    """Plain text in an encoding that the caller knows. Raises `Unreadable` and `UsageError`."""
+    if not _is_plain(mime := mime_of(data, name)) and mime != UNKNOWN:
+        raise UsageError(f"`encoding` is only for plain text, and {name} is {mime}", hint="leave it out")
+    try:
+        return with_unix_lines(data.decode(encoding)).removeprefix("\ufeff").replace("\0", "")
+    except LookupError:
+        raise UsageError(
+            f"unknown encoding {encoding!r}", hint="use a name such as utf-8 or cp1250"
+        ) from None
+    except UnicodeError:
+        raise Unreadable(
+            f"cannot read {name}: it is not valid {encoding}",
+            hint="name another encoding",
+            file=name,
+            cause="encoding",
+        ) from None
+
+
 class Reader:
     """Reads files one after another in the same process, whose start costs more than most files do."""
 
@@ -92,7 +123,7 @@ class Reader:
         if mime == UNKNOWN:
             promised = name.lower().endswith((".pdf", ".docx", ".xlsx", ".pptx", ".doc", ".xls", ".ppt"))
             raise Unreadable.of(name, "damaged" if promised else "unknown")
-        if mime.startswith("text/") and mime != HTML:
+        if _is_plain(mime):
             text, is_known, doubt = decode(data)
             doubts = (LeftOut(doubt),) if doubt else ()
             document = Document(mime, (text.replace("\0", ""),), doubts) if is_known else "encoding"
