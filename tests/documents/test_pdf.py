@@ -15,7 +15,13 @@ from pdf_pages import SCANNED, at, box, rule, width, written
 from aip.documents import LeftOut
 from aip.documents.document import SCAN
 from aip.documents.formats import pdf
-from aip.documents.formats.pdf_seams import MAY_BE_HEADER, MAY_BE_ROW, SIDE_BY_SIDE
+from aip.documents.formats.pdf_seams import (
+    MAY_BE_HEADER,
+    MAY_BE_JOINED,
+    MAY_BE_ROW,
+    MAY_BE_SPLIT,
+    SIDE_BY_SIDE,
+)
 from aip.documents.formats.pdf_tables import IRREGULAR, UNCLEAR_REACH
 
 SEEDS = int(os.environ.get("AIP_PDF_SEEDS", "200"))
@@ -215,8 +221,69 @@ def test_tables_that_follow_each_other_are_split(first, second, look, caption):
     document = read(
         "".join([*drawn(first, look=look), between, *drawn(second, 172 if caption else 166, look=look)])
     )
-    blocks = document.text.split("\n\n")
+    blocks = document.pages[0].split("\n\n")
     assert [rows_in(one) for one in blocks] == [first, *[[]] * bool(caption), second]
+    guess = MAY_BE_SPLIT.format(", ".join(second[0]), ", ".join(first[0]))
+    assert [one.what for one in document.left_out] == (
+        [] if look == "grid" or caption == "Table 2" else [guess]
+    )
+
+
+def ledger(rng, count):
+    return [
+        [rng.choice(["Rent", "Power", "Post"]), f"{rng.randrange(100, 99999) / 100:.2f}"]
+        for _ in range(count)
+    ]
+
+
+def test_no_row_loses_its_names_silently_to_a_row_of_text():
+    for seed in range(SEEDS):
+        rng = random.Random(seed)
+        first = rng.choice([OWNERS, [COSTS[0], *ledger(rng, rng.randint(2, 6))]])
+        rest = [["Branch", "North"], *(DEPUTIES[1:] if first is OWNERS else ledger(rng, rng.randint(2, 6)))]
+        y = 100 + 14 * len(first) + rng.choice([0, 4, 10, 14, 28, 60])
+        label = at(50, y, "Others", font=rng.choice(["bold", "plain"])) * (rng.random() < 0.3)
+        upper = drawn(first, look=rng.choice(["", "bold", "rule"]))
+        lower = drawn(rest, y + 14 * bool(label), look=rng.choice(["", "bold", "bold", "rule"]))
+        document = read("".join([*upper, label, *lower]))
+        is_whole = document.pages[0].count("| --- | --- |") == 1 and rows_in(document.text)[-1] == rest[-1]
+        assert is_whole or f'whose columns are "{", ".join(first[0])}"' in document.text, f"seed {seed}"
+
+
+def test_no_tables_are_joined_silently_against_a_sign():
+    for seed in range(SEEDS):
+        rng = random.Random(seed)
+        first, sign = rng.choice([OWNERS, INCOME]), rng.choice(["gap", "columns", "words"])
+        second = (
+            [COSTS[0], *ledger(rng, rng.randint(1, 5))] if sign == "words" else rng.choice([DEPUTIES, COSTS])
+        )
+        y = 156 + rng.choice([10, 14, 28, 60]) * (sign == "gap")
+        xs = 50, 130 + rng.choice([-20, -8, 12, 25, 90]) * (sign == "columns")
+        document = read("".join(drawn(first, look=rng.choice(["", "bold", "rule"])) + drawn(second, y, xs)))
+        is_split = second in [rows_in(one) for one in document.pages[0].split("\n\n")]
+        has_no_names = not any(
+            rows_in(document.text)[0]
+        )  # Both headers are rows, so no value has a wrong name.
+        assert is_split or has_no_names or MAY_BE_HEADER.format(", ".join(second[0])) in document.text, (
+            f"seed {seed}"
+        )
+
+
+def test_a_guessed_header_is_named_on_each_page_that_gets_it():
+    first = "".join(drawn(INCOME, look="bold") + drawn(COSTS, 166, look="bold"))
+    guess = MAY_BE_SPLIT.format("Purpose, Paid", "Source, Received")
+    assert read(first, "".join(drawn(COSTS[1:]))).left_out == (LeftOut(guess, 1), LeftOut(guess, 2))
+
+
+def test_rows_that_get_a_header_from_beyond_a_caption_are_named():
+    first, rest = "".join(drawn(INCOME, look="bold")), "".join(drawn(COSTS[1:], 214))
+    assert notes_of(first + at(50, 200, "Table 2") + rest) == [MAY_BE_JOINED.format("Rent, 800.00")]
+    assert not notes_of(first + rest)
+
+
+@pytest.mark.parametrize("word", ["n/a", "-", "free"])
+def test_a_word_for_a_missing_amount_is_no_header(word):
+    assert not notes_of("".join(drawn([*INCOME, ["Gifts", word], *COSTS[1:]], look="bold")))
 
 
 @pytest.mark.parametrize(("look", "y"), [("bold", 156), ("rule", 156), ("", 166)])
@@ -228,7 +295,7 @@ def test_a_row_with_one_sign_of_a_header_is_named(look, y):
 def test_a_second_table_keeps_its_header_of_two_lines():
     xs, rows = (50, 130, 210), [[*one, other[1]] for one, other in zip(OWNERS, DEPUTIES, strict=True)]
     upper = at(130, 170, "First", font="bold") + at(210, 170, "Second", font="bold")
-    text = read("".join([*drawn(rows, xs=xs, look="bold"), upper, *drawn(rows, 182, xs, "bold")])).text
+    text = read("".join([*drawn(rows, xs=xs, look="bold"), upper, *drawn(rows, 182, xs, "bold")])).pages[0]
     assert [rows_in(one) for one in text.split("\n\n")] == [
         rows,
         [["Task", "First Owner", "Second Deputy"], *rows[1:]],
@@ -244,6 +311,7 @@ def test_a_lone_wrapped_name_heads_a_table_of_text():
 def test_a_row_of_text_that_heads_the_next_page_is_named():
     first = "".join(drawn(OWNERS, look="bold"))
     assert notes_of(first, "".join(drawn(DEPUTIES[1:]))) == [MAY_BE_ROW.format("North, Dan")]
+    assert notes_of(first, "".join(drawn(COSTS))) == [MAY_BE_ROW.format("Purpose, Paid")]
     assert not notes_of(first, first, "".join(drawn(DEPUTIES, look="bold")))
 
 
@@ -258,7 +326,7 @@ def test_a_single_table_gets_no_note(look):
         document = read("".join(drawn(rows, xs=(50, 130, 210, 290), look=look)))
         assert (rows_in(document.text), document.left_out) == (rows, ())
     if look in ("bold", "rule"):  # Groups of rows.
-        assert not notes_of("".join(drawn(OWNERS, look=look) + drawn(DEPUTIES[1:], 166)))
+        assert not notes_of("".join(drawn(INCOME, look=look) + drawn(COSTS[1:], 166)))
 
 
 @pytest.mark.parametrize(

@@ -9,12 +9,18 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
 from statistics import median
 
 from aip.documents.formats.pdf_lines import RIGHT_TO_LEFT, Cell, Line, Rules, Word, lines_of, with_scripts
-from aip.documents.formats.pdf_seams import doubts_of, doubts_of_first, tables_in
+from aip.documents.formats.pdf_seams import (
+    HEADING_SIZE_MIN,
+    doubts_of,
+    doubts_of_first,
+    doubts_of_next,
+    tables_in,
+)
 from aip.documents.formats.pdf_tables import HEADER_LINES_MAX, Table, is_value, pipe_table, table_of
 
 SPLITS_MAX = 6  # Of a page into columns, within each other.
@@ -24,7 +30,6 @@ PARAGRAPH_PITCH = 1.6
 TABLE_PITCH = 2.6
 LOOSE_LINES_MAX = 6  # Lines of one cell between the rows of a table.
 HEADING_CHARS_MAX = 150
-HEADING_SIZE_MIN = 1.15  # Times that of the body.
 HEADING_LEVELS_MAX = 4
 
 _BROKEN_WORD = re.compile(r"(?<=[^\W\d_]{2})-\n(?=([^\W\d_]))")
@@ -83,18 +88,25 @@ class Layout:
         before = self._table
         for column in _columns(lines_of(with_scripts(words), rules), rules, SPLITS_MAX):
             text: list[Line] = []
-            for lines in (part for run in _runs(column) for part in tables_in(run, rules)):
+            above: tuple[Table, Line] | None = None  # The last table of this column, and its last line.
+            for place, lines in (part for run in _runs(column) for part in enumerate(tables_in(run, rules))):
                 if table := table_of(lines, rules, self._table):
                     doubts = [*table.doubts, *doubts_of(table, lines, rules, text[-1] if text else None)]
                     if before and self._table is before:
                         doubts += doubts_of_first(table, lines, rules, before)
+                    if above:
+                        doubts += doubts_of_next(
+                            table, lines, rules, above[0], text, above[1], is_cut=place > 0
+                        )
                     blocks += [
                         *_paragraphs(text),
                         Block(pipe_table([table.header, *table.rows]), doubts=tuple(doubts)),
                     ]
-                    text = []
+                    text, above = [], (table, lines[-1])
                     if any(table.header):
-                        self._table = table
+                        self._table = replace(
+                            table, doubts=tuple(dict.fromkeys(doubts))
+                        )  # Its continuation has them too.
                 else:
                     text += lines
             blocks += _paragraphs(text)

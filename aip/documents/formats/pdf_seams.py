@@ -1,7 +1,9 @@
 """Where lines of a PDF that look like one table are two. Pure.
 
 Tables that follow each other are split where two signs agree: a line of names is set off, and it looks like a header. One sign
-gives a doubt. Tables side by side are never split, since a wrong split would part values from their rows: any sign gives a doubt.
+gives a doubt. So does a split, unless a caption or a grid confirms it: a bold row within one table has both signs too.
+
+Tables side by side are never split, since a wrong split would part values from their rows: any sign gives a doubt.
 """
 
 from __future__ import annotations
@@ -18,13 +20,25 @@ from aip.documents.formats.pdf_tables import NAME_CHARS_MAX, Table, amount_colum
 
 WIDE_GAP_MIN = 1.5  # Times the other gaps between rows or columns.
 TOTALS_MAX = 3  # Rows at the end of a table that have only its last columns.
+LABEL_LINES_MAX = 2  # Of the label of a group of rows. A longer text parts two tables.
+HEADING_SIZE_MIN = 1.15  # Times that of the body.
+FULL_HEADER_LINES_MAX = 3  # In which every column has a name. More such lines are rows.
+ALIGNED_POINTS = 2
+DOUBTS_MAX = 5  # Rows of one table that are named.
 MAY_BE_HEADER = 'The row "{}" may be the header of another table, so the values below it may have the wrong names of columns.'
 MAY_BE_ROW = 'The header "{}" may be a row that continues the table of the page before.'
+MAY_BE_SPLIT = (
+    'The table that begins with "{}" may be more rows of the table above it, whose columns are "{}".'
+)
+MAY_BE_JOINED = 'The rows from "{}" on have the header of an earlier table, but may be another table.'
+MORE_HEADERS = "Later rows of that table may be headers too."
 SIDE_BY_SIDE = (
     'Two tables may stand side by side, so the columns from "{}" on may not belong to the rows at their left.'
 )
 
 _NO_NAME = re.compile(r":$|^\W*\d+[.,]\d+(?![\d.])")
+_NO_VALUE = re.compile(r"(?i)\W+|.|n[./]?[am]\.?|tb[adc]|nil|none|free|incl(?:\.|uded)")
+_DATE_OR_BULLET = re.compile(r"\d{1,4}([-./])\d\d?\1\d|[•▪–-](?: |$)")
 _CAPTION = re.compile(r"(?i)(?:tab(?:le|elle|leau|la|el|ella|ela|\.)|exhibit|schedule) [A-Z]?\d")
 
 
@@ -49,10 +63,12 @@ def tables_in(lines: list[Line], rules: Rules) -> Iterator[list[Line]]:
 
 def doubts_of(table: Table, lines: list[Line], rules: Rules, above: Line | None) -> Iterator[str]:
     """`above` is the line of text before the table."""
-    for signs in _headers(lines, rules) if any(table.header) else ():
-        if _texts(lines[signs.at]) != _texts(lines[0]):
-            yield MAY_BE_HEADER.format(_name(_texts(lines[signs.at])))
-            break
+    if any(table.header):
+        places = sorted({*(signs.at for signs in _headers(lines, rules)), *_plain_headers(lines)})
+        names = [_name(_texts(lines[at])) for at in places if _texts(lines[at]) != _texts(lines[0])]
+        yield from map(MAY_BE_HEADER.format, names[:DOUBTS_MAX])
+        if names[DOUBTS_MAX:]:
+            yield MORE_HEADERS
     if seam := _seam(table, lines, rules, above):
         yield SIDE_BY_SIDE.format(
             _name([next((row[seam] for row in (table.header, *table.rows) if row[seam]), "")])
@@ -60,7 +76,7 @@ def doubts_of(table: Table, lines: list[Line], rules: Rules, above: Line | None)
 
 
 def doubts_of_first(table: Table, lines: list[Line], rules: Rules, before: Table) -> Iterator[str]:
-    """Of the first table of a page. Without amounts, only its look tells a header from a row."""
+    """Of the first table of a page. Only its look tells a header from a row of text."""
     is_new = (
         any(table.header)
         and _texts(lines[0]) != list(filter(None, before.header))
@@ -68,8 +84,35 @@ def doubts_of_first(table: Table, lines: list[Line], rules: Rules, before: Table
     )
     if is_new and len(table.columns) == len(before.columns) and fits(lines, before.columns):
         is_plain = _font(lines[0].cells) == _font(lines[-1].cells) and not _is_underlined(lines, 0, rules)
-        if is_plain and _has_names(lines[0]) and not amount_columns(table.rows):
+        if is_plain and _has_names(lines[0]):
             yield MAY_BE_ROW.format(_name(table.header))
+
+
+def doubts_of_next(
+    table: Table,
+    lines: list[Line],
+    rules: Rules,
+    before: Table,
+    between: list[Line],
+    last: Line,
+    is_cut: bool,
+) -> Iterator[str]:
+    """Of a table below the table `before`, which ends with the line `last`. It `is_cut` if `tables_in` has split them."""
+    is_apart = len(between) > LABEL_LINES_MAX or any(
+        _CAPTION.match(line.text) or line.size > HEADING_SIZE_MIN * lines[0].size for line in between
+    )
+    if table.header is before.header:  # It has none of its own.
+        if is_apart:
+            yield MAY_BE_JOINED.format(_name(_texts(lines[0])))
+    elif (
+        any(before.header) and table.header != before.header and not _begins_grid([last, lines[0]], 1, rules)
+    ):
+        is_alike = len(table.columns) == len(before.columns) and fits(lines[1:], before.columns)
+        has_caption = any(_CAPTION.match(line.text) for line in between)
+        if (is_cut and not has_caption) or (is_alike and not is_apart):
+            yield MAY_BE_SPLIT.format(
+                _name(_texts(lines[0])), ", ".join(one[:NAME_CHARS_MAX] for one in before.header)
+            )
 
 
 def _texts(line: Line) -> list[str]:
@@ -126,9 +169,67 @@ def _headers(lines: list[Line], rules: Rules) -> Iterator[_Signs]:
         )
         if _begins_grid(lines, at, rules) or any(_CAPTION.match(line.text) for line in lines[top:at]):
             is_set_off = is_marked = True
-        if is_marked or (is_set_off and not is_header_marked):
+        if is_marked or (is_set_off and (not is_header_marked or _is_terse(lines[at]))):
             yield _Signs(top, at, is_set_off, is_marked)
             start = at
+
+
+def _plain_headers(lines: list[Line]) -> Iterator[int]:
+    """The lines of names that have words above a column of numbers, or with which a column moves."""
+    full = [at for at, line in enumerate(lines) if len(line.cells) > 1]
+    rows = [lines[at] for at in full]
+    first_value = next(
+        (place for place, row in enumerate(rows) if any(map(is_value, _texts(row)))), len(rows)
+    )
+    for place in range(2, len(rows) - 1):
+        line, below = rows[place], rows[place + 1 : place + 3]
+        if not (_has_names(line) and _is_terse(line)):
+            continue
+        is_in_body = place > first_value or (
+            place > FULL_HEADER_LINES_MAX
+            and all(len(one.cells) == len(rows[0].cells) for one in rows[:place])
+        )
+        has_moved = len(below) > 1 and not line.is_ruled and _has_moved(line, rows[:place], below)
+        if (is_in_body and _names_values(line, below[0])) or (
+            has_moved and (is_in_body or first_value > place + 2)
+        ):
+            yield full[place]
+
+
+def _is_terse(line: Line) -> bool:
+    """Whether a line has no long text, no date and no bullet."""
+    return all(len(text) <= NAME_CHARS_MAX and not _DATE_OR_BULLET.match(text) for text in _texts(line))
+
+
+def _has_moved(line: Line, above: list[Line], below: list[Line]) -> bool:
+    """Whether a cell lines up with the rows below it, and in that way with no row above it."""
+    for cell in line.cells[1:]:
+        ways = set.intersection(*(_alignments(cell, one) for one in below))
+        if ways and not any(ways & _alignments(cell, one) for one in above):
+            return True
+    return False
+
+
+def _alignments(cell: Cell, line: Line) -> set[str]:
+    """The ways in which a cell lines up with any cell of a line."""
+    shifts = ((one.x0 - cell.x0, one.x1 - cell.x1) for one in line.cells)
+    return {
+        way
+        for left, right in shifts
+        for way, shift in (("left", left), ("right", right), ("centre", (left + right) / 2))
+        if abs(shift) < ALIGNED_POINTS
+    }
+
+
+def _names_values(line: Line, below: Line) -> bool:
+    """Whether most values of a row have a word above them. A name may be aligned unlike its values."""
+    words = [cell for cell in line.cells if not _NO_VALUE.fullmatch(cell.text)]
+    named = [
+        any(left.x1 < word.x0 < cell.x1 for word in words)
+        for left, cell in pairwise(below.cells)
+        if is_value(cell.text)
+    ]
+    return 2 * sum(named) > len(named)
 
 
 def _has_names(line: Line) -> bool:
