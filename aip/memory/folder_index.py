@@ -38,7 +38,7 @@ from .settings import NAME, MemorySettings
 PASSAGES_MAX = 600_000  # Some 150,000 pages.
 INDEX_BYTES_MAX = 1_400 << 20  # With the models and a file that is being read, that is 2 GiB.
 SHARDS = 64
-TEXT_FORM = 3  # Raise it when a parser reads files differently.
+TEXT_FORM = 4  # Raise it when a parser reads files differently.
 PASSING = ("time", "crash", "extra")  # Causes that say nothing about the file.
 
 Read = Callable[[], bytes]

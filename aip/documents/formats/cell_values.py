@@ -31,7 +31,8 @@ _PIECE = re.compile(
     r'"[^"]*"?|\[[^\]]*\]?|[\\_*].|general|am/pm|a/p|e[+-]|(?-i:[A-Z]{3}(?<![DMY]{3}))|.', re.I | re.S
 )
 _CONDITION = re.compile(r"\[(<=|>=|<>|<|>|=)\s*(-?\d+\.?\d*)\]")
-_COMPARE = {
+_COLOUR = re.compile(r"(?i)\[(?:(red|color ?0?3)|black|blue|cyan|green|magenta|white|yellow|color ?\d+)\]")
+COMPARE = {
     "<": operator.lt,
     "<=": operator.le,
     ">": operator.gt,
@@ -53,6 +54,7 @@ class _Section(NamedTuple):
     condition: tuple[str, float] | None
     is_scaled: bool = False
     has_minus: bool = False  # Or the brackets that stand for it.
+    colour: str = ""
 
 
 def digits(value: float, decimals: int = 0, scale: int = 0) -> str:
@@ -73,16 +75,7 @@ def cell_text(value: float, code: str = "", is_1904: bool = False) -> str:
     """The text of a number that has this format."""
     if not math.isfinite(value):
         return "#NUM!"
-    sections = _sections(code)
-    if sections[0].condition:
-        fits = (
-            one
-            for one in sections
-            if not one.condition or _COMPARE[one.condition[0]](value, one.condition[1])
-        )
-        section = next(fits, sections[-1])
-    else:
-        section = sections[1 if value < 0 and sections[1:] else 2 if value == 0 and sections[2:] else 0]
+    section = _section_for(value, code)
     match section.kind:
         case "date" | "time" | "duration" if abs(value) < _DAYS_MAX:
             return _moment(value, section.kind, is_1904)
@@ -93,6 +86,21 @@ def cell_text(value: float, code: str = "", is_1904: bool = False) -> str:
     if section.mask and 0 <= value < 1e16 and value == int(value):
         return _masked(str(int(value)), section.mask)
     return f"{digits(value, section.decimals)} {section.unit}".rstrip()
+
+
+def format_colour(value: float, code: str) -> str:
+    """The colour that a format gives to a number in place of its font's, or ""."""
+    return _section_for(value, code).colour if "[" in code else ""
+
+
+def _section_for(value: float, code: str) -> _Section:
+    sections = _sections(code)
+    if not sections[0].condition:
+        return sections[1 if value < 0 and sections[1:] else 2 if value == 0 and sections[2:] else 0]
+    fits = (
+        one for one in sections if not one.condition or COMPARE[one.condition[0]](value, one.condition[1])
+    )
+    return next(fits, sections[-1])
 
 
 @cache
@@ -146,6 +154,7 @@ def _sections(code: str) -> list[_Section]:
 
 def _section(pieces: list[str]) -> _Section:
     codes, words, mask, condition = "", "", [], None
+    colour = next(("red" if one[1] else "other" for one in map(_COLOUR.fullmatch, pieces) if one), "")
     for piece in pieces:
         literal = ""
         if piece.startswith("[$"):
@@ -189,4 +198,5 @@ def _section(pieces: list[str]) -> _Section:
         condition,
         bool(is_divided) and not is_code,
         bool(re.match(r"[-−(]", words.strip())) and kind != "word" and not is_code,
+        colour,
     )

@@ -20,5 +20,5 @@ def parse(data: bytes, mime: str) -> Document:
             return doc.parse(file, mime)
         for name in ("Workbook", "Book"):
             if file.exists(name):
-                return xls.parse(file.openstream(name).read(), mime)
+                return xls.parse(file.openstream(name).read(), mime, file.exists("Revision Log"))
     return converted.parse(data, mime)

@@ -43,6 +43,7 @@ class Grid:
         self.hidden_rows: set[int] = set()
         self.hidden_columns: set[int] = set()
         self.distortions: set[str] = set()  # Of its number formats.
+        self.reds: set[tuple[int, int]] = set()  # Cells of a sheet.
         self._contents: list[str] = []
         self._inner: list[str] = []
         self._doubts: list[str] = []
@@ -76,6 +77,8 @@ class Grid:
         """The blocks of a sheet, without its empty rows and columns. Titles above a table become paragraphs."""
         rows = sorted(row for row, cells in self.rows.items() if cells)
         columns = sorted({column for cells in self.rows.values() for column in cells})
+        for row, column in sorted(self.reds):
+            omissions.colours([self.rows[row][column].partition(" [comment: ")[0]], ["red"])
         heading = paragraph(f"{name} [hidden sheet]" if is_hidden else name, 2)
         blocks = [heading, *self._blocks(rows, columns, is_sheet=True)] if rows else [heading]
         if doubts := "; ".join(self._doubts[:DOUBTS_MAX]) + "; …" * (len(self._doubts) > DOUBTS_MAX):

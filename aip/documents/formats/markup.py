@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from colorsys import rgb_to_hls
+from functools import lru_cache
 from itertools import groupby
 from typing import NamedTuple
 
@@ -60,9 +62,16 @@ def is_symbolic(font: str) -> bool:
     return font.lower() in _FONTS
 
 
+@lru_cache(maxsize=1024)
 def is_red(colour: str) -> bool:
     """A colour is `red`, hexadecimal, or `rgb(…)` without spaces."""
-    return _RED.fullmatch(colour) is not None
+    if _RED.fullmatch(colour):
+        return True
+    if not re.fullmatch("#?[0-9a-fA-F]{6}", colour):
+        return False
+    # The reds of themes are softer, such as C0504D.
+    hue, light, saturation = rgb_to_hls(*(one / 255 for one in bytes.fromhex(colour[-6:])))
+    return min(hue, 1 - hue) < 12 / 360 and 0.28 < light < 0.66 and saturation > 0.44
 
 
 def joined(runs: Iterable[Run]) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from decimal import Decimal
 from xml.etree.ElementTree import Element
 
@@ -19,12 +19,14 @@ from aip.documents.formats.markup import (
     Omissions,
     Run,
     Style,
+    is_red,
     joined,
     linked,
     numeral,
     paragraph,
 )
 from aip.documents.formats.package import NOTHING, Package, child, integer
+from aip.documents.formats.red_cells import Area, Rule, apply_rules, areas_of, condition
 from aip.documents.formats.sheets import COLUMNS_MAX, workbook
 
 _THINGS = {
@@ -54,6 +56,10 @@ class _OpenDocument:
         self._floating: list[str] = []
         self._notes: list[str] = []
         self._cells = 0
+        self._names: dict[str, str] = {}  # Of styles, by the names that people see.
+        self._mapped: dict[
+            str, list[Area]
+        ] = {}  # The cells of a sheet by their styles, if these have conditions.
         self._counts: dict[str, list[int]] = {}  # By list, the number at each depth.
         self._last_lists: dict[str, str] = {}  # By style.
 
@@ -64,6 +70,7 @@ class _OpenDocument:
                     one.get("family") or one.tag.replace("outline-", "outline "), one.get("name", "")
                 ] = one
                 self._styles["data", one.get("name", "")] = one
+                self._names[one.get("display-name", "")] = one.get("name", "")
 
     def document(self, mime: str) -> Document:
         shared = self._package.xml("styles.xml" if "styles.xml" in self._package else "")
@@ -292,6 +299,7 @@ class _OpenDocument:
 
     def _sheets(self) -> Iterator[list[str]]:
         grid, row, columns, shapes = Grid(), 0, list[str](), list[str]()
+        rules: list[Rule] = []
         for one in self._package.elements("content.xml"):
             match one.tag:
                 case "font-face-decls" | "automatic-styles":
@@ -306,7 +314,15 @@ class _OpenDocument:
                     one.clear()
                 case "shapes" | "tracked-changes":
                     shapes += self._block(one)
+                case "conditional-format":
+                    addresses = re.sub(r"(?:'[^']*'|[^\s:.']*)\.", "", one.get("target-range-address", ""))
+                    rules += self._rules(one.iterfind("condition"), areas_of(addresses))
                 case "table":
+                    # LibreOffice writes its conditional formats into the styles too.
+                    for name, areas in () if rules else self._mapped.items():
+                        rules += self._rules(self._styles["table-cell", name].iterfind("map"), areas)
+                    apply_rules(rules, grid, one.get("name", ""), self._omissions)
+                    rules, self._mapped = [], {}
                     is_hidden = (
                         self._property("table", one.get("style-name"), "table-properties", "display")
                         == "false"
@@ -324,18 +340,26 @@ class _OpenDocument:
         for cell in line:
             count = integer(cell.get("number-columns-repeated"), 1)
             if column_styles is None:
-                name = cell.get("style-name") or line.get("default-cell-style-name", "")
+                name = cell.get("style-name", "") or line.get("default-cell-style-name", "")
                 blocks = list(self._blocks(cell))
             else:
-                name = cell.get("style-name") or "".join(column_styles[column : column + 1])
+                name = cell.get("style-name", "") or "".join(column_styles[column : column + 1])
                 blocks = (
                     [self._cell(cell, name, grid)]
                     if len(cell) or cell.get("value-type") or cell.get("formula")
                     else []
                 )
-            if any(blocks):
-                colours = self._colours(cell, self._colour("table-cell", name))
+            colours = list(self._colours(cell, self._colour("table-cell", name))) if any(blocks) else []
+            if column_styles is None:
                 self._omissions.colours(list(filter(None, blocks)), colours)
+            elif any(blocks):
+                own = self._format_colour(cell, name)
+                if any(map(is_red, [own] if own else colours)):
+                    grid.reds.add((row, column))
+                if self._styles.get(("table-cell", name), NOTHING).find("map") is not None:
+                    self._mapped.setdefault(name, []).append(
+                        (row, column, row + repeats - 1, column + count - 1)
+                    )
             if any(blocks) or (column_styles is None and cell.tag == "table-cell"):
                 self._cells += count * repeats
                 if self._cells > CELLS_MAX:
@@ -351,6 +375,30 @@ class _OpenDocument:
                         grid.hidden_rows.add(down)
             column += count
         return row + repeats
+
+    def _rules(self, conditions: Iterable[Element], areas: list[Area]) -> Iterator[Rule]:
+        for one in conditions:
+            name = one.get("apply-style-name", "")
+            if colour := self._colour("table-cell", name) or self._colour(
+                "table-cell", self._names.get(name)
+            ):
+                text = one.get("value") or re.sub(
+                    r"^(?:of:)?cell-content(?:\(\)|-is-)", "", one.get("condition", "")
+                )
+                yield Rule(areas, colour, condition(text))
+
+    def _format_colour(self, cell: Element, name: str) -> str:
+        """The colour that a number's format gives to it in place of its font's, or ""."""
+        if not (raw := cell.get("value")):
+            return ""
+        code = self._styles.get(
+            ("data", self._property("table-cell", name, ".", "data-style-name") or ""), NOTHING
+        )
+        for one in code.iterfind("map"):
+            if (test := condition(one.get("condition", "").removeprefix("value()"))) and test(float(raw)):
+                code = self._styles.get(("data", one.get("apply-style-name", "")), NOTHING)
+                break
+        return child(code, "text-properties").get("color", "")
 
     def _colour(self, family: str, name: str | None) -> str:
         return self._property(family, name, "text-properties", "color") or ""

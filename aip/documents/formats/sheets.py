@@ -11,6 +11,9 @@ from aip.documents.formats.markup import Omissions
 from aip.documents.formats.package import Package
 
 COLUMNS_MAX = 16_384  # As in Excel.
+REVISION_LOG = (
+    "The workbook has a log of tracked changes, which is not read. The cells have their latest values."
+)
 
 _MARGIN_CODE = re.compile(r'&(?:"[^"]*"|K[0-9A-Fa-f+-]{6}|\d+|[A-Z&])')
 

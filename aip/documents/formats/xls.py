@@ -5,19 +5,22 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator
 from itertools import pairwise
-from struct import unpack_from
+from struct import iter_unpack, unpack_from
 from typing import Any
 
 import xlrd
 
 from aip.documents.document import Document, Refusal
-from aip.documents.formats.cell_values import BUILT_IN, ERRORS, cell_text, distortion
+from aip.documents.formats.cell_values import BUILT_IN, ERRORS, cell_text, distortion, format_colour
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import Omissions, Style, is_red, joined
-from aip.documents.formats.sheets import margin, workbook
+from aip.documents.formats.red_cells import OPERATORS, Area, Rule, apply_rules, comparison
+from aip.documents.formats.sheets import REVISION_LOG, margin, workbook
 
 # Records and kinds of objects, as in [MS-XLS] 2.3 and 2.5.143.
 _MARGINS, _OBJECT = {0x14: "header", 0x15: "footer"}, 0x5D
+_SHEET, _AREAS, _RULE = 0x85, 0x1B0, 0x1B1
+_FONT_BYTES = 118  # Within a rule.
 _THINGS = (
     {5: "chart", 6: "text frame", 8: "picture"}
     | dict.fromkeys((11, 12, 18), "form control")
@@ -25,7 +28,7 @@ _THINGS = (
 )
 
 
-def parse(stream: bytes, mime: str) -> Document:
+def parse(stream: bytes, mime: str, has_revisions: bool) -> Document:
     """Read the stream `Workbook` of a compound file."""
     try:
         book = xlrd.open_workbook(
@@ -36,31 +39,39 @@ def parse(stream: bytes, mime: str) -> Document:
             raise Refusal("encrypted") from None
         raise
     omissions = Omissions()
-    sheets = [
-        _grid(book, one, omissions).sheet(one.name, bool(one.visibility), omissions) for one in book.sheets()
-    ]
+    sheets, rules = [], _rules(stream, book) if book.biff_version >= 80 else {}
+    for at, one in enumerate(book.sheets()):
+        apply_rules(rules.get(at, []), grid := _grid(book, one), one.name, omissions)
+        sheets.append(grid.sheet(one.name, bool(one.visibility), omissions))
+    if has_revisions:
+        omissions.say(REVISION_LOG)
     margins = list(dict.fromkeys(_beside_cells(stream, omissions) if book.biff_version >= 80 else ()))
     return workbook(mime, [*sheets, ["", *margins]], omissions)
 
 
-def _grid(book: Any, sheet: Any, omissions: Omissions) -> Grid:
+def _colour(book: Any, index: int) -> str:
+    return bytes(book.colour_map.get(index) or ()).hex()
+
+
+def _grid(book: Any, sheet: Any) -> Grid:
     def style(font: int) -> Style:
         if font >= len(book.font_list):
             return Style()
         found = book.font_list[font]
         return Style(found.name, {1: 1, 2: -1}.get(found.escapement, 0), bool(found.struck_out))
 
-    colours = (bytes(book.colour_map.get(one.colour_index) or ()).hex() for one in book.font_list)
-    grid, reds = Grid(), {at for at, one in enumerate(colours) if is_red(one)}
+    grid, colours = Grid(), dict(enumerate(_colour(book, one.colour_index) for one in book.font_list))
     for row in range(sheet.nrows):
         for column, cell in enumerate(sheet.row(row)):
             if cell.ctype in (xlrd.XL_CELL_EMPTY, xlrd.XL_CELL_BLANK):
                 continue
             look, text = book.xf_list[cell.xf_index], cell.value
+            colour = colours.get(look.font_index, "")
             if cell.ctype in (xlrd.XL_CELL_NUMBER, xlrd.XL_CELL_DATE):
                 code = getattr(book.format_map.get(look.format_key), "format_str", None)
                 text = cell_text(cell.value, code or BUILT_IN.get(look.format_key, ""), bool(book.datemode))
                 grid.distortions.add(distortion(code or ""))
+                colour = format_colour(cell.value, code or "") or colour
             elif cell.ctype == xlrd.XL_CELL_BOOLEAN:
                 text = "TRUE" if cell.value else "FALSE"
             elif cell.ctype == xlrd.XL_CELL_ERROR:
@@ -76,8 +87,8 @@ def _grid(book: Any, sheet: Any, omissions: Omissions) -> Grid:
             )
             if shown := joined(runs).strip():
                 grid.rows[row][column] = shown
-                if look.font_index in reds:
-                    omissions.colours([shown], ["red"])
+                if is_red(colour):
+                    grid.reds.add((row, column))
     grid.hidden_rows = {row for row, one in sheet.rowinfo_map.items() if one.hidden}
     grid.hidden_columns = {column for column, one in sheet.colinfo_map.items() if one.hidden}
     grid.merges = [(top, left, bottom - 1, right - 1) for top, bottom, left, right in sheet.merged_cells]
@@ -86,17 +97,54 @@ def _grid(book: Any, sheet: Any, omissions: Omissions) -> Grid:
     return grid
 
 
-def _beside_cells(stream: bytes, omissions: Omissions) -> Iterator[str]:
-    """Give the headers and footers and count the drawings, which xlrd passes over."""
+def _records(stream: bytes) -> Iterator[tuple[int, int, bytes]]:
+    """The offset, kind and content of each."""
     at = 0
     while at + 4 <= len(stream):
         kind, size = unpack_from("<HH", stream, at)
-        record, at = stream[at + 4 : at + 4 + size], at + 4 + size
+        yield at, kind, stream[at + 4 : at + 4 + size]
+        at += 4 + size
+
+
+def _rules(stream: bytes, book: Any) -> dict[int, list[Rule]]:
+    """The conditional formatting by sheet, which xlrd passes over. See [MS-XLS] 2.4.42, 2.4.56 and 2.5.95."""
+    starts, rules, sheet, areas = dict[int, int](), dict[int, list[Rule]](), 0, list[Area]()
+    for at, kind, record in _records(stream):
+        sheet = starts.get(at, sheet)
+        if kind == _SHEET and record[5:6] == b"\0":
+            starts[unpack_from("<I", record)[0]] = len(starts)
+        elif kind == _AREAS:
+            listed = record[14 : 14 + (len(record) - 14) // 8 * 8]
+            areas = [(top, left, bottom, right) for top, bottom, left, right in iter_unpack("<4H", listed)]
+        elif kind == _RULE and len(record) >= 12 + _FONT_BYTES:
+            how, operator, first, second, parts, flags = unpack_from("<BBHHIH", record)
+            font = 12 + (0 if not parts >> 25 & 1 else unpack_from("<H", record, 12)[0] if flags & 1 else 2)
+            if parts >> 26 & 1 and (
+                colour := _colour(book, int.from_bytes(record[font + 80 : font + 84], "little"))
+            ):
+                formulas = record[len(record) - first - second :]
+                operands = [_constant(one) for one in (formulas[:first], formulas[first:]) if one]
+                name = dict(enumerate(OPERATORS.values(), 1)).get(operator, "") if how == 1 else ""
+                rules.setdefault(sheet, []).append(Rule(areas, colour, comparison(name, operands)))
+    return rules
+
+
+def _constant(formula: bytes) -> str:
+    """A formula that is one number, with or without a minus. A text gives a quote, and any other formula ""."""
+    kind, size = {0x1E: ("<H", 3), 0x1F: ("<d", 9)}.get(formula[0], ("", 0))
+    if kind and len(formula) >= size and formula[size:] in (b"", b"\x13"):
+        return "-" * len(formula[size:]) + str(unpack_from(kind, formula, 1)[0])
+    return '"' * (formula[0] == 0x17)
+
+
+def _beside_cells(stream: bytes, omissions: Omissions) -> Iterator[str]:
+    """Give the headers and footers and count the drawings, which xlrd passes over."""
+    for _, kind, record in _records(stream):
         if kind in _MARGINS and len(record) > 3:
             yield margin(
                 _MARGINS[kind], record[3:].decode("utf-16-le" if record[2] & 1 else "latin-1", "replace")
             )
         elif kind == _OBJECT and len(record) > 5 and (thing := _THINGS.get(record[4])):
             omissions.count(thing)
-        elif kind == 0x85 and len(record) > 5 and record[5] in (1, 2):  # A sheet without a grid of values.
+        elif kind == _SHEET and len(record) > 5 and record[5] in (1, 2):  # A sheet without a grid of values.
             omissions.count("macro sheet" if record[5] == 1 else "chart sheet")

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from struct import unpack_from
 
 from aip.documents.document import Document
-from aip.documents.formats.cell_values import BUILT_IN, ERRORS, cell_text, distortion
+from aip.documents.formats.cell_values import BUILT_IN, ERRORS, cell_text, distortion, format_colour
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import Omissions
 from aip.documents.formats.package import Package
-from aip.documents.formats.sheets import COLUMNS_MAX, drawings, workbook
+from aip.documents.formats.sheets import COLUMNS_MAX, REVISION_LOG, drawings, workbook
 
 _ROW, _SHORT_NUMBER, _SHARED_STRING, _STRING_ITEM, _FORMAT, _LOOK, _COLUMNS, _RICH_STRING = (
     0,
@@ -84,8 +84,11 @@ def parse(package: Package, main: str, mime: str) -> Document:
             sheets.append(
                 [*grid.sheet(name, bool(record[0]), omissions), *drawings(package, part, omissions)]
             )
+    if package.related(main, "revisionHeaders"):
+        omissions.say(REVISION_LOG)
     omissions.say(
-        "Colours, superscripts, strike-through, and page headers and footers of a binary workbook are not read."
+        "Colours of fonts, conditional formatting, superscripts, strike-through, and page headers and footers "
+        "of a binary workbook are not read."
     )
     return workbook(mime, sheets, omissions)
 
@@ -103,6 +106,8 @@ def _grid(package: Package, part: str, strings: list[str], looks: list[str], is_
             look = int.from_bytes(record[4:7], "little")
             text = cell_text(value, code := looks[look] if look < len(looks) else "", is_1904)
             grid.distortions.add(distortion(code))
+            if format_colour(value, code) == "red":
+                grid.reds.add((row, unpack_from("<I", record)[0]))
         elif kind == _SHARED_STRING:
             text = strings[unpack_from("<I", record, 8)[0]]
         elif kind in _STRING or kind == _RICH_STRING:

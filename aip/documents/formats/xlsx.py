@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import re
-from functools import cache
+from contextlib import suppress
 from xml.etree.ElementTree import Element
 
 from aip.documents.document import Document
 from aip.documents.formats import xlsb
-from aip.documents.formats.cell_values import BUILT_IN, cell_text, distortion
+from aip.documents.formats.cell_values import BUILT_IN, cell_text, distortion, format_colour
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import PLAIN, Omissions, Style, is_red, is_symbolic, joined
 from aip.documents.formats.package import Package, child, integer, is_on
-from aip.documents.formats.sheets import COLUMNS_MAX, drawings, margin, workbook
+from aip.documents.formats.red_cells import apply_rules, column_of
+from aip.documents.formats.sheets import COLUMNS_MAX, REVISION_LOG, drawings, margin, workbook
+from aip.documents.formats.xlsx_colours import Colours
 
-_PALETTE_REDS = (2, 10)  # ECMA-376, 18.8.27.
 _ESCAPE = re.compile(r"_x((?![dD][89a-fA-F])[0-9a-fA-F]{4})_")
 
 
@@ -26,14 +27,9 @@ def parse(data: bytes, mime: str) -> Document:
     return _Workbook(package, main).document(mime)
 
 
-@cache
-def _column(letters: str) -> int:
-    return sum((ord(letter) - 64) * int(26**at) for at, letter in enumerate(reversed(letters.upper()))) - 1
-
-
 def _place(reference: str) -> tuple[int, int]:
     letters = (reference := reference.replace("$", "")).rstrip("0123456789")
-    return integer(reference[len(letters) :]) - 1, _column(letters)
+    return integer(reference[len(letters) :]) - 1, column_of(letters)
 
 
 def _style(font: Element) -> Style:
@@ -41,13 +37,6 @@ def _style(font: Element) -> Style:
     shift = {"superscript": 1, "subscript": -1}.get(child(font, "vertAlign").get("val", ""), 0)
     is_struck = any(is_on(one.get("val", "1")) for one in font.iterfind("strike"))
     return Style(name if is_symbolic(name) else "", shift, is_struck)
-
-
-def _colour(font: Element, palette: list[str]) -> str:
-    colour = child(font, "color")
-    if (index := integer(colour.get("indexed"), -1)) < 0:
-        return colour.get("rgb", "")[-6:]
-    return palette[index][-6:] if index < len(palette) else "red" * (index in _PALETTE_REDS)
 
 
 def _unescaped(text: str) -> str:
@@ -84,8 +73,8 @@ class _Workbook:
             )
             for at, one in enumerate(child(styles, "cellXfs").iter("xf"))
         }
-        palette = [one.get("rgb", "") for one in styles.iterfind("colors/indexedColors/*")]
-        reds = {at for at, one in enumerate(child(styles, "fonts")) if is_red(_colour(one, palette))}
+        self._colours = Colours(package, main, styles)
+        reds = {at for at, one in enumerate(child(styles, "fonts")) if is_red(self._colours.of_font(one))}
         self._red_looks = {
             str(at)
             for at, one in enumerate(child(styles, "cellXfs").iter("xf"))
@@ -107,10 +96,12 @@ class _Workbook:
                 sheets.append(self._sheet(part, name, one.get("state", "visible") != "visible"))
             else:
                 self._omissions.count("sheet", "missing from the file")
+        if self._package.related(self._main, "revisionHeaders"):
+            self._omissions.say(REVISION_LOG)
         return workbook(mime, sheets, self._omissions)
 
     def _sheet(self, part: str, name: str, is_hidden: bool) -> list[str]:
-        grid, margins, row = Grid(), [], -1
+        grid, margins, formattings, row = Grid(), [], [], -1
         for element in self._package.elements(part):
             match element.tag:
                 case "c" | "v":
@@ -127,6 +118,9 @@ class _Workbook:
                     grid.merges.append((*_place(start), *_place(end)))
                 case "headerFooter":
                     margins = [margin(one.tag[-6:].lower(), one.text or "") for one in element]
+                case "conditionalFormatting":
+                    formattings.append(element)
+        apply_rules(list(self._colours.rules(part, formattings)), grid, name, self._omissions)
         self._comments(part, grid)
         return [
             *grid.sheet(name, is_hidden, self._omissions),
@@ -140,16 +134,23 @@ class _Workbook:
         column = -1
         for cell in element:
             column = (
-                _column(at.rstrip("0123456789").replace("$", "")) if (at := cell.get("r")) else column + 1
+                column_of(at.rstrip("0123456789").replace("$", "")) if (at := cell.get("r")) else column + 1
             )
             if len(cell) and cell.tag == "c":
                 code, style = self._looks.get(cell.get("s", "0"), ("", PLAIN))
                 if text := self._value(cell, code).strip():
                     grid.rows[row][column] = text if style == PLAIN else joined([(text, style)])
-                    if cell.get("s", "0") in self._red_looks:
-                        self._omissions.colours([text], ["red"])
+                    if self._is_red(cell, code):
+                        grid.reds.add((row, column))
                     if code and cell.get("t", "n") == "n":
                         grid.distortions.add(distortion(code))
+
+    def _is_red(self, cell: Element, code: str) -> bool:
+        if "[" in code and cell.get("t", "n") == "n":
+            with suppress(ValueError):
+                if colour := format_colour(float(cell.findtext("v", "")), code):
+                    return is_red(colour)
+        return cell.get("s", "0") in self._red_looks
 
     def _value(self, cell: Element, code: str) -> str:
         kind, stored, formula = cell.get("t", "n"), cell.findtext("v"), cell.find("f")
