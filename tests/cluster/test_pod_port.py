@@ -11,8 +11,13 @@ from contextlib import closing, suppress
 import httpx2
 import msgspec
 import pytest
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
 
 from aip.errors import PlatformUnavailable
+from aip.gateway.http_server import serving
+from aip.gateway.overload import GatewayFull
 from aip.gateway.problem import problem_response
 from aip.pod import forwarder
 from aip.pod.forwarder import Address, Forwarder
@@ -80,6 +85,56 @@ async def test_connections_end_when_another_head_serves_and_not_before(pod: Pod)
         pod.gateway = ("127.0.0.2", pod.echo[1])
         pod.forwarder.drop_others()
         assert await reader.read() == b""
+
+
+@pytest.fixture
+async def full(pod: Pod, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[httpx2.AsyncClient]:
+    """A client of a pod whose only connection is taken. The gateway's own server answers with the request's body."""
+
+    async def application(scope: Scope, receive: Receive, send: Send) -> None:
+        await Response(await Request(scope, receive).body())(scope, receive, send)
+
+    monkeypatch.setattr(forwarder, "CONNECTIONS_MAX", 1)
+    options = {"base_url": f"http://127.0.0.1:{pod.port}", "trust_env": False, "timeout": None}
+    listener = socket.create_server(("127.0.0.1", 0))
+    listener.setblocking(False)
+    pod.gateway = listener.getsockname()
+    async with (
+        serving(application, listener, 100),
+        httpx2.AsyncClient(**options) as first,
+        httpx2.AsyncClient(**options) as client,
+    ):
+        assert (await first.get("/v1/runs")).status_code == 200
+        yield client
+
+
+@pytest.mark.parametrize("path", ["/v1/ready", "/v1/kill", "/v1/approvals/a%2D1?state=open"])
+async def test_a_full_pod_passes_on_an_urgent_request_and_no_other_after_it(
+    full: httpx2.AsyncClient, path: str
+) -> None:
+    body = os.urandom(2**18)
+    answer = await full.post(path, content=body)
+    assert (answer.status_code, answer.content) == (200, body)
+    refused = await full.post("/v1/runs?next=/v1/kill", content=body)
+    assert (refused.status_code, refused.json()["code"]) == (503, GatewayFull.code)
+    assert "Retry-After" in refused.headers
+
+
+async def test_the_room_for_urgent_requests_has_a_limit(
+    full: httpx2.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarder, "SPARE_CONNECTIONS", 0)
+    assert (await full.get("/v1/ready")).status_code == 503
+
+
+@pytest.mark.usefixtures("full")
+@pytest.mark.parametrize("rest", [b"", b"A: " + b"a" * 2**17 + b"\r\n\r\n"], ids=["cut off", "too long"])
+async def test_a_full_pod_refuses_a_request_whose_head_it_cannot_read(pod: Pod, rest: bytes) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", pod.port)
+    with closing(writer):
+        writer.write(b"GET /v1/ready HTTP/1.1\r\n" + rest)
+        writer.write_eof()
+        assert (await reader.read()).startswith(b"HTTP/1.1 503")
 
 
 def test_only_voters_that_have_caught_up_make_their_pods_ready() -> None:
