@@ -48,5 +48,6 @@ worker_start_ray_commands:
   - >-
     ulimit -n 65536 || true; set -- $SSH_CONNECTION; export resources='{"agent_slots": 2000}' address=$3; case $3
     in 10.0.0.4) resources='{"edge_slots": 2000}';; esac; setsid bash -c 'ray start --block --node-ip-address=$address
-    --resources="$resources" --address=$RAY_HEAD_IP:6379 --object-store-memory=536870912; kill -KILL 0' </dev/null
-    >~/.aip/ray.log 2>&1 &
+    --resources="$resources" --address=$RAY_HEAD_IP:6379 --object-store-memory=536870912 & until raylet=$(grep -ls
+    "(raylet) . $! " /proc/[0-9]*/stat) || [ ! -d /proc/$! ]; do sleep 1; done; while [ -e "$raylet" -a -d /proc/$!
+    ]; do sleep 1; done; kill -KILL 0' </dev/null >~/.aip/ray.log 2>&1 &

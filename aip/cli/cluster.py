@@ -95,8 +95,8 @@ def _spec_options(function: F) -> F:
     return function
 
 
-def _spec(file: Path | None, options: dict[str, Any]) -> ClusterSpec:
-    from ..cluster import read
+def _spec(session: Session, file: Path | None, options: dict[str, Any]) -> ClusterSpec:
+    from ..cluster import read, warnings_of
 
     changes: dict[str, Any] = {}
     for name, value in options.items():
@@ -109,7 +109,10 @@ def _spec(file: Path | None, options: dict[str, Any]) -> ClusterSpec:
             changes[name] = value
     if file is None and "provider" not in changes:
         raise UsageError("the cluster is not described", hint="name a cluster.yaml, or add --provider")
-    return read(_text(file) if file else "", str(file or "the options"), changes)
+    spec = read(_text(file) if file else "", str(file or "the options"), changes)
+    for warning in warnings_of(spec):
+        session.say(f"warning: {warning}")
+    return spec
 
 
 def _text(file: Path) -> str:
@@ -137,9 +140,13 @@ def _text(file: Path) -> str:
 @click.option("--to", type=FILE, help="Write it to this file (default: stdout).")
 def render(session: Session, file: Path | None, kind: str, to: Path | None, **options: Any) -> None:
     """Write the file that `ray up` or KubeRay reads."""
+    from ..cluster import Provider
     from ..cluster import render as rendered
 
-    text = rendered(_spec(file, options), kind).text()
+    spec = _spec(session, file, options)
+    if kind != "cluster" and spec.provider is not Provider.KUBERAY:
+        session.say(f"warning: `--kind` has no effect with provider {spec.provider}: it is for kuberay")
+    text = rendered(spec, kind).text()
     if to is None:
         show_value(session, {"manifest": text}, lambda: session.write(text.rstrip("\n")))
         return
@@ -200,7 +207,7 @@ def launch(session: Session, file: Path | None, yes: bool, **options: Any) -> No
     from ..cluster import Provider
     from ..cluster import render as rendered
 
-    spec = _spec(file, options)
+    spec = _spec(session, file, options)
     if spec.provider is Provider.KUBERAY:
         raise UsageError(
             "a KubeRay cluster is launched by kubectl", hint="aip cluster render … | kubectl apply -f -"

@@ -37,6 +37,11 @@ ENDED_KEPT = {
 }
 _LISTENS = f"(exec 3<>/dev/tcp/127.0.0.1/{PORT}) 2>/dev/null"
 _FILES = f"ulimit -n {OPEN_FILES} || true"  # Refused where the hard limit is lower; Ray starts all the same.
+# `ray start --block` ends if its raylet fails, and stays forever after one that has ended in order.
+_UNTIL_RAYLET_ENDS = (
+    'until raylet=$(grep -ls "(raylet) . $! " /proc/[0-9]*/stat) || [ ! -d /proc/$! ]; do sleep 1; done; '
+    'while [ -e "$raylet" -a -d /proc/$! ]; do sleep 1; done'
+)
 SECRETS = "~/.aip/ray"  # On the nodes: token and certificates, brought by rsync over ssh.
 REDIS_PASSWORD = "redis_password"  # noqa: S105  # A file among them, where Redis asks for one.
 
@@ -106,9 +111,9 @@ def worker_start(spec: ClusterSpec) -> str:
     if spec.hosts.edge:
         edge = json.dumps(worker_resources(spec.edge.slots, edge=True))
         resources += f"; case $3 in {'|'.join(map(str, spec.hosts.edge))}) resources='{edge}';; esac"
-    # `ray down` never comes to a given host: when the head is gone, Ray there ends, and then all that it started.
+    # Neither `ray down` nor the autoscaler comes to a given host. Its raylet ends, and then all that was started with it.
     start = f'ray start --block --node-ip-address=$address --resources="$resources" {" ".join(flags)}'
-    alone = f"setsid bash -c '{start}; kill -KILL 0' </dev/null >~/.aip/ray.log 2>&1 &"
+    alone = f"setsid bash -c '{start} & {_UNTIL_RAYLET_ENDS}; kill -KILL 0' </dev/null >~/.aip/ray.log 2>&1 &"
     return f"{_FILES}; set -- $SSH_CONNECTION; {resources}; {alone}"
 
 

@@ -28,6 +28,7 @@ _LIBRARY = {  # The autoscaler on the head requests machines with it.
     Provider.AWS: "python -m pip install --quiet boto3",
     Provider.GCP: "python -m pip install --quiet google-api-python-client cryptography",
 }
+HOST_TYPE = "local.cluster.node"  # Ray's node type for given hosts.
 WORKER_DISK_GB = 50  # The image and Ray's logs; agents keep nothing there.
 
 
@@ -41,10 +42,10 @@ Written by `aip cluster render`: change cluster.yaml, not this.
 
 def document(spec: ClusterSpec) -> dict[str, Any]:
     auth = {"ssh_user": spec.user, **({"ssh_private_key": spec.key} if spec.key else {})}
-    hosts = () if spec.hosts is None else (*spec.hosts.workers, *spec.hosts.edge)
+    least, most = spec.hosts_in_use(spec.hosts) if spec.hosts else (0, spec.workers.max + spec.edge.max)
     found: dict[str, Any] = {
         "cluster_name": spec.name,
-        "max_workers": len(hosts) if spec.hosts else spec.workers.max + spec.edge.max,
+        "max_workers": most,
         "idle_timeout_minutes": spec.idle_minutes,
         "provider": _provider(spec),
         "auth": auth,
@@ -63,7 +64,7 @@ def document(spec: ClusterSpec) -> dict[str, Any]:
         }
     if spec.hosts is None:
         found |= {"available_node_types": _types(spec), "head_node_type": "head"}
-    return found | {
+    found |= {
         "file_mounts": {node.SECRETS: spec.secrets},
         "initialization_commands": [f"echo '{seccomp_profile()}' >{_PROFILE}"] if spec.image else [],
         "setup_commands": node.setup_commands(spec),
@@ -71,6 +72,39 @@ def document(spec: ClusterSpec) -> dict[str, Any]:
         "worker_setup_commands": [],
         "head_start_ray_commands": [node.head_start(spec)],
         "worker_start_ray_commands": [node.worker_start(spec)],
+    }
+    if spec.hosts and least < len(spec.hosts.workers):
+        found |= _autoscaled_hosts(spec, found, least, most)
+    return found
+
+
+def _autoscaled_hosts(spec: ClusterSpec, found: dict[str, Any], least: int, most: int) -> dict[str, Any]:
+    """The keys with which Ray takes given hosts when agents need them, and gives them back.
+
+    By itself Ray gives all hosts one node type without resources, so no demand for slots would start one. It accepts other types
+    only in a file that has its own type too. It takes such a file as complete, and so neither adds defaults nor merges commands.
+    """
+    agents = {
+        "resources": node.worker_resources(spec.workers.slots),
+        "min_workers": least,
+        "max_workers": most,
+    }
+    return {
+        "available_node_types": {
+            HOST_TYPE: {"resources": {}, "min_workers": 0, "max_workers": 0, "node_config": {}},
+            "agents": {**agents, "node_config": {}},
+        },
+        "head_node_type": HOST_TYPE,
+        **{
+            key: found["setup_commands"] + found[key]
+            for key in ("head_setup_commands", "worker_setup_commands")
+        },
+        "docker": found.get("docker", {}),
+        "upscaling_speed": 1.0,
+        "cluster_synced_files": [],
+        "file_mounts_sync_continuously": False,
+        "rsync_exclude": [],
+        "rsync_filter": [],
     }
 
 

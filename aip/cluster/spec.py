@@ -102,6 +102,15 @@ class ClusterSpec(_Part):
         IPv4Address("127.0.0.1"), description="Where Ray's dashboard and job server listen on the head."
     )
 
+    @model_validator(mode="before")
+    @classmethod
+    def up_to_all_hosts(cls, data: Any) -> Any:
+        """Let `workers.min` stand without a `max` where the hosts are given."""
+        match data:
+            case {"hosts": {"workers": [*hosts]}, "workers": {"min": _} as workers} if "max" not in workers:
+                return {**data, "workers": {**workers, "max": len(hosts)}}
+        return data
+
     @model_validator(mode="after")
     def fits(self) -> Self:
         needed = {
@@ -136,6 +145,21 @@ class ClusterSpec(_Part):
             )
         if self.workers.min < self.replicas - 1:
             raise ValueError(f"{self.replicas} replicas need `workers.min` of at least {self.replicas - 1}")
+
+    def is_given(self, key: str) -> bool:
+        """Whether the file or an option has a key, such as `workers.min`."""
+        section, _, name = key.partition(".")
+        return section in self.model_fields_set and (
+            not name or name in getattr(self, section).model_fields_set
+        )
+
+    def hosts_in_use(self, hosts: Hosts) -> tuple[int, int]:
+        """The least and the most of the given hosts that run a worker. Without `workers.min` no host is given back."""
+        count = len(hosts.workers) + len(hosts.edge)
+        if hosts.edge:  # Ray takes any free host for a node, of whatever kind.
+            return count, count
+        most = min(self.workers.max or count, count) if self.is_given("workers.max") else count
+        return min(self.workers.min, most) if self.is_given("workers.min") else most, most
 
     @property
     def secrets(self) -> str:

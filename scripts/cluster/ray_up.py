@@ -1,4 +1,4 @@
-"""`scripts/cluster/ray-up [--workers N] [--tls] [--plan FILE] [--json]`: a cluster from launch to end.
+"""`scripts/cluster/ray-up [--workers N] [--min-workers N] [--tls] [--plan FILE] [--json]`: a cluster from launch to end.
 
 From the host `desk`, by the documented commands alone: `aip cluster launch` brings up Ray on `head` and workers, over ssh;
 `aip submit --address` runs a plan there whose agents say where they are; `ray down` ends it, and the hosts are looked through
@@ -80,7 +80,7 @@ def prepare(host: Host) -> None:
 
 
 def run_scenario(
-    hosts: Hosts, workers: int, tls: bool, more: Path | None, say: Callable[[str], None]
+    hosts: Hosts, workers: int, least: int, tls: bool, more: Path | None, say: Callable[[str], None]
 ) -> Outcome:
     names = ["desk", "head", *(f"worker-{number}" for number in range(1, workers + 1))]
     desk, head, *others = machines = [hosts.add(name) for name in names]
@@ -90,6 +90,7 @@ def run_scenario(
         "name": "lab",
         "provider": "local",
         "hosts": {"head": head.address, "workers": [host.address for host in others]},
+        "workers": {"min": least},
         "user": "root",
         "key": "~/.ssh/id_ed25519",
         "environment": str(Path(sys.executable).parent.parent),
@@ -105,9 +106,9 @@ def run_scenario(
     say(f"      the head is up after {launched_s:.0f} s")
     manifest = f"{SECRETS}.yaml"
     try:
-        until(lambda: slots(shell, manifest) >= workers * 2000, JOIN_TIMEOUT_S, "the workers joined")
+        until(lambda: slots(shell, manifest) >= least * 2000, JOIN_TIMEOUT_S, "the workers joined")
         joined_s = time.monotonic() - began_s
-        say(f"      {workers} worker(s) joined after {joined_s:.0f} s")
+        say(f"      {least} worker(s) joined after {joined_s:.0f} s")
         asked_s = time.monotonic()
         plan = ROOT / "scripts" / "cluster" / "where" / "plan.yaml"
         answer = json.loads(shell.run(f"aip submit {plan} --address http://{head.address}:8265"))
@@ -156,6 +157,9 @@ def until_quiet(hosts: list[Host]) -> dict[str, list[str]]:
 
 @click.command()
 @click.option("--workers", type=click.IntRange(1, 8), default=1, show_default=True)
+@click.option(
+    "--min-workers", type=click.IntRange(0), help="The others start on demand (default: none does)."
+)
 @click.option("--tls", is_flag=True, help="With certificates between the nodes.")
 @click.option(
     "--plan",
@@ -164,7 +168,7 @@ def until_quiet(hosts: list[Host]) -> dict[str, list[str]]:
     help="Run this plan there, too.",
 )
 @click.option("--json", "machine", is_flag=True, help="One JSON object on stdout; the report goes to stderr.")
-def main(workers: int, tls: bool, more: Path | None, machine: bool) -> None:
+def main(workers: int, min_workers: int | None, tls: bool, more: Path | None, machine: bool) -> None:
     """A cluster by `ray up` on this machine, from nothing to nothing."""
 
     def say(line: str) -> None:
@@ -177,7 +181,8 @@ def main(workers: int, tls: bool, more: Path | None, machine: bool) -> None:
     alone()
     try:
         with Hosts(say) as hosts:
-            outcome = run_scenario(hosts, workers, tls, more, say)
+            least = workers if min_workers is None else min(min_workers, workers)
+            outcome = run_scenario(hosts, workers, least, tls, more, say)
     except NotHere as error:
         click.echo(f"ray-up: {error}", err=True)
         sys.exit(CANNOT)

@@ -64,3 +64,9 @@ def test_launching_makes_secrets_once_and_for_one_user(
     assert typed(f"cluster launch {file}").exit_code == 1
     assert {path.name: path.read_bytes() for path in (tmp_path / "lab").iterdir()} == secrets
     assert launched == [(tmp_path / "lab.yaml", True), (tmp_path / "lab.yaml", False)]
+
+
+def test_a_setting_without_an_effect_is_a_warning_beside_the_manifest(typed: Type) -> None:
+    done = typed(f"cluster render {AWS} --project mine --kind job")
+    assert (done.exit_code, "warning" in done.stdout) == (0, False)
+    assert [line.split("`")[1] for line in done.stderr.splitlines()] == ["project", "--kind"]

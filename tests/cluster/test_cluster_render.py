@@ -6,7 +6,9 @@ import gzip
 import json
 import os
 import re
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +17,8 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.cluster import problems_of, ray_up, read, render
-from aip.cluster.node import environment, setup_commands
+from aip.cluster import problems_of, ray_up, read, render, warnings_of
+from aip.cluster.node import environment, setup_commands, worker_start
 from aip.errors import NotFound, UsageError
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -25,6 +27,7 @@ AWS = f"{{provider: aws, region: eu-central-1, image: '{IMAGE}'}}"
 HOSTS = (
     "{provider: local, hosts: {head: 10.0.0.1, workers: [10.0.0.2], edge: [10.0.0.3]}, environment: /opt/aip}"
 )
+THREE = "{provider: local, hosts: {head: 10.0.0.1, workers: [10.0.0.2, 10.0.0.3, 10.0.0.4]}, environment: /opt/aip}"
 KUBERAY = f"{{provider: kuberay, image: '{IMAGE}'}}"
 
 
@@ -87,6 +90,8 @@ SHAPES = {
     "gcp": f"{{provider: gcp, region: europe-west3, zone: europe-west3-a, project: p, image: '{IMAGE}', tls: true}}",
     "gcp gpu": f"{{provider: gcp, region: r, zone: z, project: p, image: '{IMAGE}', workers: {{type: g2-standard-4, max: 3}}}}",
     "hosts": HOSTS,
+    "hosts fixed": f"{THREE[:-1]}, {FEWER}}}",
+    "hosts autoscaled": f"{THREE[:-1]}, workers: {{min: 1}}}}",
     "hosts tls redis": f"{HOSTS[:-1]}, tls: true, redis: 'redis:6379'}}",
     "kuberay": KUBERAY,
     "kuberay redis": f"{KUBERAY[:-1]}, redis: 'redis:6379', edge: {{max: 2}}}}",
@@ -219,6 +224,89 @@ def test_a_login_shell_of_a_node_knows_what_ray_needs(tmp_path: Path) -> None:
     }
     assert {name: found.get(name) for name in wanted} == wanted
     assert (tmp_path / ".bashrc").read_text().count("cluster.env") == 1
+
+
+# The size of a cluster of given hosts ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("source", "workers", "least", "most"),
+    [
+        (THREE, "{slots: 50}", 3, 3),
+        (THREE, "{max: 0}", 3, 3),
+        (THREE, "{max: 2}", 2, 2),
+        (THREE, "{min: 5, max: 20}", 3, 3),
+        (THREE, "{min: 1}", 1, 3),
+        (THREE, "{min: 0, max: 2}", 0, 2),
+        (HOSTS, "{min: 0, max: 1}", 2, 2),
+    ],
+)
+def test_ray_keeps_between_min_and_max_of_the_given_hosts(
+    source: str, workers: str, least: int, most: int
+) -> None:
+    from ray.autoscaler._private.util import prepare_config, validate_config
+
+    config = prepare_config(rendered(f"{source[:-1]}, workers: {workers}}}"))
+    validate_config(config)
+    *_, used = config["available_node_types"].values()
+    assert (used["min_workers"], used["max_workers"], config["max_workers"]) == (least, most, most)
+    assert least == most or used["resources"] == {"agent_slots": 2000}
+
+
+@pytest.mark.parametrize("source", [THREE, THREE.replace("environment", "image")])
+def test_the_file_of_autoscaled_hosts_has_all_that_ray_adds_to_other_files(source: str) -> None:
+    from ray.autoscaler._private.util import prepare_config
+
+    autoscaled = prepare_config(rendered(f"{source[:-1]}, workers: {{min: 0}}}}"))
+    assert autoscaled | {"available_node_types": {}} == prepare_config(rendered(source)) | {
+        "available_node_types": {}
+    }
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="given hosts run Linux")
+@pytest.mark.parametrize("then", ["exec sleep 600", "exit 1"])
+def test_nothing_stays_on_a_given_host_after_its_raylet(tmp_path: Path, then: str) -> None:
+    os.mkfifo(held := tmp_path / "held")  # Its reader sees the end when all processes have ended.
+    (tmp_path / ".aip").mkdir()
+    (tmp_path / "raylet").symlink_to("/bin/bash")
+    (tmp_path / "ray").write_text(
+        f"#!/bin/bash\nexec 3>{held}\nsleep 600 &\n"
+        f"raylet -c 'until [ -e {tmp_path}/found ]; do /bin/sleep 0.05; done; echo ended >&3'\n{then}\n"
+    )
+    (tmp_path / "grep").write_text(f'#!/bin/bash\n{shutil.which("grep")} "$@" && touch {tmp_path}/found\n')
+    for name in ("ray", "grep"):
+        (tmp_path / name).chmod(0o755)
+    home = {"HOME": str(tmp_path), "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    subprocess.run(["bash", "-c", worker_start(read(THREE, "cluster.yaml"))], env=home, check=True)
+    assert held.read_text() == "ended\n"
+
+
+# What has no effect ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("source", "more", "named"),
+    [
+        (THREE, "workers: {min: 0, max: 9}, idle_minutes: 1", []),
+        (THREE, "idle_minutes: 1", ["idle_minutes"]),
+        (THREE, "workers: {min: 4, max: 4}", ["workers.min"]),
+        (THREE, "workers: {max: 0}, edge: {slots: 5}", ["edge.slots", "workers.max: 0"]),
+        (THREE, "region: r, head: {disk_gb: 50}, edge: {max: 1}", ["region", "head.disk_gb", "edge.max"]),
+        (HOSTS, "workers: {min: 0, max: 1}, idle_minutes: 1", ["workers.min", "workers.max", "idle_minutes"]),
+        (AWS, "project: p, seccomp: a.json", ["project", "seccomp"]),
+        (AWS, "hosts: {head: 10.0.0.1}", ["provider: aws", "region"]),
+        (AWS, "workers: {type: t}, edge: {slots: 5}", ["workers", "edge"]),
+        (KUBERAY, "workers: {type: t, max: 1}, setup: [ls], user: u", ["workers.type", "user", "setup"]),
+    ],
+)
+def test_each_setting_without_an_effect_is_named(source: str, more: str, named: list[str]) -> None:
+    warnings = warnings_of(read(f"{source[:-1]}, {more}}}", "cluster.yaml"))
+    assert [warning.split("`")[1] for warning in warnings] == named
+
+
+def test_the_examples_have_no_setting_without_an_effect() -> None:
+    specs = [read(path.read_bytes(), path.name) for path in CONFIGS.glob("cluster-*.yaml")]
+    assert [list(warnings_of(spec)) for spec in specs] == [[]] * 4
 
 
 # What is refused -------------------------------------------------------------------------------------------------------
