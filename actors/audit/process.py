@@ -43,6 +43,7 @@ from aip.governance.audit.settings import MIB, AuditSettings
 from aip.governance.audit.signed_note import signer_of
 from aip.runtime.journal.disk_space import Reserve
 from aip.runtime.journal.log import DiskFull
+from aip.runtime.tick import next_tick
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process
@@ -114,7 +115,7 @@ class AuditLog(Process):
 
     async def _follow_settings(self) -> None:
         while True:
-            await asyncio.sleep(SETTINGS_EVERY_S)
+            await next_tick(SETTINGS_EVERY_S)
             if self._settings.poll():
                 self._message_records.limit(self._settings.value.keep_messages_mib * MIB)
 

@@ -30,6 +30,7 @@ from aip.governance.audit.feed import AuditFeed
 from aip.orchestration.breaker import Breakers, BreakerState
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.tick import next_tick
 from aip.system import resident_bytes
 from aip.telemetry.metrics import (
     Measure,
@@ -84,7 +85,7 @@ class MetricsReporter:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(TELL_EVERY_S)
+            await next_tick(TELL_EVERY_S)
             await self.tell()
 
     async def tell(self) -> None:
@@ -188,7 +189,7 @@ class MetricsCollector:
 
     async def export(self) -> None:
         while True:
-            await asyncio.sleep(EXPORT_EVERY_S)
+            await next_tick(EXPORT_EVERY_S)
             for name, value, label in self._totals.measures(time.monotonic()):
                 tags = {"node": self._node}
                 if key := label_of(name):

@@ -47,6 +47,7 @@ from aip.runtime.delivery.peer_identity import (
 )
 from aip.runtime.journal.replicated import Replicas, use_replicas, within_patience
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.tick import next_tick
 from aip.runtime.turns.turn import CURRENT
 from aip.telemetry.metrics import Measure
 
@@ -109,6 +110,7 @@ class Process:
     waits_for_replicas = True  # Whether requests may wait for a majority, and need a limit on that.
     # The node agent watches all others. On the control node these processes watch it, and on other nodes all do.
     watches_node_agent = False
+    beat_s = BEAT_S
 
     def __init_subclass__(cls) -> None:
         _keep_unwrapped(cls)
@@ -320,7 +322,7 @@ class Process:
     async def _beat(self) -> None:
         while True:
             self.page.write(self.generation, *self.counts())
-            await asyncio.sleep(BEAT_S)
+            await next_tick(self.beat_s)
 
     async def _watch_node_agent(self) -> None:
         """Watch the orchestrator too: while it is frozen, no next agent starts that could end it."""

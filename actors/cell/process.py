@@ -60,7 +60,7 @@ from ..ipc.request import handlers_of, handles
 from ..records.membership import adopt
 from ..records.pool import PoolSpec, is_sandboxed, node_of_cell
 from .outcomes import CellOutcomes
-from .watchdog import Watchdog
+from .watchdog import LOOK_EVERY_S, Watchdog
 
 TOOL_SERVER = "aip.protocols.mcp.tool_server:ToolServer"  # A cell does not import the parser of plans.
 REPORT_EVERY_S = 1.0
@@ -98,6 +98,7 @@ def _holds(condition: str, arguments: Any) -> bool:
 class CellProcess(Process):
     role = "cell"
     waits_for_replicas = False
+    beat_s = LOOK_EVERY_S  # Its watchdog counts from the last heartbeat.
 
     def __init__(self, site: Any, name: str, generation: int, pool: PoolSpec) -> None:
         super().__init__(site, name, generation)

@@ -75,6 +75,7 @@ from aip.runtime.envelope import OWN, Envelope
 from aip.runtime.guard.approval import APPROVED, claimed, digest, digest_of, given, used
 from aip.runtime.guard.checks import Callee
 from aip.runtime.guard.sessions import sessions_of, state_session
+from aip.runtime.tick import next_tick
 from aip.settings import Home
 
 from ..ipc.platform_keys import credentials_of
@@ -239,7 +240,7 @@ class LocalPolicy:
 
     async def follow(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_tick(LOOK_EVERY_S)
             await self._look()
 
     async def _look(self) -> None:

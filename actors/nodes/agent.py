@@ -55,6 +55,7 @@ from aip.runtime.delivery import platform_time
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.tick import next_tick
 from aip.system import resident_bytes
 from aip.telemetry.metrics import Measure
 
@@ -198,7 +199,7 @@ class NodeAgent(Process):
         reports = NodeReports(self.site.fence)
         while True:
             await asyncio.to_thread(reports.store, self.name, self._count())
-            await asyncio.sleep(WAIT_S)
+            await next_tick(WAIT_S)
 
     def _spawned_elsewhere(self) -> None:
         if self.kill_check.orders.inheritable:
@@ -227,7 +228,7 @@ class NodeAgent(Process):
     async def _enforce(self) -> None:
         revision = -1
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_tick(LOOK_EVERY_S)
             if self.fence.revision() != revision:
                 revision = self.fence.revision()
                 self._obeys.clear()

@@ -28,6 +28,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from aip.runtime.tick import next_tick
 from aip.settings import Limits
 from aip.system import Activity, activity_of, birth_of
 
@@ -121,7 +122,7 @@ async def keep_watching(
 ) -> None:
     silences = Silences(patience, _activity)
     while True:
-        await asyncio.sleep(LOOK_EVERY_S)
+        await next_tick(LOOK_EVERY_S)
         try:
             others = [pulse for pulse in pulses() if pulse.pid != os.getpid()]
             frozen = silences.look(others, time.monotonic())
@@ -184,8 +185,8 @@ async def watched(folder: Path, name: str) -> AsyncIterator[None]:
                 page.claim()
                 while True:
                     page.write(0, 0, 0, 0, 0)
-                    await asyncio.sleep(BEAT_S)
-            await asyncio.sleep(LOOK_EVERY_S)
+                    await next_tick(BEAT_S)
+            await next_tick(LOOK_EVERY_S)
 
     beating = asyncio.ensure_future(beat())
     try:

@@ -1,9 +1,9 @@
 """Health pages: the state of each process of the platform, readable on its node without a request to the process.
 
-A process updates its page ten times a second: a heartbeat (CLOCK_MONOTONIC, the same for all processes of a node), its counts,
-and the agent that blocks the loop, if its watchdog finds one. A reader maps the page and copies 64 bytes, which takes some
-microseconds even if the process hangs. A sequence counter, odd while the page is written, keeps readers from seeing half a
-page.
+A process updates its page five times a second, and a cell ten times: a heartbeat (CLOCK_MONOTONIC, the same for all processes of
+a node), its counts, and the agent that blocks the loop, if its watchdog finds one. A reader maps the page and copies 64 bytes,
+which takes some microseconds even if the process hangs. A sequence counter, odd while the page is written, keeps readers from
+seeing half a page.
 
 The page also names its owner, from before the first heartbeat on. That is its `Pulse`, by which `frozen.py` watches the process.
 """
@@ -30,9 +30,9 @@ _TEXT_AT = 128
 _TEXT_BYTES = 1024
 _RUN_BYTES = 128
 _RUN = slice(_TEXT_AT + _TEXT_BYTES, _TEXT_AT + _TEXT_BYTES + _RUN_BYTES)
-STALE_AFTER_S = 2.0  # Twenty missed heartbeats.
+STALE_AFTER_S = 2.0  # Ten missed heartbeats.
 READ_TRIES = 100
-BEAT_S = 0.1
+BEAT_S = 0.2  # On the tick of the audit feed.
 
 T = TypeVar("T")
 

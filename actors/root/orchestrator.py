@@ -46,6 +46,7 @@ from aip.runtime.journal.records import Record
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.supervision.runner import Living
 from aip.runtime.supervision.supervisor import ChildSpec, Strategy, SupervisorSpec
+from aip.runtime.tick import next_tick
 from aip.stored_runs import is_asleep
 from aip.telemetry.metrics import Measure
 
@@ -354,7 +355,7 @@ class Orchestrator(Process):
             except (AIPError, OSError) as error:
                 self.feed.note("policy.rejected", "policy", {"error": str(error)[:1_000]})
                 await asyncio.sleep(POLICY_AGAIN_S)
-            await asyncio.sleep(WATCH_EVERY_S)
+            await next_tick(WATCH_EVERY_S)
 
     async def _on_demand(self, name: str) -> None:
         """A first start on a full disk would fail again and again, until `control` gives up all its children."""
@@ -462,7 +463,7 @@ class Orchestrator(Process):
     async def _watch_over(self) -> None:
         nodes, declarations = 0, self._declarations
         while True:
-            await asyncio.sleep(WATCH_EVERY_S)
+            await next_tick(WATCH_EVERY_S)
             now = time.monotonic()
             if len(self.cluster.living) > nodes or self.runs.queue.has_claims:
                 self.task(self.runs.queue.start_fitting())

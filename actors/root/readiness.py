@@ -26,6 +26,7 @@ from aip.governance.audit.log_writer import LogHeld
 from aip.runtime.journal.disk_space import Reserve, is_no_room, typed
 from aip.runtime.journal.log import DiskFull, JournalFailed
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.tick import next_tick
 
 from ..base.process import Process
 from ..base.supervisor import Branch
@@ -67,7 +68,7 @@ class Readiness:
 
     async def keep(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_tick(LOOK_EVERY_S)
             await self.look()
 
     async def look(self) -> None:

@@ -24,6 +24,7 @@ from aip.errors import AgentLost, AIPError
 from aip.runtime.failure_selection import Selection
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.update_trial import Outcomes, fails, summed
+from aip.runtime.tick import next_tick
 
 from ..base.process import Process
 from ..clients.broker import BrokerClient
@@ -91,7 +92,7 @@ class UpdateWatch:
         while True:
             looks = {run: look for run, look in looks.items() if not look.done()}
             looks |= {run: self._process.task(self._look(run)) for run in self._specs.keys() - looks.keys()}
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_tick(LOOK_EVERY_S)
 
     async def _look(self, run: str) -> None:
         spec, now = self._specs[run], self._process.clock()

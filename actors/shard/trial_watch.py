@@ -13,7 +13,6 @@ ends without a report, its process has crashed, which counts as a failed turn.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Literal
@@ -27,6 +26,7 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.checkpoint import CheckpointTable, Record, WatchRecord
 from aip.runtime.state.succession import ALL, Counts, Upgrade
 from aip.runtime.state.trial import CRASH, LOOKS, Tally, Verdict, judge, total
+from aip.runtime.tick import next_tick
 
 from ..base.process import Process
 from ..clients.cell import CellClient
@@ -69,7 +69,7 @@ class TrialWatch:
 
     async def keep(self) -> None:
         while True:
-            await asyncio.sleep(COUNT_EVERY_S)
+            await next_tick(COUNT_EVERY_S)
             watched = [kind for kind, upgrade in self._table.upgrades().items() if upgrade.watch is not None]
             if not watched:
                 self._left.clear()

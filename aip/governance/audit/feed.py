@@ -20,6 +20,7 @@ from ...errors import AIPError, PlatformUnavailable
 from ...formats.spelling import normal_name, spelled
 from ...runtime.envelope import Envelope, Salt, record
 from ...runtime.guard.credential import person_of
+from ...runtime.tick import next_tick
 from . import Batch, Note
 from .merkle_tree import merkle_root
 
@@ -207,7 +208,7 @@ class AuditFeed:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(FLUSH_EVERY_S)
+            await next_tick(FLUSH_EVERY_S)
             await self.flush()
 
 
