@@ -55,6 +55,7 @@ from aip.runtime.notifications import (
     encode_record,
 )
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.tick import next_tick
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process
@@ -139,6 +140,7 @@ class KillSwitch(Process):
         self._orders_changed = asyncio.Condition()
         self._lease_issuer, self._lease_lock = LeaseIssuer(self.fence), asyncio.Lock()
         self._nodes = NodeReports(self.site.fence)
+        self._renewing: set[str] = set()
 
     def begin(self) -> None:
         self._delivery = self._new_delivery()
@@ -176,7 +178,7 @@ class KillSwitch(Process):
 
     async def _follow_settings(self) -> None:
         while True:
-            await asyncio.sleep(SETTINGS_EVERY_S)
+            await next_tick(SETTINGS_EVERY_S)
             if self._settings.poll():
                 self._detectors = triggers.Detectors(self._settings.value.triggers)
             self._proxy.poll()
@@ -232,6 +234,7 @@ class KillSwitch(Process):
     @handles(KillClient.lease)
     async def _lease(self, renewal: leases.Renewal, /) -> leases.Grant:
         known = self.fence.revision()
+        self._renewing.add(renewal.node)
         grant = await self._issue_lease(renewal)
         if not grant.orders and not renewal.raised and renewal.wait_s > 0:
             began_s = time.monotonic()
@@ -240,11 +243,13 @@ class KillSwitch(Process):
                     await self._orders_changed.wait_for(lambda: self.fence.revision() != known)
             waited_s = time.monotonic() - began_s
             grant = msgspec.structs.replace(await self._issue_lease(renewal), waited_s=waited_s)
-        self._nodes.store(renewal.node, renewal.census)
+        if renewal.node in self._renewing:  # Else it has signed off while its last renewal waited.
+            self._nodes.store(renewal.node, renewal.census)
         return grant
 
     @handles(KillClient.good_bye)
     async def _forget_node(self, node: str) -> None:
+        self._renewing.discard(node)
         self._nodes.forget(node)
 
     async def _issue_lease(self, renewal: leases.Renewal) -> leases.Grant:
@@ -261,7 +266,7 @@ class KillSwitch(Process):
                 seen = self.fence.revision()
                 await self._notify_new_orders()
             self._keep()
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_tick(LOOK_EVERY_S)
 
     async def _notify_new_orders(self) -> None:
         history = await asyncio.to_thread(lambda: list(self.fence.history()))
@@ -292,7 +297,7 @@ class KillSwitch(Process):
             except AIPError:
                 if self._has_quorum:  # Else the log works, and waits for the replicas. Tried again shortly.
                     await self._feed(triggers.AuditAnswered(confirmed=False))
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_tick(LOOK_EVERY_S)
 
     async def _audit(self) -> None:
         """Enter all new orders in the audit log, in order, durably."""
@@ -326,7 +331,7 @@ class KillSwitch(Process):
 
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(WATCH_EVERY_S)
+            await next_tick(WATCH_EVERY_S)
             try:
                 await AuditClient(self.peers).ping.once(b"")
             except (AIPError, NotSent, CellLost):

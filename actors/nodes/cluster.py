@@ -33,6 +33,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from aip.compute.attestation.settings import rules_of
 from aip.errors import AIPError, Unavailable
 from aip.runtime.supervision.supervisor import ChildSpec, ChildState, Restart
+from aip.runtime.tick import next_tick
 
 from ..base.process import ADMITTED_WITHIN_S
 from ..base.supervisor import Branch, Child
@@ -50,6 +51,7 @@ LINGER_S = 15.0  # Another cell may follow soon, and an agent takes a second to 
 LEAVE_S = 16.0  # Cells need their time to stop, and a second more, before the node ends.
 EVIDENCE_WITHIN_S = 90.0  # The kernel tries for a minute if the processor is busy.
 REFUSED_AGAIN_S = 30.0  # A person has to act first; and each attempt starts a process.
+ENDED_ON_PURPOSE = frozenset({1, 3, 4})  # Of Ray's `NodeDeathInfo`: shut down, drained, and drained as idle.
 SLOTS = "agent_slots"  # Ray's resource for agents.
 
 
@@ -92,7 +94,7 @@ class ClusterNodes:
     async def keep(self) -> None:
         while True:
             await self.now()
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_tick(LOOK_EVERY_S)
 
     async def now(self) -> Mapping[str, Mapping[str, Any]]:
         """The running nodes that stay, freshly read."""
@@ -104,7 +106,10 @@ class ClusterNodes:
         """Update from Ray's list. `draining` has, by Ray's id, the time in ms at which a node ends; 0 if unknown."""
         living = {self.name(node["NodeID"]): node for node in found if node["Alive"]}
         for name in self.living.keys() - living.keys():
-            self._note("node.lost", name, {})
+            if self._has_left_in_order(name, found):
+                self._note("node.left", name, {})
+            else:
+                self._note("node.lost", name, {})
             self.refused.pop(name, None)
             self._supervisor.remove(name)
         for name in living.keys() - self.living.keys():
@@ -131,6 +136,11 @@ class ClusterNodes:
             elif state in (None, ChildState.FINISHED) and now >= self._refused_until.get(name, now):
                 self._supervisor.remove(name)
                 self._supervisor.add(self._agent(name, node["NodeID"]))
+
+    def _has_left_in_order(self, name: str, found: list[dict[str, Any]]) -> bool:
+        """Whether a node was ended on purpose, and after its agent, which stays as long as the platform uses the node."""
+        reasons = {node.get("DeathReason") for node in found if self.name(node["NodeID"]) == name}
+        return bool(reasons & ENDED_ON_PURPOSE) and self._supervisor.state(name) is None
 
     def _update_leaving(self, draining: Mapping[str, int], now: float) -> None:
         for name in draining.keys() - self.leaving.keys() - {CONTROL}:

@@ -1,4 +1,4 @@
-"""`scripts/cluster/autoscale [--conversations N] [--json]`: the load of a service brings nodes, and gives them back.
+"""`scripts/cluster/autoscale [--conversations N] [--kill] [--json]`: the load of a service brings nodes, and gives them back.
 
 Ray's autoscaler runs on `head`, and starts workers over ssh with the commands that `aip cluster render` writes. It may use three
 hosts, each with slots for half of the conversations. People chat with a service through the gateway (`chat_on_head.py`):
@@ -8,6 +8,9 @@ hosts, each with slots for half of the conversations. People chat with a service
     all conversations       two, and both answer
     a tenth of them         one
     none                    none
+
+With `--kill`, the orchestrator gets SIGKILL while the second worker starts, and a cell when the load has fallen. Both happen
+while turns wait for the model, and only the turns of that cell may ask the model again.
 
 Exit code 0 means that all of it held, and that each turn was answered once; 3 that this machine cannot do it, with the reason.
 """
@@ -24,11 +27,14 @@ from pathlib import Path
 from typing import Any
 
 import click
+from chat_on_head import ANSWER_S
 from hosts import HOME, Host, Hosts, NotHere, alone, missing
 from lab import ROOT, TOKEN, Broken, Lab, until
 
 from aip.cluster import node, ray_up
 from aip.cluster.spec import ClusterSpec
+from aip.governance.audit import log_path, read
+from aip.settings import Home
 
 CANNOT = 3
 WORKERS = ("worker-1", "worker-2", "worker-3")  # One more than the load needs.
@@ -51,31 +57,20 @@ class Helper(aip.LLMAgent):
 
 
 def autoscaler_config(head: Host, workers: Sequence[Host], slots: int) -> dict[str, Any]:
-    """The rendered file for these hosts with the node types of a cloud. Without them Ray keeps all given hosts running."""
-    from ray.autoscaler._private.local.config import LOCAL_CLUSTER_NODE_TYPE
-    from ray.autoscaler._private.util import prepare_config
-
     spec = ClusterSpec.model_validate(
         {
             "name": "lab",
             "provider": "local",
             "hosts": {"head": head.address, "workers": [host.address for host in workers]},
-            "workers": {"slots": slots},
+            "workers": {"min": 0, "slots": slots},
             "idle_minutes": IDLE_S / 60,
             "user": "root",
             "key": "~/.ssh/id_ed25519",
             "environment": str(Path(sys.executable).parent.parent),
         }
     )
-    agents = {"resources": node.worker_resources(slots), "min_workers": 0, "max_workers": len(workers)}
-    return {
-        **prepare_config(ray_up.document(spec)),
-        "file_mounts": {node.SECRETS: node.SECRETS},  # As `ray up` leaves it on the head.
-        "available_node_types": {
-            LOCAL_CLUSTER_NODE_TYPE: {"node_config": {}, "resources": {}, "min_workers": 0, "max_workers": 0},
-            "agents": {"node_config": {}, **agents},
-        },
-    }
+    # The token is on the head, where `ray up` would have left it.
+    return {**ray_up.document(spec), "file_mounts": {node.SECRETS: node.SECRETS}}
 
 
 def faults(turns: Sequence[Mapping[str, Any]], asked: Mapping[str, int]) -> list[str]:
@@ -85,7 +80,7 @@ def faults(turns: Sequence[Mapping[str, Any]], asked: Mapping[str, int]) -> list
         question = turn["question"]
         if "error" in turn:
             found.append(f"{question} failed: {turn['error']}")
-        elif asked.get(question) != 1:
+        elif asked.get(question) not in ((1, 2) if turn.get("may_repeat") else (1,)):
             found.append(f"{question} reached the model {asked.get(question, 0)} times")
         elif not host_of(turn):
             found.append(f"{question} was answered with {turn['text']!r}")
@@ -99,7 +94,8 @@ def host_of(turn: Mapping[str, Any]) -> str:
 
 
 class Scenario:
-    def __init__(self, hosts: Hosts, conversations: int, say: Callable[[str], None]) -> None:
+    def __init__(self, hosts: Hosts, conversations: int, kill: bool, say: Callable[[str], None]) -> None:
+        self._victims = ["orchestrator", "cell"] if kill else []
         self._lab, self._conversations, self._say = Lab(hosts, say), conversations, say
         self._workers = [self._lab.host(name) for name in WORKERS]
         self._turns: list[dict[str, Any]] = []
@@ -135,6 +131,15 @@ class Scenario:
             self._say(f"no conversation: after {emptied_s:.0f} s no worker was left")
         if self._seen != hosts.keys():
             raise Broken(f"the load needed two workers, and these ran: {', '.join(sorted(self._seen))}")
+        if self._victims:
+            raise Broken(f"the cluster changed its size before the kill of the {self._victims[0]}")
+        until(
+            lambda: self._noted()["node.left"] >= len(hosts),
+            STEP_TIMEOUT_S / 10,
+            "the audit log had `node.left`",
+        )
+        if lost := self._noted()["node.lost"]:
+            raise Broken(f"the audit log calls {lost} workers lost")
         retries = Counter(code for turn in self._turns for code in turn["retries"])
         self._say(
             f"each of {len(self._turns)} turns was answered once; {retries.total()} attempts were repeated"
@@ -169,11 +174,12 @@ class Scenario:
         self._key = lab.aip("project", "key", "default", "--for", "user:ada")["key"]
 
     def _submit(self, model_url: str) -> None:
+        concurrency = 10 * self._conversations  # No node is added for agents that wait at the model's gate.
         plan = {
             "apiVersion": "aip/v1",
             "kind": "Plan",
             "metadata": {"name": "desk"},
-            "models": {"writer": {"base_url": model_url, "model": "m", "concurrency": self._conversations}},
+            "models": {"writer": {"base_url": model_url, "model": "m", "concurrency": concurrency}},
             "agents": {"helper": {"use": "helpers:Helper"}},
         }
         self._write("desk/helpers.py", AGENT)
@@ -194,15 +200,33 @@ class Scenario:
         }
         for _ in range(ROUNDS_MAX):
             print(json.dumps(request), file=self._people.stdin, flush=True)
+            killed = self._kill_if_due(conversations)
             told = json.loads(self._read())
-            self._turns += told["turns"]
+            self._turns += [{**turn, "may_repeat": killed == "cell"} for turn in told["turns"]]
             if found := faults(self._turns, told["asked"]):
                 raise Broken("\n  ".join([f"{len(found)} turns were not answered once:", *found[:5]]))
             self._seen |= self._running()
             hosts = Counter(map(host_of, told["turns"]))
-            if is_done(hosts):
+            if is_done(hosts) and not killed:
                 return time.monotonic() - began_s, hosts
         raise Broken(f"it did not come true within {ROUNDS_MAX} rounds of turns that {what}")
+
+    def _kill_if_due(self, conversations: int) -> str:
+        """Kill the next victim in the round that has just begun, if the cluster is changing its size. Returns its name."""
+        is_growing = conversations == self._conversations
+        victim = "orchestrator" if is_growing else "cell"
+        if victim not in self._victims or len(self._held()) < 2 or not self._turns:
+            return ""
+        self._victims.remove(victim)
+        time.sleep(ANSWER_S / 2)
+        host = self._lab.head if is_growing else self._lab.host(host_of(self._turns[-self._conversations]))
+        title = "ray::Orchestrator" if is_growing else "ray::CellProcess"
+        found = [line.split()[0] for line in host.processes() if title in line]
+        if not found:
+            raise Broken(f"{host.name} has no {victim}: {host.processes()}")
+        host.run("sh", "-c", f"kill -KILL {found[0]}")
+        self._say(f"kill -9 of the {victim} on {host.name}")
+        return victim
 
     def _until_no_worker(self) -> float:
         began_s = time.monotonic()
@@ -216,10 +240,14 @@ class Scenario:
         return {host.name for host in self._workers if states[host.address]["state"] == "running"}
 
     def _running(self) -> set[str]:
-        """The workers that have a Ray node."""
-        return {
-            host.name for host in self._workers if any("raylet/raylet " in one for one in host.processes())
-        }
+        """The workers that have any process."""
+        return {host.name for host in self._workers if host.processes()}
+
+    def _noted(self) -> Counter[str]:
+        """The kinds of the entries in the audit log."""
+        return Counter(
+            entry["kind"] for entry in read(log_path(Home(self._lab.head.root / HOME[1:] / ".aip").audit))
+        )
 
     def _read(self) -> str:
         assert self._people.stdout is not None
@@ -251,8 +279,11 @@ def _listed(hosts: Mapping[str, int]) -> str:
 @click.option(
     "--conversations", type=click.IntRange(20, 500), default=100, show_default=True, help="At the peak."
 )
+@click.option(
+    "--kill", is_flag=True, help="Kill the orchestrator and a cell while the cluster changes its size."
+)
 @click.option("--json", "machine", is_flag=True, help="One JSON object on stdout; the report goes to stderr.")
-def main(conversations: int, machine: bool) -> None:
+def main(conversations: int, kill: bool, machine: bool) -> None:
     """Chat with a service on simulated hosts, and check that Ray's autoscaler brings workers and takes them back."""
 
     def say(line: str) -> None:
@@ -263,7 +294,7 @@ def main(conversations: int, machine: bool) -> None:
             raise NotHere(why)
         alone()
         with Hosts(say) as hosts:
-            outcome = Scenario(hosts, conversations, say).run()
+            outcome = Scenario(hosts, conversations, kill, say).run()
     except (NotHere, Broken) as error:
         click.echo(f"autoscale: {error}", err=True)
         sys.exit(CANNOT if isinstance(error, NotHere) else 1)

@@ -18,6 +18,8 @@ from aip.errors import PlatformUnavailable
 from aip.governance.audit import Batch
 from aip.governance.kill import operations, triggers
 from aip.governance.kill import reset as operators
+from aip.governance.kill.lease import Renewal
+from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.reset import ResetRefused, SignedReset
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import Reserve
@@ -138,3 +140,12 @@ async def test_on_a_full_disk_an_order_is_told_at_once_and_audited_once_when_the
     await until(lambda: switch._progress.audited and not switch._unwritten)
     assert heard == entered == list(switch.fence.orders().standing) == ["greeter"]
     server.close()
+
+
+async def test_a_node_that_signs_off_while_its_renewal_waits_is_not_missed(switch: KillSwitch) -> None:
+    renewal, reports = Renewal("node-a", "its fence", 0, wait_s=0.0), NodeReports(switch.site.fence)
+    await switch._lease(renewal)
+    await asyncio.gather(switch._lease(renewal), switch._forget_node("node-a"))
+    assert reports.nodes() == []
+    await switch._lease(renewal)
+    assert [node.name for node in reports.nodes()] == ["node-a"]

@@ -103,6 +103,24 @@ async def test_a_lost_node_has_none_and_that_is_said(cluster: Cluster) -> None:
     assert cluster.notes == ["node.joined", "node.joined", "node.lost"]
 
 
+@pytest.mark.parametrize(
+    ("reason", "has_cell", "kind"),
+    [(1, False, "node.left"), (4, False, "node.left"), (2, False, "node.lost"), (1, True, "node.lost")],
+)
+async def test_only_an_empty_node_that_was_ended_on_purpose_has_left(
+    cluster: Cluster, reason: int, has_cell: bool, kind: str
+) -> None:
+    cluster.cells.add(NAME)
+    cluster.update(CONTROL, OTHER)
+    if not has_cell:
+        cluster.cells.clear()
+    cluster.update(CONTROL, OTHER, after_s=LINGER_S)
+    cluster.nodes.update(
+        [cluster.nodes.living["node-0"], {"NodeID": OTHER, "Alive": False, "DeathReason": reason}]
+    )
+    assert cluster.notes[2:] == [kind]
+
+
 async def test_agents_that_outlived_a_root_are_taken_back(cluster: Cluster) -> None:
     cluster.nodes.adopt(["audit", NAME])
     assert cluster.update(CONTROL, OTHER) == {NAME: ChildState.STARTING}

@@ -20,10 +20,11 @@ import ray
 
 from aip.actors.ipc import peers
 from aip.actors.launch import fork_server, ray_head, ray_job, worker
+from aip.actors.nodes.cluster import ENDED_ON_PURPOSE
 from aip.actors.records import platform as record
 from aip.actors.records import processes
 from aip.cli import doctor
-from aip.cluster import kuberay
+from aip.cluster import kuberay, ray_up
 
 RAY = Path(ray.__file__).parent
 PRIVATE = ("ray._", "ray.autoscaler.v2.", "ray.core.", "ray.experimental.")
@@ -197,8 +198,13 @@ def test_ray_knows_each_mark_flag_and_variable(word: str) -> None:
 
 
 def test_the_constants_that_are_copied_from_ray_are_its_own() -> None:
+    from ray.autoscaler._private.local.config import LOCAL_CLUSTER_NODE_TYPE
+    from ray.core.generated.common_pb2 import NodeDeathInfo
     from ray.core.generated.gcs_pb2 import ActorTableData
 
+    on_purpose = ("EXPECTED_TERMINATION", "AUTOSCALER_DRAIN_PREEMPTED", "AUTOSCALER_DRAIN_IDLE")
+    assert set(map(NodeDeathInfo.Reason.Value, on_purpose)) == ENDED_ON_PURPOSE
+    assert ray_up.HOST_TYPE == LOCAL_CLUSTER_NODE_TYPE
     assert peers.RAY_ALIVE == ActorTableData.ALIVE
     assert record.PORT_FILE == ray._raylet.DASHBOARD_AGENT_LISTEN_PORT_NAME
     assert ray._raylet.GCS_SERVER_PORT_NAME == "gcs_server_port"

@@ -40,6 +40,11 @@ def test_any_other_turn_is_a_fault(script: Any, outcome: dict[str, str], request
     assert fault in found
 
 
+def test_only_a_turn_of_a_killed_cell_may_ask_the_model_again_and_only_once(script: Any) -> None:
+    turns = [{**ASKED, "text": RIGHT, "may_repeat": True}]
+    assert [len(script.faults(turns, {"second": requests})) for requests in (0, 1, 2, 3)] == [1, 0, 0, 1]
+
+
 def test_ray_takes_the_node_types_as_they_are(script: Any) -> None:
     from ray.autoscaler._private.util import prepare_config, validate_config
 
