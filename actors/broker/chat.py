@@ -2,7 +2,7 @@
 
     send       conversation and message in one write → fsync → the turn
     deliver    `ask_stream(prompt, history)` → each part into the turn's log, and the journal (`live_turns.py`)
-    events     a reader asks for what lies behind its cursor, and waits some time for it
+    events     a reader asks for what lies behind its cursor, and waits some time for it; it follows text at the agent's cell
 
 `aip/messaging/chats.py` has the order of turns and the limits.
 """
@@ -214,21 +214,28 @@ class BrokerChat:
 
     @handles(BrokerClient.chat_events)
     async def _events(
-        self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool
+        self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool, ticket: str = ""
     ) -> ChatNews:
         loop, cursor = asyncio.get_running_loop(), Cursor.parse(after)
         project, chat = self._find(who, conversation)
         until = loop.time() + project.turns.wait_s(WAIT_S)
         project.turns.attend(_turn_of(chat, turn).id)
         while True:
+            if project.turns.passage(turn) and _turn_of(chat, turn).state not in OPEN:
+                await project.turns.catch_up(turn, is_last=True)
+                project, chat = self._find(who, conversation)
             found, now_told = self._news(who, project, chat, _turn_of(chat, turn), cursor, told, wait)
-            if found or loop.time() >= until or turn in project.turns.left:
+            passage = project.turns.passage(turn)
+            if not found and passage and passage.ticket == ticket:
+                passage = None
+            if found or passage or loop.time() >= until or turn in project.turns.left:
                 break
             await project.turns.change(chat, until)
             project, chat = self._find(who, conversation)
         if found and found[-1]["type"] in ("end", "interrupt"):
             await project.journal.durable()
-        return {"events": found, "told": now_told}
+        follow = (passage.cell, passage.ticket, str(passage.start)) if passage else None
+        return {"events": found, "told": now_told, "passage": follow}
 
     def _news(
         self,
@@ -336,8 +343,11 @@ class BrokerChat:
     @handles(BrokerClient.chat_stop)
     async def _stop(self, who: Who, conversation: str, turn: str) -> ConversationRow:
         project, chat = self._find(who, conversation)
-        for one in [_turn_of(chat, turn)] if turn else chat.turns:
+        stopped = [_turn_of(chat, turn)] if turn else list(chat.turns)
+        for one in stopped:
             project.turns.stop(one.id, at_once=True)
+        for one in stopped:
+            await project.turns.catch_up(one.id, is_last=True)
         await project.journal.durable()
         return chat_views.conversation(chat)
 
@@ -362,6 +372,9 @@ class BrokerChat:
 
     @handles(BrokerClient.chat_show)
     async def _show(self, who: Who, conversation: str, last: int) -> ConversationView:
+        project, chat = self._find(who, conversation)
+        for one in chat.open_turns() if last else ():
+            await project.turns.catch_up(one.id)
         project, chat = self._find(who, conversation)
         turns, size_bytes = list[TurnView](), 0
         for turn in (chat.turns[at] for at in reversed(chat.branch())):

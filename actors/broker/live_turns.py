@@ -3,6 +3,9 @@
 A tool call is journaled before its agent goes on, and its result when it comes: a turn that is stopped, also after a crash, has
 all that it may have done. Text waits for the next of those, or for the attempt's end (`aip/messaging/turn_log.py`).
 
+The newest text is in the agent's cell, where readers follow it (`aip/runtime/delivery/live_text.py`). It is read from there when
+a stream breaks off, and for a view of a turn at work.
+
 The stop button of a front end only closes its connection, as a broken network does. So a turn is *left* first, and is stopped
 unless a reader asks for it in time. Such a stop lets an effect end that has begun: a closed tab must not put a payment in doubt.
 """
@@ -10,21 +13,28 @@ unless a reader asks for it in time. Such a stop lets an effect end that has beg
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Mapping
+from contextlib import aclosing, suppress
 from typing import Any
 
+from aip.errors import AIPError
 from aip.messaging import Delivery, Message
 from aip.messaging.chat_log import OPEN, Chat, Output, Turn
-from aip.messaging.chat_output import Answering
+from aip.messaging.chat_output import Answering, OpenPassage
 from aip.messaging.chats import Chats, parameters
-from aip.messaging.turn_log import TurnLog
+from aip.messaging.turn_log import TurnLog, text_of
 from aip.runtime import codec
+from aip.runtime.delivery.live_text import LIVE
 from aip.runtime.guard.sessions import REPLACED, turn_mark
+from aip.runtime.ports import CellLost, NotSent
+
+from ..clients.cell import CellClient
+from ..ipc.peers import Peers
 
 RECONNECT_S = 2.0  # OpenAI's SDKs try again after half a second, and then after one.
 EFFECT_S_MAX = 30.0  # For which an effect outlives its turn.
 EMPTY_ANSWERS_PER_S = 100  # To all readers of a project whose conversations have no news.
+CATCH_UP_S = 5.0  # For a cell to give the text that it holds.
 RETRY_S = 3_600.0  # For a request that a program may send again.
 
 
@@ -35,6 +45,7 @@ class LiveTurns:
         self._delivery = delivery
         self._chats = chats
         self._answering: dict[str, Answering] = {}
+        self._peers: Peers  # Of the client cell that has the attempts.
         self._readers: dict[tuple[str, str], set[asyncio.Future[None]]] = {}
         self.left: dict[str, asyncio.TimerHandle] = {}
         self._chats.on_change = self._wake
@@ -51,17 +62,18 @@ class LiveTurns:
             history = self._chats.history(message.id)
         return codec.encode({**given, "history": history})
 
-    def replaced(self, id: str) -> list[tuple[str, str]]:
-        """The label `REPLACED` of a turn, if its conversation has branches."""
+    def labels(self, id: str) -> list[tuple[str, str]]:
+        """The labels of a turn's attempt: `LIVE`, and `REPLACED` if its conversation has branches."""
         chat, place = self._chats.place(id)
         own = set(chat.branch(place))
         marks = [turn_mark(chat.turns[at].id) for at in range(place) if at not in own]
-        return [(REPLACED, " ".join(marks))] if marks else []
+        live = LIVE, str(len(text_of(chat.turns[place].output.events)))
+        return [live, (REPLACED, " ".join(marks))] if marks else [live]
 
-    async def gather(self, id: str, parts: AsyncGenerator[Any, None]) -> bytes:
+    async def gather(self, id: str, parts: AsyncGenerator[Any, None], peers: Peers) -> bytes:
         """Log the parts of an attempt, and return its answer."""
         chat, place = self._chats.place(id)
-        turn = chat.turns[place]
+        turn, self._peers = chat.turns[place], peers
         answering = self._answering[id] = Answering(turn.output, chat.agent_state(place))
         try:
             async with aclosing(parts):
@@ -74,11 +86,30 @@ class LiveTurns:
                     if turn.state not in OPEN and not answering.effects:
                         break
                 else:
+                    answering.passage = None
                     answering.log.finish()
         finally:
+            if answering.passage:
+                await _to_its_end(self.catch_up(id, is_last=True))
             del self._answering[id]
             self._save(id, answering)
         return turn.output.answer or codec.encode(turn.said)
+
+    def passage(self, id: str) -> OpenPassage | None:
+        answering = self._answering.get(id)
+        return answering.passage if answering else None
+
+    async def catch_up(self, id: str, *, is_last: bool = False) -> None:
+        """Add the text that the agent's cell holds to a turn's log. A cell that has died has lost it."""
+        if (passage := self.passage(id)) is None:
+            return
+        answering = self._answering[id]
+        with suppress(AIPError, CellLost, NotSent, TimeoutError):
+            async with asyncio.timeout(CATCH_UP_S):
+                text = await CellClient(self._peers, passage.cell).passage.once(passage.ticket, is_last)
+            answering.catch_up(passage, text)
+        if is_last and self._answering.get(id) is answering:
+            self._save(id, answering)
 
     def _save(self, id: str, answering: Answering) -> None:
         if id in self._chats:
@@ -143,6 +174,15 @@ class LiveTurns:
             readers.discard(reader)
             if not readers and self._readers.get(key) is readers:
                 del self._readers[key]
+
+
+async def _to_its_end(work: Awaitable[None]) -> None:
+    """Wait for work of an attempt that ends anyway, though it is cancelled once more."""
+    task = asyncio.ensure_future(work)
+    while not task.done():
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait({task})
+    task.result()
 
 
 def _release(reader: asyncio.Future[None]) -> None:

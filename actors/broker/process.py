@@ -235,7 +235,7 @@ class Broker(Process):
                     message, self.store.types.manifest(type_of(message.recipient))
                 )
                 labels += [(RECEIPTS, "call"), *history_refs.labels(payload)]
-                labels += project.turns.replaced(message.id) if is_turn else []
+                labels += project.turns.labels(message.id) if is_turn else []
             if approved:
                 labels.append((APPROVED, label(_as_sent_by(cell.address, message, payload, approved))))
             updates = project.updates
@@ -251,7 +251,8 @@ class Broker(Process):
             }
             what = message.recipient, message.capability, msgspec.Raw(payload), ATTEMPT_S
             if is_turn:
-                return await project.turns.gather(message.id, cell.stream(*what, answers=answers, **fields))
+                parts = cell.stream(*what, answers=answers, **fields)
+                return await project.turns.gather(message.id, parts, cell.peers)
             if await self.store.types.streams(message):
                 parts = cell.stream(*what, answers=answers, **fields)
                 return await self._gather(message.id, updates, parts)

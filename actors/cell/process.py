@@ -357,6 +357,10 @@ class CellProcess(Process):
     async def _overrun(self) -> list[str]:
         return self.cell.host.overrun(self.clock())
 
+    @handles(CellClient.passage)
+    async def _passage(self, ticket: str, is_last: bool) -> str:
+        return self.cell.live_text.read(ticket, is_last)
+
     @handles(CellClient.breakers)
     async def _open_circuits(self) -> list[BreakerView]:
         now = self.clock()

@@ -95,6 +95,8 @@ class Answer(msgspec.Struct, forbid_unknown_fields=True):
 class ChatNews(TypedDict):
     events: list[TurnEvent]
     told: str  # Names the interrupt or retry that the reader knows of now.
+    # Where further text comes sooner: a cell, a ticket, and the cursor before that text (`delivery/live_text.py`).
+    passage: tuple[str, str, str] | None
 
 
 class BrokerClient(OnDemandClient):
@@ -405,9 +407,12 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def chat_events(
-        self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool
+        self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool, ticket: str = ...
     ) -> ChatNews:
-        """The events of a turn behind a cursor; none if there are none for `WAIT_S`. `told` is that of the last answer."""
+        """The events of a turn behind a cursor; none if there are none for `WAIT_S`. `told` is that of the last answer.
+
+        `ticket` is that of the passage which the reader follows. Another passage is news as well.
+        """
 
     @idempotent
     async def chat_resume(self, who: Who, conversation: str, answers: list[Answer]) -> TurnView:

@@ -41,6 +41,10 @@ class CellClient(Client):
     async def agent(self, address: str) -> AgentView | None: ...
 
     @idempotent
+    async def passage(self, ticket: str, is_last: bool) -> str:
+        """The text of a passage behind its first piece (`LiveText.read`)."""
+
+    @idempotent
     async def breakers(self) -> list[BreakerView]:
         """The circuit breakers that are not closed."""
 

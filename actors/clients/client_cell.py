@@ -181,6 +181,7 @@ class ClientCell:
             wake=self._wake,
             limits=self._limits,
         )
+        self.live_text = self._cell.live_text
         self._cell.start()
         self._endpoint = Endpoint(handlers_of(self) | CellClient.deliver.by(self._cell.receive))
         await self._endpoint.open(self.peers.socket(self.name))

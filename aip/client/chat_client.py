@@ -11,7 +11,7 @@ from typing import Any, Concatenate, ParamSpec, TypedDict, TypeVar, Unpack
 
 import msgspec
 
-from aip.actors.clients.broker import Answer, Who
+from aip.actors.clients.broker import Answer, ChatNews, Who
 from aip.actors.clients.client_cell import ASK_TIMEOUT_S, ClientCell, Rights
 from aip.actors.clients.rule_memory import RuleMemoryClient
 from aip.actors.clients.shard import ShardClient
@@ -24,6 +24,7 @@ from ..messaging.chats import is_for_chat
 from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from ..runtime import codec
 from .chat import ChatAPI, Maps
+from .chat_events import turn_events
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -85,19 +86,11 @@ class ChatClient:
     async def download(self, link: str) -> File:
         return File(*await _sent(self._broker.download(self._who, link)))
 
-    async def events(
-        self, conversation: str, turn: str, after: str, wait: bool
-    ) -> AsyncGenerator[TurnEvent, None]:
-        told = ""
-        while True:
-            news = await _sent(self._broker.chat_events(self._who, conversation, turn, after, told, wait))
-            told = news["told"]
-            for event in news["events"]:
-                after = event["cursor"]
-                is_last = event["type"] == "end"
-                yield event
-                if is_last:
-                    return
+    def events(self, conversation: str, turn: str, after: str, wait: bool) -> AsyncGenerator[TurnEvent, None]:
+        def ask(after: str, told: str, ticket: str) -> Awaitable[ChatNews]:
+            return _sent(self._broker.chat_events(self._who, conversation, turn, after, told, wait, ticket))
+
+        return turn_events(ask, self._cell.live_text, after)
 
     async def resume(self, conversation: str, answers: Maps) -> TurnView:
         given = [msgspec.structs.asdict(one) for one in _read(answers, list[Answer], "answers")]

@@ -1,6 +1,7 @@
 """The parts of `ask_stream` as the output of a turn. Pure.
 
     "…" or {"delta": "…"}                             text
+    {"delta": "…", "aip.live": [CELL, TICKET]}        text that goes on in that cell; the next part has all of the rest
     {"call": {"id", "name", "arguments"}, "extra"}    a tool call begins; with `"effect": True`, one that should not be cut off
     {"tool": NAME, "result": "…", "id"}               its result
     {"spent": {"tokens", "usd_micro", …}}             the usage so far
@@ -12,21 +13,33 @@ Any agent can stream anything, so parts of another form are left out.
 
 from __future__ import annotations
 
-from typing import Any
+import re
+from typing import Any, NamedTuple
 
 import msgspec
 
 from ..errors import InvalidPayload
 from ..model_input.model_tools import cut
 from ..runtime import codec
+from ..runtime.delivery.live_text import LIVE
 from .chat_log import Output, squeezed
-from .turn_log import TurnLog, text_of
+from .turn_log import Cursor, TurnLog, text_of
 
 UNITS = ("input_tokens", "output_tokens", "tokens", "usd_micro", "requests")
 OUTPUT_BYTES_MAX = 4 * 2**20  # Of a turn's answer with its state; its events may have twice as many.
 LATE_RESULT_CHARS = 500  # Once the events have `OUTPUT_BYTES_MAX`. The transcript has all of a result.
 NAME_CHARS_MAX = 200
 LEFT_OUT_MAX, LEFT_OUT_CHARS_MAX = 100, 1_500
+
+_CELL = re.compile(r"cell-[\w.-]{1,120}", re.ASCII)
+
+
+class OpenPassage(NamedTuple):
+    """Text that the agent's cell holds, and that belongs behind `start` (`delivery/live_text.py`)."""
+
+    cell: str
+    ticket: str
+    start: Cursor
 
 
 class Answering:
@@ -42,6 +55,7 @@ class Answering:
         self._has_text = False
         self._left_out: tuple[str, ...] = ()
         self.effects: set[str] = set()  # Calls of effects without a result.
+        self.passage: OpenPassage | None = None
 
     def output(self) -> Output:
         return Output(
@@ -67,11 +81,13 @@ class Answering:
 
     def add(self, part: Any) -> bool:
         """Returns whether the log has a new call or result. Raises `InvalidPayload` at the limit."""
-        end = None
+        end, passage, self.passage = None, self.passage, None
         match part:
             case str(text) | {"delta": str(text)}:
                 self._has_text |= bool(text)
-                self.log.add_text(text)
+                # The log has the beginning of a passage's rest if that was read at the cell.
+                self.log.add_text(text[self.log.end.position - passage.start.position :] if passage else text)
+                self.passage = self._passage_of(part)
             case {"call": {"id": str(id), "name": str(name), "arguments": arguments}}:
                 end, is_effect = self.log.end, bool(part.get("effect"))
                 self.effects |= {id[:NAME_CHARS_MAX]} if is_effect else set()
@@ -105,6 +121,18 @@ class Answering:
                 f"the answer exceeds the limit of {OUTPUT_BYTES_MAX} bytes", hint="write files instead"
             )
         return end is not None and end != self.log.end
+
+    def catch_up(self, passage: OpenPassage, text: str) -> None:
+        """Add the text that was read at a passage's cell, unless the stream has brought it meanwhile."""
+        if passage is self.passage:
+            self.add(text)
+            self.passage = passage
+
+    def _passage_of(self, part: Any) -> OpenPassage | None:
+        match part.get(LIVE) if isinstance(part, dict) else None:
+            case [str(cell), str(ticket)] if ticket and _CELL.fullmatch(cell) and not self.log.is_repeating:
+                return OpenPassage(cell, ticket, self.log.end)
+        return None
 
     def _show(self, answer: Any) -> None:
         """Have the text contain the answer: most clients show nothing else."""

@@ -101,6 +101,11 @@ class TurnLog:
     def end(self) -> Cursor:
         return self._cursors[-1]
 
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the attempt has not yet said all that earlier ones have."""
+        return bool(self._unrepeated) or self._repeated_chars < len(self._earlier_text)
+
     def events(self) -> tuple[Event, ...]:
         return tuple(merged(self._events))
 
@@ -154,7 +159,7 @@ class TurnLog:
 
     def finish(self) -> None:
         """Drop all of earlier attempts that this one has not repeated."""
-        if not self._unrepeated and self._repeated_chars == len(self._earlier_text):
+        if not self.is_repeating:
             return
         kept, chars = [], self._repeated_chars
         for event in self._events:

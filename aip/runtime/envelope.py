@@ -143,7 +143,35 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="C"):
     epoch: int
 
 
-Item = Envelope | Reply | Part | Progress | Credit | Cancel | Probe | HandOver | Claim | Taken | Waited
+class Follow(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="L"):
+    """A reader asks for the text of a passage, from its beginning and as it grows (`live_text.py`)."""
+
+    ticket: str
+
+
+class Text(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Y"):
+    """Text of a passage, behind so many characters. May be lost."""
+
+    ticket: str
+    offset: int
+    text: str
+
+
+Item = (
+    Envelope
+    | Reply
+    | Part
+    | Progress
+    | Credit
+    | Cancel
+    | Probe
+    | HandOver
+    | Claim
+    | Taken
+    | Waited
+    | Follow
+    | Text
+)
 
 
 class Frame(msgspec.Struct, frozen=True, array_like=True, tag="F"):

@@ -121,7 +121,7 @@ async def test_no_tool_runs_before_the_log_has_its_call(
             yield part
 
     monkeypatch.setattr(
-        live_turns.LiveTurns, "gather", lambda self, id, parts: gather(self, id, stalled(parts))
+        live_turns.LiveTurns, "gather", lambda self, id, parts, peers: gather(self, id, stalled(parts), peers)
     )
     monkeypatch.setattr(Desk, "_call", called)
     Model.script += [[("order", {"id": "A17"})]]

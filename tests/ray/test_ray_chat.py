@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,10 @@ from aip.settings import Home
 
 pytestmark = pytest.mark.ray
 
+CROWD = 20
+HALF, WHOLE = (
+    "".join(f"{number} " for number in range(count)) for count in (50, 100)
+)  # Of the teller's answer.
 AGENTS = """
 import asyncio, pathlib
 import aip
@@ -73,6 +78,13 @@ def read(platform: Platform, turn: dict[str, Any], after: str = "") -> list[dict
 
 def text_of(events: list[dict[str, Any]]) -> str:
     return "".join(one.get("text", "") for one in events)
+
+
+def read_until(events: Iterator[dict[str, Any]], text: str) -> list[dict[str, Any]]:
+    heard: list[dict[str, Any]] = []
+    while text_of(heard) != text:
+        heard.append(next(events))
+    return heard
 
 
 def test_a_conversation_goes_on_across_an_approval_and_new_code_until_it_is_killed(
@@ -161,18 +173,68 @@ def test_a_client_has_each_word_once_though_the_gateway_is_killed(
     serving.up(home, serving.Deployment("aip.gateway.app:replica", ({"host": "127.0.0.1", "port": port},)))
     try:
         with RemotePlatform(Place(f"http://127.0.0.1:{port}", key)) as ada:
-            turn = ada.chat.send(str(tmp_path / "go on"), agent="telling.teller")
-            events = ada.chat.events(turn["conversation"], turn["turn"])
-            heard = [next(events)]
+            turns = [ada.chat.send(str(tmp_path / "go on"), agent="telling.teller") for _ in range(CROWD)]
+            streams = [ada.chat.events(one["conversation"], one["turn"]) for one in turns]
+            heard = [read_until(one, HALF) for one in streams]
             (replica,) = until(lambda: [one for one in process_costs(home) if one.role == "serve replica"])
             kill9(replica.pid)
             (tmp_path / "go on").touch()
-            heard += events
-            assert text_of(heard).split() == [str(number) for number in range(100)]
-            assert {one["type"] for one in heard} == {"text", "end"}
-            assert ada.chat.rename(turn["conversation"], "Numbers")["state"] == "done"
-            ada.chat.delete(turn["conversation"])
+            for turn, events, rest in zip(turns, heard, streams, strict=True):
+                events.extend(rest)
+                assert text_of(events) == WHOLE
+                assert {one["type"] for one in events} == {"text", "end"}
+                assert ada.chat.rename(turn["conversation"], "Numbers")["state"] == "done"
+                ada.chat.delete(turn["conversation"])
             assert ada.chat.conversations() == []
     finally:
         serving.down(home)
+        platform.cancel(run)
+
+
+def test_each_turn_of_a_crowd_is_answered_once_whichever_process_is_killed(
+    platform: Platform, tmp_path: Path
+) -> None:
+    """Q14: the kill comes when each reader has text that only the agent's cell holds."""
+    run = serve(platform, tmp_path, "crowded", "http://127.0.0.1:9/v1")
+
+    def cells() -> list[int]:
+        return [pid for name, pid in pids(platform).items() if name.startswith(f"cell-{pool}-")]
+
+    try:
+        for victim in ("cell", f"run-{run}", "broker"):
+            go_on = tmp_path / victim
+            turns = [platform.chat.send(str(go_on), agent="crowded.teller") for _ in range(CROWD)]
+            streams = [platform.chat.events(one["conversation"], one["turn"]) for one in turns]
+            heard = [read_until(one, HALF) for one in streams]
+            (pool,) = {
+                one["address"].partition("@")[2].partition("/")[0]
+                for one in platform.agents(run=run)
+                if one["address"].startswith("teller@")
+            }
+            for pid in cells() if victim == "cell" else [pids(platform)[victim]]:
+                kill9(pid)
+            go_on.touch()
+            for turn, events, rest in zip(turns, heard, streams, strict=True):
+                events.extend(rest)
+                assert (text_of(events), events[-1]["answer"]) == (WHOLE, WHOLE), victim
+                assert "reset" not in {one["type"] for one in events}, victim
+                (kept,) = platform.chat.conversation(turn["conversation"])["turns"]
+                assert (kept["state"], kept["text"]) == ("done", WHOLE), victim
+    finally:
+        platform.cancel(run)
+
+
+def test_a_turn_keeps_its_text_when_a_kill_order_ends_it(platform: Platform, tmp_path: Path) -> None:
+    run = serve(platform, tmp_path, "silenced", "http://127.0.0.1:9/v1")
+    try:
+        turn = platform.chat.send(str(tmp_path / "never"), agent="silenced.teller")
+        events = platform.chat.events(turn["conversation"], turn["turn"])
+        read_until(events, HALF)
+        platform.kill(f"run/{run}", "a test")
+        (end,) = events
+        assert isinstance(error_of(end), Killed)
+        assert text_of(read(platform, turn)) == HALF
+    finally:
+        if any(run in order["target"] for order in platform.orders()):
+            platform.lift(f"run/{run}")
         platform.cancel(run)

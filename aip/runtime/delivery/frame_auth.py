@@ -12,6 +12,7 @@ each other. From any other process a cell accepts only items in that process's o
     progress
     cancel, credit       from the cell that the call came from, or passed on by a cell of the agent's pool
     claim, hand-over     from a cell of the agent's pool, a claim in its own name
+    follow, text         from any process that knows the passage's ticket
     probe                from a cell that may host the agent that waits
 
 A client names itself: it sends as `client/<its name>` and for no run. Only the broker's client, which proves its name, sends for
@@ -102,7 +103,7 @@ class FrameAuth:
             case Probe():
                 allowed = len(item.path) > 1 and hosts(source, item.path[-2])
             case _:
-                allowed = True  # About a call of this cell, which checks it with `answers`.
+                allowed = True  # About a call of this cell, which checks it with `answers`, or with a ticket.
         return (
             ""
             if allowed

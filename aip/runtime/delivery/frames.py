@@ -25,7 +25,20 @@ from typing import Protocol
 
 from ...errors import AIPError, to_record
 from ...settings import Limits
-from ..envelope import Ack, Envelope, Frame, HandOver, Item, Kind, Part, Progress, Reply, decode_ack, encode
+from ..envelope import (
+    Ack,
+    Envelope,
+    Frame,
+    HandOver,
+    Item,
+    Kind,
+    Part,
+    Progress,
+    Reply,
+    Text,
+    decode_ack,
+    encode,
+)
 from ..executor import Tasks
 from ..ports import Audit, CellLost, Clock, Locator, NotSent, Transport
 from .frame_auth import FrameAuth, SenderNotAllowed
@@ -159,7 +172,7 @@ class FrameSender:
         self._pumps: dict[str, asyncio.Task[None]] = {}  # By destination.
         self.frames_sent = 0
         self.flush_s = FLUSH_S
-        self.gather_s = 0.0  # After a frame that ends in progress or a part for a run; set by a busy cell on another node.
+        self.gather_s = 0.0  # After a frame that ends in text, or in progress or a part for a run; set by a busy remote cell.
         self.is_closing = False  # Frames that are queued from now on may not be sent.
 
     def send(self, destination: str, item: Item) -> None:
@@ -211,10 +224,9 @@ class FrameSender:
                     if outbox.is_orphaned:
                         self._router.orphaned(destination, items)
                 outbox.tries, outbox.in_flight = 0, ()
-                if (
-                    self.gather_s
-                    and isinstance(items[-1], Progress | Part)
-                    and destination.startswith("run-")
+                if self.gather_s and (
+                    isinstance(items[-1], Text)
+                    or (isinstance(items[-1], Progress | Part) and destination.startswith("run-"))
                 ):
                     await asyncio.sleep(self.gather_s)
         finally:

@@ -44,6 +44,7 @@ from ...settings import DEFAULT_LIMITS, Limits
 from .. import codec
 from ..delivery.calls import Call, Durations, Listener, receipt_check
 from ..delivery.frames import FrameReceiver
+from ..delivery.live_text import LiveText
 from ..delivery.mailbox import PASSED_ON
 from ..delivery.peer_identity import PEER
 from ..delivery.placement import EpochWaiter
@@ -53,6 +54,7 @@ from ..envelope import (
     Claim,
     Credit,
     Envelope,
+    Follow,
     HandOver,
     Item,
     Kind,
@@ -61,6 +63,7 @@ from ..envelope import (
     Progress,
     Reply,
     Taken,
+    Text,
     Waited,
     decode_frame,
     encode,
@@ -156,6 +159,7 @@ class Cell:
             wake=wake,
         )
         self.calls = self.router.calls
+        self.live_text = LiveText(name, self.router.send)
         self.host = Host(self, types, self._epochs, quota)
         self.router.deliver = self.host.deliver
         self._frames = FrameReceiver(
@@ -442,6 +446,10 @@ class Cell:
                 if (call := self._call_at(source, item.id)) is not None:
                     call.cell = source
                     call.add_part(item)
+            case Text():
+                self.live_text.arrived(item)
+            case Follow():
+                self.live_text.add_reader(source, item.ticket)
             case Taken():
                 if (call := self._call_at(source, item.id)) is not None:
                     call.cell = source

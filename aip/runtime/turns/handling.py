@@ -16,6 +16,7 @@ from .. import codec
 from ..codec import all_parts
 from ..delivery.calls import receipt_check
 from ..delivery.frames import Outbox
+from ..delivery.live_text import PassageWriter
 from ..envelope import Kind, Part, Taken
 from ..guard import approval
 from ..outages import PROBE
@@ -177,17 +178,29 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
     cell, envelope = turn.cell, turn.envelope
     if envelope.kind == Kind.CALL:
         return await all_parts(promised, parts, cell.limits)
-    number, needs_receipt = 0, receipt_check(turn.labels)
+    number, yielded, needs_receipt = 0, 0, receipt_check(turn.labels)
+    passes_on = hasattr(type(turn.instance), "_passes_on")
+    passages = None if passes_on else PassageWriter.of(cell.live_text, envelope, cell.limits)
     turn.wake = asyncio.Event()
-    async with aclosing(parts):  # What the agent's generator still has to clean up belongs to this turn.
-        async for part in parts:
-            if envelope.kind == Kind.STREAM:
-                while number - turn.credited >= cell.limits.stream_window:
-                    await _wait_for_reader(turn, turn.wake)
-                data = codec.encode(promised(part), cell.limits)
-                cell.router.send(envelope.origin, Part(envelope.id, number, data))
-                while needs_receipt(data) and turn.credited <= number:
-                    await _wait_for_reader(turn, turn.wake)
+    try:
+        async with aclosing(parts):  # What the agent's generator still has to clean up belongs to this turn.
+            async for part in parts:
+                if envelope.kind != Kind.STREAM:
+                    number += 1
+                    continue
+                encoded = codec.encode(value := promised(part), cell.limits)
+                for data in passages.parts(value, encoded) if passages else (encoded,):
+                    while number - turn.credited >= cell.limits.stream_window:
+                        await _wait_for_reader(turn, turn.wake)
+                    cell.router.send(envelope.origin, Part(envelope.id, number, data))
+                    number += 1
+                    while needs_receipt(data) and turn.credited < number:
+                        await _wait_for_reader(turn, turn.wake)
+                if passages and (yielded := yielded + 1) % cell.limits.stream_window == 0:
+                    await asyncio.sleep(0)  # No window stops an agent that never waits.
+    finally:
+        for data in passages.end() if passages else ():
+            cell.router.send(envelope.origin, Part(envelope.id, number, data))
             number += 1
     return codec.encode(number)
 

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
     from ...agent import Context
     from ...settings import Limits
+    from ..delivery.live_text import LiveText
     from ..delivery.router import Router
     from ..durable.playback import Player
     from ..durable.recorder import Recorder, References
@@ -76,6 +77,7 @@ class CellPort(Protocol):
     guard: Guard
     locator: Locator
     router: Router
+    live_text: LiveText
     checkpoints: Checkpoints
     steps: Steps | None
     services: TurnServices
