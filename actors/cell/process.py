@@ -191,6 +191,8 @@ class CellProcess(Process):
         contain(loop)
         self._outcomes = CellOutcomes(self.cell)
         self.methods |= handlers_of(self._outcomes)
+        if not self.site.is_control:  # The control node's agent relays each frame to a reader.
+            self.cell.router.frames.text_gather_s = GATHER_S
         self.cell.start()
         self._cell_drain = CellDrain(self.cell)
         capture(self.site.home.runs, self.clock)

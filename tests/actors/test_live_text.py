@@ -120,6 +120,24 @@ async def test_ten_times_the_pieces_cost_the_control_processes_no_more(
     assert sum(count for (to, _), count in more.items() if to not in ("cell", "gateway")) < 10, more
 
 
+async def test_a_cell_on_another_node_gathers_the_pieces_of_text(shop: Scene) -> None:
+    (process,) = shop.sender.made.cell_processes()
+    frames = process.cell.router.frames
+    frames.text_gather_s, frames.flush_s = 3_600.0, 0.0
+    turn = await ask(
+        shop, "Once ", "upon ", more := asyncio.Event(), "a ", "time", end := asyncio.Event(), "."
+    )
+    async with shop.stream(turn) as events:
+        await read_text(events, "Once upon ")
+        more.set()
+        waiting = frames.outboxes[shop.service.cell.name].queue
+        while len(waiting) < 2:
+            await asyncio.sleep(0.01)
+        assert [one.text for one in waiting] == ["a ", "time"]
+        end.set()
+        assert told([one async for one in events]) == "a time.[end done]"
+
+
 async def test_readers_join_and_come_back_in_the_middle_of_a_passage(shop: Scene) -> None:
     turn = await ask(shop, "Once ", "upon ", more := asyncio.Event(), "a time", end := asyncio.Event(), ".")
     async with shop.stream(turn) as first:

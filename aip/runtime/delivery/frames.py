@@ -172,7 +172,10 @@ class FrameSender:
         self._pumps: dict[str, asyncio.Task[None]] = {}  # By destination.
         self.frames_sent = 0
         self.flush_s = FLUSH_S
-        self.gather_s = 0.0  # After a frame that ends in text, or in progress or a part for a run; set by a busy remote cell.
+        self.gather_s = 0.0  # After a frame that ends in progress or a part for a run; set by a busy cell on another node.
+        self.text_gather_s = (
+            0.0  # After a frame that ends in a passage's text; set by every cell on another node.
+        )
         self.is_closing = False  # Frames that are queued from now on may not be sent.
 
     def send(self, destination: str, item: Item) -> None:
@@ -224,9 +227,12 @@ class FrameSender:
                     if outbox.is_orphaned:
                         self._router.orphaned(destination, items)
                 outbox.tries, outbox.in_flight = 0, ()
-                if self.gather_s and (
-                    isinstance(items[-1], Text)
-                    or (isinstance(items[-1], Progress | Part) and destination.startswith("run-"))
+                if self.text_gather_s and isinstance(items[-1], Text):
+                    await asyncio.sleep(self.text_gather_s)
+                elif (
+                    self.gather_s
+                    and isinstance(items[-1], Progress | Part)
+                    and destination.startswith("run-")
                 ):
                     await asyncio.sleep(self.gather_s)
         finally:
