@@ -35,6 +35,8 @@ OWN_CODE = "aip."  # AIP's own classes, in the `use:` of a plan's agents.
 WELL_KNOWN = {"memory": "aip.memory:Memory"}  # Own agents with well-known addresses: type -> class.
 # The classes that serve folders, by their settings (`aip/agent/folders.py`). They share the process of memories.
 SERVED_BY = {"knowledge": "aip.memory.knowledge:Knowledge", "skills": "aip.memory.skills:Skills"}
+# The name and the class of the agent that `workspace: true` adds to a plan.
+WORKSPACE, WORKSPACE_CLASS = "aip-workspace", "aip.workspace.agent:Workspace"
 QUEUE, TOPIC = "queue", "topic"  # Receivers of messages beside agents: `queue/NAME`, `topic/NAME`.
 EVENTS = f"{QUEUE}/aip.event."  # Begins the queues of outside events.
 EVENT_CHARS_MAX = 200

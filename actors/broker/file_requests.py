@@ -60,7 +60,8 @@ class FileRequests:
         file = await files.get(sender, link, chat)
         return (b"", *text_of(await files.view(sender, file), file.name)) if as_text else (file.data, "", "")
 
-    def _owner(self, work: Envelope) -> tuple[PeopleFiles, str, str]:
+    def owner(self, work: Envelope) -> tuple[PeopleFiles, str, str]:
+        """The files and the sender of the person behind a message, and the key of its chat."""
         claims = self._store.guard.policy.credentials.of(work).claims
         if not claims.person or claims.project != work.tenant:
             raise NotFound("this work is done for no person, so it has no files")
@@ -70,9 +71,9 @@ class FileRequests:
 
     @handles(BrokerClient.store_file)
     async def _store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
-        files, sender, chat = self._owner(work)
+        files, sender, chat = self.owner(work)
         await files.put(sender, file := File(name, data), is_read)
-        if not chat or self._owner(work)[2]:  # Else it was deleted meanwhile.
+        if not chat or self.owner(work)[2]:  # Else it was deleted meanwhile.
             files.hold(sender, chat, [file.link])
 
     @handles(BrokerClient.read_file)
@@ -86,7 +87,7 @@ class FileRequests:
         return msgspec.msgpack.encode((await self._viewed(work, link, page))[1])
 
     async def _viewed(self, work: Envelope, link: str, page: int) -> tuple[File, View]:
-        files, sender, chat = self._owner(work)
+        files, sender, chat = self.owner(work)
         file = await files.get(sender, link, chat)
         if not chat:
             files.hold(sender, "", [link])

@@ -3,6 +3,7 @@
     held by                 until
     a conversation          it is deleted or expires; its turns reach no other files
     a day, outside chats    `KEPT_DAYS` later, and while the person has a message that is not done
+    a workspace, likewise   as long after its last change (`workspaces.py`)
     nothing                 the first sweep after an hour: an upload that no turn has followed
 
 A hold ends before the journal has its conversation's end, so after a crash the sweep finds the rest. Views stay in memory.
@@ -16,7 +17,7 @@ import os
 import shutil
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -40,7 +41,7 @@ PARSERS_MAX = 2  # Processes of one project.
 CACHED_SIZE_MAX = 64 * 2**20  # Characters of texts and bytes of pictures.
 CACHED_MAX = 1_000
 FREE_BYTES_MIN = 256 * 2**20  # Journals need the rest of a disk.
-DAY = "day-"
+DAY, WORK = "day-", "work-"
 
 
 class PeopleFiles:
@@ -58,7 +59,7 @@ class PeopleFiles:
     def _folder(self, sender: str) -> Path:
         return self._root / hashlib.sha256(sender.encode()).hexdigest()[:HASH_CHARS]
 
-    def _store(self, sender: str) -> ArtifactStore | None:
+    def store_of(self, sender: str) -> ArtifactStore | None:
         return ArtifactStore(folder) if (folder := self._folder(sender)).exists() else None
 
     async def _on_disk(self, work: Callable[[], T]) -> T:
@@ -68,39 +69,44 @@ class PeopleFiles:
         """Raises `ChatLimit`, and `Unreadable` for a file that a model is to read."""
         if is_read and (problem := (await self.view(sender, file)).problem):
             raise documents.Unreadable(problem)
+        await self.put_objects(sender, [file.data])
 
-        def write() -> None:
+    async def put_objects(self, sender: str, objects: Sequence[bytes]) -> list[ArtifactRef]:
+        """Raises `ChatLimit`."""
+
+        def write() -> list[ArtifactRef]:
             store = ArtifactStore(self._folder(sender), free_bytes_min=FREE_BYTES_MIN)
             used = self._bytes.get(sender) or sum(one.size_bytes for one in store.objects())
-            if (used := used + (0 if store.size_of(file.sha256) else len(file.data))) > PERSON_BYTES_MAX:
+            used += sum(one.size_bytes for one in set(map(ArtifactRef.of, objects)) if not store.has(one))
+            if used > PERSON_BYTES_MAX:
                 raise ChatLimit(f"your files have reached the limit of {PERSON_BYTES_MAX >> 30} GiB")
-            store.put(file.data)
-            self._bytes[sender] = used
+            refs, self._bytes[sender] = store.put_all(objects), used
+            return refs
 
-        await self._on_disk(write)
+        return await self._on_disk(write)
 
     def missing(self, sender: str, text: str) -> list[File]:
         """The links of a text for which the person has no file."""
-        store = self._store(sender) if (links := links_in(text)) else None
+        store = self.store_of(sender) if (links := links_in(text)) else None
         return [one for one in links if not (store and store.renew(one.sha256))]
 
     def hold(self, sender: str, chat: str, texts: Iterable[str], trunk: str = "") -> None:
         """Keep the files that these texts link to, and those of the conversation from which this one forks."""
         wanted = {one.sha256 for text in texts for one in links_in(text)}
-        if (wanted or trunk) and (store := self._store(sender)):
+        if (wanted or trunk) and (store := self.store_of(sender)):
             holder = _mark(chat) if chat else f"{DAY}{int(self._clock() // 86_400)}"
             wanted |= store.held_by(_mark(trunk)) if trunk else set()
             if new := list(filter(store.renew, wanted - store.held_by(holder))):
                 store.hold(holder, (ArtifactRef(one, 0) for one in new))
 
     def holds_any(self, sender: str, chat: str) -> bool:
-        return bool((store := self._store(sender)) and store.held_by(_mark(chat)))
+        return bool((store := self.store_of(sender)) and store.held_by(_mark(chat)))
 
     async def get(self, sender: str, link: str, chat: str = "") -> File:
         """Raises `NotFound`, alike for a file of another person or conversation."""
 
         def read() -> File:
-            store, found = self._store(sender), links_in(link)
+            store, found = self.store_of(sender), links_in(link)
             if store and found and (not chat or found[0].sha256 in store.held_by(_mark(chat))):
                 with suppress(NotFound):
                     return File(found[0].name, store.read(found[0].sha256))
@@ -130,7 +136,7 @@ class PeopleFiles:
 
     def release(self, chat: Chat) -> None:
         """End the holds of a conversation. `erase_released` removes the files."""
-        if (store := self._store(chat.sender)) and (held := store.held_by(_mark(chat.key))):
+        if (store := self.store_of(chat.sender)) and (held := store.held_by(_mark(chat.key))):
             self._released.setdefault(chat.sender, {}).update(dict.fromkeys(held, time.time()))
             store.release(_mark(chat.key))
 
@@ -140,7 +146,7 @@ class PeopleFiles:
         def erase() -> None:
             for sender, files in released.items():
                 self._bytes.pop(sender, None)
-                if store := self._store(sender):
+                if store := self.store_of(sender):
                     for sha256 in set(files).difference(*map(store.held_by, store.holders())):
                         with suppress(FileNotFoundError):
                             store.discard(sha256, files[sha256])
@@ -171,6 +177,8 @@ class PeopleFiles:
             store = ArtifactStore(folder)
             for holder in () if folder in kept else store.holders():
                 if holder.startswith(DAY) and int(holder.removeprefix(DAY)) + KEPT_DAYS < now // 86_400:
+                    store.release(holder)
+                if holder.startswith(WORK) and store.held_at_s(holder) + KEPT_DAYS * 86_400 < now:
                     store.release(holder)
             store.collect(now)
 

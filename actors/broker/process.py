@@ -78,6 +78,7 @@ from .requests import BrokerRequests
 from .store import MessageStore
 from .triggers import BrokerTriggers
 from .webhooks import request
+from .workspaces import BrokerWorkspaces
 
 AT_ONCE = 100  # Messages of different senders that one recipient has at the same time. Its mailbox has room for more.
 UPKEEP_EVERY_S = 5.0
@@ -103,7 +104,8 @@ class Broker(Process):
             approvals,
             self._kept_effects,
             BrokerErasure(store),
-            FileRequests(store),
+            files := FileRequests(store),
+            BrokerWorkspaces(store, files.owner),
             BrokerHistory(store),
             self._failed_work,
             BrokerTriggers(store, self._failed_work),

@@ -469,5 +469,14 @@ class BrokerClient(OnDemandClient):
     async def view_file(self, work: Envelope, link: str, page: int) -> bytes: ...
 
     @idempotent
+    async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]: ...
+
+    @idempotent
+    async def read_workspace(self, work: Envelope, digests: list[str]) -> list[bytes]: ...
+
+    @idempotent
+    async def write_workspace(self, work: Envelope, objects: list[bytes], key: str, base: str) -> bool: ...
+
+    @idempotent
     async def trigger(self, tenant: str, service: str, name: str, event: dict[str, Any]) -> str:
         """Accept the message for an event of a trigger, durably, and return its id. A redelivery gets the same, or its retry."""

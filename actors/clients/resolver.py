@@ -13,6 +13,7 @@ from aip.identity.reputation import Beta
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.new_message import NewMessage
+from aip.runtime.ports import Workspaces
 
 from ..ipc.peers import Peers
 from .broker import BrokerClient
@@ -41,6 +42,7 @@ class RegistryResolver:
         self._rng = rng
         self._registry = RegistryClient(peers)
         self._broker = BrokerClient(peers)
+        self.workspaces: Workspaces = self._broker
         # By capability and person: until when, and the candidates' addresses by the evidence on them.
         self._known: dict[tuple[str, str], tuple[float, dict[Beta, list[str]]]] = {}
         self._plans: dict[str, Names] = {}  # By run.

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from aip.ids import is_well_known
+from aip.ids import WORKSPACE, is_well_known
 from aip.settings import Home
 
 from ..records.run_spec import RunSpec, address_of, renamed
@@ -88,7 +88,7 @@ def keyed_successions(known: RunSpec, fresh: RunSpec) -> dict[str, list[str]]:
 
 
 def _keyed(spec: RunSpec) -> list[str]:
-    others = {*spec.serves, *spec.folders()}
+    others = {*spec.serves, *spec.folders(), WORKSPACE}
     return [name for name in spec.types if name not in others and not name.startswith(("models.", "tools."))]
 
 

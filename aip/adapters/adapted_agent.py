@@ -30,13 +30,14 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from ..agent import Agent, Approval, Context, add_functions, capability, turn_of
 from ..agent.files import attached, report_left_out
-from ..agent.folders import FOLDER
+from ..agent.folders import FOLDER, HAS_WORKSPACE
 from ..errors import UsageError
 from ..file import File
 from ..formats.amounts import money_limit, per_million
 from ..model_input.chat_history import alternating, state_of, without_chat
 from ..model_input.model_tools import Found, offered, references
 from ..model_input.tool_list import ToolList
+from ..model_input.workspace_tools import attach, without_undone
 from ..runtime import codec
 from ..runtime.guard.conversations import conversation_owner
 from .errors import Table, Unpriced, translated
@@ -69,6 +70,7 @@ class AdapterConfig(BaseModel):
     tools: list[str] | None = None
     knowledge: str | None = Field(default=None, min_length=1, json_schema_extra=FOLDER)
     skills: str | None = Field(default=None, min_length=1, json_schema_extra=FOLDER)
+    workspace: bool = Field(default=False, strict=True, json_schema_extra=HAS_WORKSPACE)
     steps_max: int | None = Field(default=None, ge=1, le=STEPS_MAX)
     budget: AskBudget = AskBudget()
 
@@ -156,6 +158,7 @@ class AdaptedAgent(Agent):
         prompt = await attached(turn_of(ctx), prompt, files)
         async with self.working(ctx) as (turn, report):
             turn.views.prompt = prompt
+            await attach(ctx, turn.tools, prompt)
             answer = await self.answer(prompt, turn, report)
             report_left_out(ctx, turn.left_out)
             return answer
@@ -173,11 +176,12 @@ class AdaptedAgent(Agent):
         states, has_log = [one.extra.pop(STATE, None) for one in earlier], bool(conversation_owner(ctx.agent))
         async with self.working(ctx) as (turn, report):
             turn.views.prompt = prompt
+            await attach(ctx, turn.tools, prompt, history)
             turn.has_tools, turn.state = tool_choice != "none", state_of(history)
             if not has_log and not turn.state and states and isinstance(states[-1], dict):
                 turn.state = states[-1]
             if history is not None:
-                turn.go_on_from(earlier)
+                turn.go_on_from(without_undone(earlier, turn.tools))
             keep = None
             if has_log and history is not None and turn.context is not ctx:
                 keep = self._kept.resume(

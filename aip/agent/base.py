@@ -18,7 +18,7 @@ from ..runtime.codec import validated
 from ..runtime.terms import PLAIN, Terms
 from .context import Context
 from .contract import Capability, Mark
-from .folders import folders_of
+from .folders import folders_of, workspace_of
 
 if TYPE_CHECKING:
     pass
@@ -121,6 +121,7 @@ def manifest(kind: type[Agent]) -> dict[str, Any]:
         "open_ended": kind.open_ended,
         **({"keeps_conversation": True} if kind.keeps_conversation else {}),
         **({"folders": folders} if (folders := folders_of(kind, {})) else {}),
+        **({} if (workspace := workspace_of(kind, {})) is None else {"workspace": workspace}),
         "config": None if kind.Config is None else _adapter(kind).json_schema(),
         "capabilities": {
             spec.name: {

@@ -1,7 +1,8 @@
-"""The settings `knowledge` and `skills`, which name folders.
+"""The settings `knowledge` and `skills`, which name folders, and `workspace`.
 
 Each folder is served by an agent that is added to the plan, as `knowledge-handbook` for `knowledge: ./handbook`. Its capabilities
-are ordinary tools, so the guard, transcripts, sandboxes and other nodes need nothing of their own.
+are ordinary tools, so the guard, transcripts, sandboxes and other nodes need nothing of their own. The same holds for the one
+agent that serves the workspaces of a plan.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from ..ids import SERVED_BY
 
 # In their schemas: tells these fields from an author's own of the same names.
 FOLDER: dict[str, Any] = {"x-aip-folder": True}
+HAS_WORKSPACE: dict[str, Any] = {"x-aip-workspace": True}
 
 
 def agent_name(setting: str, folder: str) -> str:
@@ -38,3 +40,15 @@ def folders_of(kind: type, config: Mapping[str, Any]) -> dict[str, str]:
             is_path = isinstance(value, str | os.PathLike) and "\n" not in str(value)
             found[setting] = str(value) if is_path else ""
     return found
+
+
+def workspace_of(kind: type, config: Mapping[str, Any]) -> bool | None:
+    """Whether an agent has a workspace, by its configuration or else by its class; None if it does not know the setting.
+
+    Any other attribute or field of this name is the author's own.
+    """
+    field = getattr(getattr(kind, "Config", None), "model_fields", {}).get("workspace")
+    by_class = getattr(kind, "workspace", None) is True
+    if field.json_schema_extra == HAS_WORKSPACE if field else by_class:
+        return config.get("workspace", by_class) is True
+    return None

@@ -334,8 +334,16 @@ def _spec(
             plan, manifests, bundle.root, here.relative_to(root), root if is_local else None
         )
         problems += more
-        if added := {name: one for name, one in plan.agents.items() if name not in manifests}:
-            manifests |= manifests_of(home, replace(plan, agents=added), bundle)
+    knowing = {name: one["workspace"] for name, one in manifests.items() if "workspace" in one}
+    if users := [
+        name for name, has in knowing.items() if plan.agents[name].config.get("workspace", has) is True
+    ]:
+        from .workspace import with_workspace
+
+        plan, more = with_workspace(plan, users, manifests)
+        problems += more
+    if added := {name: one for name, one in plan.agents.items() if name not in manifests}:
+        manifests |= manifests_of(home, replace(plan, agents=added), bundle)
     if problems:
         raise invalid(file, problems)
     packed = Path(bundle.digest, here.relative_to(root))

@@ -1,8 +1,8 @@
 """`Skills`: the agent that offers folders with a `SKILL.md` (agentskills.io) as one tool.
 
 The tool's schema has each skill's name and description, so these stay in the model's window; the rest is loaded on demand.
-A skill is only text: `allowed-tools` is ignored, and scripts are not run. Published skills break the specification's rules on
-names and lengths, so only one without a description is left out, with a warning.
+`allowed-tools` is ignored, and scripts run only in a workspace, which gets the `contents` of the folder. Published skills
+break the specification's rules on names and lengths, so only one without a description is left out, with a warning.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ import re
 from collections.abc import AsyncGenerator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 import yaml
 
 from ..agent import Agent, Context, capability
-from ..documents import mime_of, read
+from ..documents import FILE_BYTES_MAX, mime_of, read
 from ..documents.encoding import decode
 from ..documents.folder import bytes_of, files_in, warnings_of
 from ..documents.mime import HTML, MAIL
@@ -28,6 +29,7 @@ MAIN = "SKILL.md"
 NAME_CHARS_MAX, DESCRIPTION_CHARS_MAX = 64, 1_024  # Of the specification.
 SKILLS_MAX = 200  # Each description is paid for at each step.
 FILES_NAMED_MAX = 200
+CONTENTS_BYTES_MAX, PART_BYTES = FILE_BYTES_MAX, 2**18
 _FRONT_MATTER = re.compile(r"---[ \t]*\n(.{0,16384}?)\n---[ \t]*(?:\n|\Z)", re.DOTALL)
 
 
@@ -69,6 +71,11 @@ def skills_in(folder: Path) -> tuple[dict[str, Skill], list[str]]:
     return skills, warnings if skills or warnings else [f"{folder.name} has no {MAIN}"]
 
 
+def _folder_name(skill: str) -> str:
+    """A name that is not as the specification demands is escaped as in a URL."""
+    return quote(skill, safe="").replace(".", "%2E")[:255]
+
+
 def _text(path: Path) -> str:
     data = bytes_of(path, path.name)
     is_template = mime_of(data, path.name) in (HTML, MAIL)  # A skill means their source.
@@ -101,6 +108,21 @@ class Skills(Agent):
         yield {"summary": ", ".join(self._skills) or "none", "warnings": self._warnings[:FILES_NAMED_MAX]}
 
     @capability
+    async def contents(self) -> AsyncGenerator[Any, None]:
+        """The files of all skills in parts, each as its skill's folder, its name and its next bytes."""
+        size_bytes = 0
+        for skill in self._skills.values():
+            for name, path in (await asyncio.to_thread(files_in, skill.folder)).items():
+                data = await asyncio.to_thread(bytes_of, path, name)
+                if (size_bytes := size_bytes + len(data)) > CONTENTS_BYTES_MAX:
+                    raise InvalidPayload(
+                        f"the skills are too large for a workspace: the limit is {CONTENTS_BYTES_MAX >> 20} MiB",
+                        hint="move data out of their folder",
+                    )
+                for at in range(0, len(data) or 1, PART_BYTES):
+                    yield _folder_name(skill.name), name, data[at : at + PART_BYTES]
+
+    @capability
     def load_skill(self, name: str, file: str = "") -> str:
         """Load the instructions of a skill before a task that fits its description. With `file`, read one of its files."""
         if name not in self._skills:
@@ -110,5 +132,7 @@ class Skills(Agent):
         others = ", ".join([one for one in files if one != main][:FILES_NAMED_MAX])
         if (path := files.get(file.removeprefix("./") or main)) is None:
             raise NotFound(f"{name} has no file {file[:200]!r}; it has: {others or 'none'}")
-        note = f"\n\nFiles of this skill, which you can read but not run: {others}"
+        place = f"a workspace has in /skills/{_folder_name(name)}"
+        can = place if self.config.get("has_workspace") else "you can read but not run"
+        note = f"\n\nFiles of this skill, which {can}: {others}"
         return _text(path) + (note if others and not file else "")

@@ -15,8 +15,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..agent import Agent, Context, turn_of
-from ..agent.folders import agent_name, folders_of
+from ..agent.folders import agent_name, folders_of, workspace_of
 from ..errors import AIPError, CircuitOpen, DeadlineExceeded, NotFound, UnknownCapability, UsageError
+from ..ids import WORKSPACE
 from ..runtime.durable.playback import NotReplayed
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, SERVER_LOST
 from ..runtime.transcripts.transcript import REHEARSAL
@@ -49,10 +50,12 @@ def _is_down(error: AIPError) -> bool:
 
 
 class ToolList:
-    """The tools that some references name, and those of the `owner`'s knowledge and skills, for one activation."""
+    """The tools that some references name, and those of the `owner`'s workspace, knowledge and skills, for one activation."""
 
     def __init__(self, references: Sequence[Reference], owner: Agent | None = None) -> None:
         self._folders = {} if owner is None else _folder_agents(owner)
+        if owner is not None and workspace_of(type(owner), _given(owner)):
+            references = [*references, Reference(WORKSPACE, "")]
         self._references = references
         agents = dict.fromkeys(one.agent for one in references if one.agent is not None)
         self._servers = [agent for agent in agents if is_server(agent)]
@@ -124,10 +127,13 @@ class ToolList:
             ctx.log.warning("%s is down, and this ask goes without its tools: %s", server, error.message)
 
 
+def _given(owner: Agent) -> dict[str, Any]:
+    return {name: getattr(owner.config, name) for name in getattr(owner.config, "model_fields_set", ())}
+
+
 def _folder_agents(owner: Agent) -> dict[str, str]:
     """The names of the agents that serve its folders, each with its setting as written."""
-    given = {name: getattr(owner.config, name) for name in getattr(owner.config, "model_fields_set", ())}
-    folders = folders_of(type(owner), given).items()
+    folders = folders_of(type(owner), _given(owner)).items()
     return {agent_name(setting, path): f"`{setting}: {path[:80]}`" for setting, path in folders if path}
 
 

@@ -51,17 +51,17 @@ import inspect
 import json
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from typing import Any, ClassVar, Literal, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from ..agent import Agent, Context, add_functions, capability, turn_of
 from ..agent.files import attached, report_left_out
-from ..agent.folders import FOLDER
+from ..agent.folders import FOLDER, HAS_WORKSPACE
 from ..errors import AIPError, NotFound, UsageError
 from ..file import File
-from ..ids import levels_below, name_in_plan, plain_type
+from ..ids import WORKSPACE, levels_below, name_in_plan, plain_type
 from ..model_input.chat_history import Details, Exchange, History, alternating, state_of, without_chat
 from ..model_input.model_tools import (
     ENDS_THE_TURN,
@@ -77,6 +77,7 @@ from ..model_input.model_tools import (
 from ..model_input.reading_tools import Library, is_reading_tool
 from ..model_input.tool_list import ToolList
 from ..model_input.window import READ, READ_TOOL, WINDOW_BYTES_MAX, Window, room_bytes, size_bytes
+from ..model_input.workspace_tools import attach, without_undone
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, WAITS
 from ..runtime.durable.turn_keys import Scope
 from ..runtime.guard.conversations import conversation_owner
@@ -145,6 +146,7 @@ class LLMConfig(BaseModel):
     tools: list[str] | None = None
     knowledge: str | None = Field(default=None, min_length=1, json_schema_extra=FOLDER)
     skills: str | None = Field(default=None, min_length=1, json_schema_extra=FOLDER)
+    workspace: bool = Field(default=False, strict=True, json_schema_extra=HAS_WORKSPACE)
     output: dict[str, Any] | None = None  # JSON Schema of the answer; text without one.
     steps_max: int = Field(default=8, ge=1, le=STEPS_MAX)  # Model calls of one ask.
     repeats_max: int = Field(default=REPEATS, ge=2, le=STEPS_MAX)  # Of one call, while nothing new happens.
@@ -270,6 +272,7 @@ class LLMAgent(Agent):
         self, prompt: str, ctx: Context, *, streamed: bool, history: History | None = None, acts: bool = True
     ) -> AsyncGenerator[dict[str, Any], None]:
         tools, spent = await self._tools(ctx), _Spent(self.config.budget)
+        await attach(ctx, tools, prompt, history)
         children = await Children.open(self._team, ctx, self.config.budget)
         try:
             with children.within_budget():
@@ -314,6 +317,7 @@ class LLMAgent(Agent):
         earlier, prompt, kept = (
             self._own_turns(history, prompt) if own else self._given_turns(history or [], prompt)
         )
+        earlier = without_undone(earlier, tools) if history else earlier
         asked = with_remembered(prompt, await self._recalled(prompt, ctx))
         request: dict[str, Any] = {"tools": offer} if tools else {"schema": self._schema}
         request |= {"tool_choice": "none"} if tools and not acts else {}
@@ -638,12 +642,17 @@ class LLMAgent(Agent):
         ended: asyncio.Queue[tuple[int, asyncio.Task[Any]]] = asyncio.Queue()
         tasks, errors, keys = list[asyncio.Task[Any]](), dict[int, AIPError](), dict[int, str]()
 
+        in_order = (
+            asyncio.Lock()
+        )  # A model writes a file and runs it in one answer, also if the first call has to wait.
+
         async def make(call: CheckedCall, key: str) -> str | AIPError:
             assert call.tool is not None
             try:
-                result = await library.call(
-                    call.tool, call.arguments, lambda: self._call(ctx, children, call, key)
-                )
+                async with in_order if call.tool.agent == WORKSPACE else nullcontext():
+                    result = await library.call(
+                        call.tool, call.arguments, lambda: self._call(ctx, children, call, key)
+                    )
                 return pictures.result_text(result, KEPT_CHARS_MAX)
             except AIPError as error:
                 self._tool_list.failed(call.tool.agent if call.tool else None, error)

@@ -1,7 +1,7 @@
 """The artifact store: large results as files, named by the SHA-256 of their content.
 
     objects/ab/cdef…      the content; written once, never changed
-    refs/RUN              which objects a run needs: lines "+ sha256" and "- sha256", only ever appended
+    refs/RUN              which objects a run needs: lines "+ sha256" and "- sha256", and notes "= …;"; only ever appended
     temp/                 files that are being written or deleted
 
 In a sealed home (`aip/at_rest`) an object is sealed. Its name stays, so that who guesses a whole content can confirm it.
@@ -23,7 +23,7 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -116,13 +116,18 @@ class ArtifactStore:
                 f"the artifact has {len(data)} bytes; the limit is {self.size_bytes_max}",
                 hint="write a file and pass its path",
             )
-        ref = ArtifactRef.of(data)
-        path = self._path(ref.sha256)
-        if not self.renew(ref.sha256):
-            self._write(path, data)
-        # Also if the object exists: the process that wrote it may not have synced yet.
-        sync_folder(path.parent)
-        return ref
+        return self.put_all([data])[0]
+
+    def put_all(self, objects: Sequence[bytes]) -> list[ArtifactRef]:
+        """As `put` for each, with one sync of each folder."""
+        refs = list(map(ArtifactRef.of, objects))
+        for ref, data in zip(refs, objects, strict=True):
+            if not self.renew(ref.sha256):
+                self._write(self._path(ref.sha256), data)
+        # Also for an object that exists: the process that wrote it may not have synced yet.
+        for folder in {self._objects, *(self._path(ref.sha256).parent for ref in refs)}:
+            sync_folder(folder)
+        return refs
 
     def get(self, ref: ArtifactRef) -> bytes:
         """The content. Raises `NotFound` if it was deleted, `Corrupt` if the file has other content than `ref` names."""
@@ -167,9 +172,23 @@ class ArtifactStore:
     def has(self, ref: ArtifactRef) -> bool:
         return self._path(ref.sha256).is_file()
 
-    def hold(self, run: str, refs: Iterable[ArtifactRef]) -> None:
-        """Keep these objects until `run` drops or releases them."""
-        self._append(run, "+", refs)
+    def hold(self, run: str, refs: Iterable[ArtifactRef], note: str = "") -> None:
+        """Keep these objects until `run` drops or releases them. A `note` is one line in ASCII, which is written after them."""
+        self._append(run, "+", refs, note)
+
+    def notes_of(self, run: str) -> list[str]:
+        return [line[2:-2] for line in self._lines(run) if line.startswith("= ") and line.endswith(";\n")]
+
+    def refs_bytes(self, run: str) -> int:
+        """The size of a run's refs file, which grows with each change."""
+        try:
+            return self._refs_file(run).stat().st_size
+        except FileNotFoundError:
+            return 0
+
+    def held_at_s(self, run: str) -> float:
+        """When a run's holds last changed."""
+        return self._refs_file(run).stat().st_mtime
 
     def drop(self, run: str, refs: Iterable[ArtifactRef]) -> None:
         """Record that `run` no longer needs these objects."""
@@ -263,11 +282,13 @@ class ArtifactStore:
         except BaseException:
             Path(name).unlink(missing_ok=True)
             raise
-        sync_folder(self._objects)
 
-    def _append(self, run: str, sign: str, refs: Iterable[ArtifactRef]) -> None:
+    def _append(self, run: str, sign: str, refs: Iterable[ArtifactRef], note: str = "") -> None:
         path = self._refs_file(run)
         lines = "".join(f"{sign} {self._checked(ref.sha256)}\n" for ref in refs)
+        lines += (
+            f"= {note};\n" if note else ""
+        )  # The semicolon tells it from a torn line that a later append has ended.
         with path.open("ab+") as file:
             end = file.seek(0, os.SEEK_END)
             file.seek(max(end - 1, 0))
@@ -275,6 +296,8 @@ class ArtifactStore:
             file.write((f"\n{lines}" if torn else lines).encode())
             file.flush()
             sync_file(file.fileno())
+        if not end:
+            sync_folder(self._refs)
 
     def _path(self, sha256: str) -> Path:
         self._checked(sha256)

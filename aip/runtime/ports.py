@@ -97,8 +97,24 @@ class Audit(Protocol):
     async def record(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None: ...
 
 
+class Workspaces(Protocol):
+    """The stored objects and steps of the workspace behind a message (`aip/workspace/steps.py`). Objects go by their SHA-256."""
+
+    async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]:
+        """The record of the last step that this work follows, and that of the step with this key; "" for none."""
+
+    async def read_workspace(self, work: Envelope, digests: list[str]) -> list[bytes]:
+        """The first of these objects, as many as fit one answer. Raises `NotFound`."""
+
+    async def write_workspace(self, work: Envelope, objects: list[bytes], key: str, base: str) -> bool:
+        """Store objects durably. With a `key` the last is a step's record, which counts only if `base` still is the last."""
+
+
 class Resolver(Protocol):
     """Finds agents in the registry by capability, or in a run by their name; adds tasks, tells updates, has messages sent."""
+
+    @property
+    def workspaces(self) -> Workspaces: ...
 
     async def resolve(self, capability: str, person: str = "") -> str:
         """The address of an agent with this capability, chosen by its reputation with a person; "" for the platform's owner.

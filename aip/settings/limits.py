@@ -115,6 +115,24 @@ class LimitSettings(Section):
         int,
         Field(ge=1, le=10**9, description="The orchestrator restarts after so many, to free Ray's records."),
     ] = BY_DEFAULT.ended_processes_max
+    workspace_command_s: Annotated[
+        float, Field(ge=1, le=3_000, description="Time limit of a command in a workspace.")
+    ] = BY_DEFAULT.workspace_command_s
+    workspace_memory_bytes: Annotated[
+        int, Field(ge=64 * 2**20, le=2**40, description="Memory of all processes of such a command.")
+    ] = BY_DEFAULT.workspace_memory_bytes
+    workspace_processes_max: Annotated[
+        int, Field(ge=4, le=4_096, description="Processes and threads of such a command.")
+    ] = BY_DEFAULT.workspace_processes_max
+    workspace_bytes_max: Annotated[
+        int, Field(ge=2**20, le=2**31, description="Size of the files of one workspace.")
+    ] = BY_DEFAULT.workspace_bytes_max
+    workspace_files_max: Annotated[
+        int, Field(ge=16, le=200_000, description="Files and folders of one workspace.")
+    ] = BY_DEFAULT.workspace_files_max
+    workspace_commands_max: Annotated[
+        int, Field(ge=1, le=256, description="Commands at a time in one process of agents.")
+    ] = BY_DEFAULT.workspace_commands_max
 
     @model_validator(mode="after")
     def _a_warning_comes_first(self) -> Self:

@@ -70,14 +70,14 @@ RUNS = Store(
 ATTACHMENTS = Store(
     name="attachments",
     path="artifacts/people/{project}/{owner}",
-    holds="people's files",
-    version=1,
+    holds="people's files and workspaces",
+    version=2,
     files=_OBJECTS,
     readable="",
     erasure=Erasure("messages", ""),
     retention=Retention(("conversations_days",), "`conversations_days`", by_age=False),
     quota=Quota.FOLDER,
-    if_lost="conversations lack their files",
+    if_lost="conversations lack their files, and workspaces are empty",
 )
 ARTIFACTS = Store(
     name="artifacts",

@@ -1,4 +1,4 @@
-"""The agents of `knowledge` and `skills` in a test, which has no plan."""
+"""The agents of `knowledge`, `skills` and `workspace` in a test, which has no plan."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..agent.folders import agent_name, folders_of
+from ..agent.folders import agent_name, folders_of, workspace_of
 from ..documents.folder import version_of
 from ..errors import UsageError
-from ..ids import SERVED_BY
+from ..ids import SERVED_BY, WORKSPACE, WORKSPACE_CLASS
 from ..runtime.turns.agent_type import AgentType
 
 
@@ -29,4 +29,17 @@ def with_folder_agents(kinds: Sequence[AgentType]) -> list[AgentType]:
                 found.append(AgentType(name, SERVED_BY[setting], config=config))
             elif setting in kind.config:
                 raise UsageError(f"{setting}: there is no folder {folder}", hint="give its whole path")
+    if users := [kind for kind in kinds if workspace_of(kind.cls or object, kind.config)]:
+        folders = (folders_of(kind.cls or object, kind.config).get("skills") for kind in users)
+        names = {agent_name("skills", folder) for folder in folders if folder}
+        skills = [one for one in found if one.name in names]
+        for one in skills:
+            one.config = {**one.config, "has_workspace": True}
+        found.append(
+            AgentType(
+                WORKSPACE,
+                WORKSPACE_CLASS,
+                config={"skills": {one.name: one.config["version"] for one in skills}},
+            )
+        )
     return found

@@ -50,6 +50,7 @@ from .ports import (
     MemoryAudit,
     Outside,
     effect_gateway,
+    local_workspaces,
 )
 
 if TYPE_CHECKING:
@@ -123,6 +124,7 @@ class LocalPlatform:
         self._events: dict[str, list[bytes]] = {}
         self.added: dict[str, Any] = {}  # Tasks that agents added with `ctx.add_tasks`, by name.
         self.files: dict[str, File] = {}  # Those that were attached or returned, by their SHA-256.
+        self._workspaces = local_workspaces(self.files)
         self.updated: list[str] = []  # URIs that agents gave `ctx.resource_updated`.
         self.sent: list[tuple[str, str, Any]] = []  # Target, capability and content of each `ctx.send`.
         self.timers: dict[str, dict[str, Any]] = {}  # Those that are set, by key. None goes off.
@@ -160,7 +162,14 @@ class LocalPlatform:
             audit=self.audit,
             guard=Guard(self._orders.check, [PrincipalCheck(CREDENTIALS), *self._checks, *budgets.checks]),
             resolver=LocalResolver(
-                self._kinds, self.added, self.updated, self.sent, self.timers, self.files, self._events
+                self._kinds,
+                self.added,
+                self.updated,
+                self.sent,
+                self.timers,
+                self.files,
+                self._events,
+                self._workspaces,
             ),
             budgets=budgets,
             effects=LocalEffects(self._gateway, name, generation, self._orders.revision, self.clock),

@@ -27,11 +27,12 @@ from ..runtime.envelope import Envelope
 from ..runtime.guard.checks import Check, Permit
 from ..runtime.hosting.cell import Cell
 from ..runtime.new_message import NewMessage
-from ..runtime.ports import CellLost, EffectGrant, NotSent
+from ..runtime.ports import CellLost, EffectGrant, NotSent, Workspaces
 from ..runtime.spending import Charge
 from ..runtime.state.checkpoint import MemoryCheckpoints
 from ..runtime.state.doubt import Doubt
 from ..runtime.turns.agent_type import AgentType
+from ..workspace.steps import MemoryWorkspaces, no_object
 
 if TYPE_CHECKING:
     from aip.actors.guard.local_policy import LocalPolicy
@@ -119,6 +120,25 @@ class LocalBudgets:
         return [BudgetCheck(self._leases)]
 
 
+class _Attachments:
+    """The files of a test, as the objects with which its workspaces begin."""
+
+    def __init__(self, files: Mapping[str, File]) -> None:
+        self._files = files
+
+    async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]:
+        return "", ""
+
+    async def read_workspace(self, work: Envelope, digests: list[str]) -> list[bytes]:
+        if digests[0] not in self._files:
+            raise no_object()
+        return [self._files[digests[0]].data]
+
+
+def local_workspaces(files: Mapping[str, File]) -> Workspaces:
+    return MemoryWorkspaces(_Attachments(files))
+
+
 class LocalResolver:
     """Resolves a name to the agent `NAME/any`, and a capability to the first agent that has it."""
 
@@ -131,6 +151,7 @@ class LocalResolver:
         timers: dict[str, dict[str, Any]] | None = None,
         files: dict[str, File] | None = None,
         events: dict[str, list[bytes]] | None = None,
+        workspaces: Workspaces | None = None,
     ) -> None:
         self._events = (
             {} if events is None else events
@@ -141,6 +162,7 @@ class LocalResolver:
         self._updated = updated
         self._sent = sent
         self._files = {} if files is None else files
+        self.workspaces = workspaces or local_workspaces(self._files)
 
     async def resolve(self, capability: str, person: str = "") -> str:
         for kind in self._kinds:

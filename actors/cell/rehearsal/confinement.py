@@ -1,6 +1,7 @@
 """Confines the cell of a rehearsal, and runs its turns. The whole process is confined, so no turn or task can shed that.
 
 models, knowledge, skills             live, under the policy in force
+workspaces                            live, on a copy in memory of the files before the turn
 other calls, tells, effects           refused by the guard, unless the player has answered them
 messages, timers, checkpoints, files  dropped
 the plan's code                       runs in a sandbox (`sandbox.py`), unless side effects are allowed
@@ -35,7 +36,7 @@ from aip.governance.kill.orders import Level
 from aip.governance.policy import rollout
 from aip.governance.policy.engine import RegorusEngine
 from aip.governance.policy.input import DATA_LABEL
-from aip.ids import child_key, levels_below, project_of_pool, served_key, type_of
+from aip.ids import WORKSPACE, child_key, levels_below, project_of_pool, served_key, type_of
 from aip.model_profiles.serving import Served, served
 from aip.orchestration.budget import BudgetCheck
 from aip.orchestration.parse import agents, parse
@@ -72,6 +73,7 @@ from aip.runtime.turns.actions import cell_turn
 from aip.runtime.turns.services import TurnServices
 from aip.runtime.turns.turn import CellTurn
 from aip.stored_runs.transcripts import transcript_reader
+from aip.workspace.steps import BEFORE, MemoryWorkspaces
 
 from ...base.process import Process
 from ...clients.checkpoints import ShardCheckpoints
@@ -88,6 +90,7 @@ from .player import RehearsalPlayer
 from .rule_history import NoMemory, RuleHistory
 from .sandbox import Rehearsed, SharedSandbox
 
+WORKSPACES_MAX = 64  # Far more than the turns that are rehearsed at a time.
 KEYS_TRIED_MAX = 1_000  # For an address in this cell.
 
 
@@ -140,14 +143,17 @@ class Confinement:
         )
         self._live: dict[str, tuple[str, ...]] = dict.fromkeys(
             map(type_of, version.folders().values()),
-            ("search_knowledge", "list_documents", "open_page", "load_skill"),
+            ("search_knowledge", "list_documents", "open_page", "load_skill", "contents"),
         )
+        if WORKSPACE in version.types and not self.rules_only:
+            self._live[version.types[WORKSPACE]] = tuple(self.manifests[WORKSPACE]["capabilities"])
         for model in () if self.rules_only else agents.models_of(self.plan.agents.values()):
             self._live[version.types[model.name]] = MODEL_CAPABILITIES
         checks = self, PrincipalCheck(in_force.credentials, process.kill_check.credential), in_force.check
         cell.guard = Guard(process.kill_check, (*checks, BudgetCheck(ledger.leases)), again=checks)
         resolver = _Resolver(process.peers, process.rng)
         resolver.addresses = {name: address_of(kind, run, name, 0) for name, kind in version.types.items()}
+        resolver.workspaces = MemoryWorkspaces(resolver.workspaces, WORKSPACES_MAX)
         resolver.served = served((name, one.config) for name, one in self.plan.agents.items())
         services = _Services(
             process.feed, resolver, ledger, None, in_force.credentials, in_force, cell.services.holds
@@ -438,6 +444,7 @@ def _message(here: Confinement, turn: CellTurn, recorded: RecordedTurn) -> Envel
         for one in ("conversation", "sender", "person", DATA_LABEL)
         if one in work.labels
     }
+    kept[BEFORE] = work.labels.get("message", "")
     return replace(
         cause,
         id=cell.new_id(),

@@ -32,7 +32,7 @@ import resource
 import shutil
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
@@ -46,9 +46,10 @@ TMP = "/tmp"  # noqa: S108 - a private one, made for this process alone
 DATA, SCRATCH = f"{TMP}/.data", f"{TMP}/.scratch"  # Of a playback.
 PACKAGE = Path(__file__).parents[2]  # `aip`.
 _STAGE = "/tmp"  # noqa: S108 - any folder that every Linux has: the new root is built over it, in a mount namespace of our own
-_HOST = "/.host"
+HOST = "/.host"
+QUIET = kernel.MS_NOSUID | kernel.MS_NODEV
 _ROOT_BYTES = 2**20  # Folders and links; everything else is mounted on them.
-_DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
+DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 _NAMESPACES = {
     HostFeature.MOUNTS: kernel.CLONE_NEWNS,
     HostFeature.PIDS: kernel.CLONE_NEWPID,
@@ -130,37 +131,46 @@ def enter(spec: LaunchSpec) -> None:
 
 def root(spec: LaunchSpec) -> None:
     """Change to a new root with the view, the code, stateless devices and an empty /tmp, and remove the old one."""
-    kernel.mount("none", "/", "", kernel.MS_REC | kernel.MS_PRIVATE)
-    quiet = kernel.MS_NOSUID | kernel.MS_NODEV
-    kernel.mount("aip", _STAGE, "tmpfs", quiet, f"size={_ROOT_BYTES},mode=0755")
-    os.mkdir(_STAGE + _HOST)
-    kernel.pivot_root(_STAGE, _STAGE + _HOST)
-    os.chdir("/")
+    begin_root()
     limits = spec.limits
     # Before the view: an interpreter may lie below the host's /tmp, and then appears below this one.
     os.mkdir(TMP)
     owner = f"uid={spec.uid},gid={spec.uid},mode=0700"
     size = f"size={limits.tmp_bytes},nr_inodes={limits.tmp_files}"
-    kernel.mount("aip", TMP, "tmpfs", quiet | kernel.MS_NOEXEC, f"{size},{owner}")
+    kernel.mount("aip", TMP, "tmpfs", QUIET | kernel.MS_NOEXEC, f"{size},{owner}")
     shown: list[str] = []
     for path in spec.view:
-        _show(path, shown)
-    for device in _DEVICES:
-        _bind(_HOST + device, device)
+        show(path, shown)
+    for device in DEVICES:
+        bind(HOST + device, device)
     os.mkdir(CODE)
-    kernel.mount("aip", CODE, "tmpfs", quiet, f"size={limits.code_bytes + 2**20},mode=0755")
+    kernel.mount("aip", CODE, "tmpfs", QUIET, f"size={limits.code_bytes + 2**20},mode=0755")
     if spec.code_root:
         # A copy, since the bundle may be closed to other users, and the agent is another user.
-        _copy(_HOST + spec.code_root, CODE)
+        _copy(HOST + spec.code_root, CODE)
     kernel.seal(CODE)
     if spec.playback is not None:
         os.mkdir(SCRATCH)
         if spec.playback.data_root:
             os.mkdir(DATA)
-            _copy(_HOST + spec.playback.data_root, DATA)
-    kernel.unmount(_HOST)
-    os.rmdir(_HOST)
-    kernel.mount("none", "/", "", kernel.MS_REMOUNT | kernel.MS_BIND | kernel.MS_RDONLY | quiet)
+            _copy(HOST + spec.playback.data_root, DATA)
+    end_root()
+
+
+def begin_root() -> None:
+    """Change to an empty root, in which the old one lies at `HOST`."""
+    kernel.mount("none", "/", "", kernel.MS_REC | kernel.MS_PRIVATE)
+    kernel.mount("aip", _STAGE, "tmpfs", QUIET, f"size={_ROOT_BYTES},mode=0755")
+    os.mkdir(_STAGE + HOST)
+    kernel.pivot_root(_STAGE, _STAGE + HOST)
+    os.chdir("/")
+
+
+def end_root() -> None:
+    """Remove the old root, and make the new one read-only."""
+    kernel.unmount(HOST)
+    os.rmdir(HOST)
+    kernel.mount("none", "/", "", kernel.MS_REMOUNT | kernel.MS_BIND | kernel.MS_RDONLY | QUIET)
 
 
 def _copy(source: str, target: str) -> None:
@@ -180,20 +190,20 @@ def _copy(source: str, target: str) -> None:
                 os.fchmod(taken.fileno(), 0o644)
 
 
-def _show(path: str, shown: list[str]) -> None:
+def show(path: str, shown: list[str]) -> None:
     """Mount a tree of the host under its own path, read-only, with the links on the way to it as links."""
     real = path
     for _ in range(_LINKS_MAX):
         link = _first_link(real)
         if link is None:
             break
-        target = os.readlink(_HOST + link)
+        target = os.readlink(HOST + link)
         if not os.path.lexists(link):
             os.makedirs(os.path.dirname(link), mode=0o755, exist_ok=True)
             os.symlink(target, link)
         real = os.path.normpath(os.path.join(os.path.dirname(link), target) + real[len(link) :])
     if not any(real == known or real.startswith(known + "/") for known in shown):
-        _bind(_HOST + real, real)
+        bind(HOST + real, real)
         kernel.seal(real)
         shown.append(real)
 
@@ -203,12 +213,12 @@ def _first_link(path: str) -> str | None:
     whole = ""
     for name in path.strip("/").split("/"):
         whole += "/" + name
-        if os.path.islink(_HOST + whole):
+        if os.path.islink(HOST + whole):
             return whole
     return None
 
 
-def _bind(source: str, target: str) -> None:
+def bind(source: str, target: str) -> None:
     if os.path.isdir(source):
         os.makedirs(target, mode=0o755, exist_ok=True)
     else:
@@ -233,19 +243,28 @@ def identity(spec: LaunchSpec) -> None:
 
 
 def limit(spec: LaunchSpec) -> None:
+    limits = spec.limits
+    set_limits(
+        {
+            resource.RLIMIT_AS: limits.memory_bytes,
+            resource.RLIMIT_CPU: limits.cpu_s,  # The launcher recognises this limit by the time used.
+            resource.RLIMIT_NOFILE: limits.files,
+            resource.RLIMIT_NPROC: limits.threads + 1,
+            resource.RLIMIT_FSIZE: limits.tmp_bytes,
+        }
+    )
+
+
+def set_limits(given: Mapping[int, int]) -> None:
+    """Set these limits of resources, and those that all confined processes have."""
     if sys.platform != "linux":
         raise OSError("Linux only")
-    limits = spec.limits
     wanted = {
-        resource.RLIMIT_AS: limits.memory_bytes,
-        resource.RLIMIT_CPU: limits.cpu_s,  # The launcher recognises this limit by the time used.
-        resource.RLIMIT_NOFILE: limits.files,
-        resource.RLIMIT_NPROC: limits.threads + 1,
-        resource.RLIMIT_FSIZE: limits.tmp_bytes,
+        **given,
         resource.RLIMIT_CORE: 0,
         resource.RLIMIT_MEMLOCK: 0,
         resource.RLIMIT_MSGQUEUE: 0,
-        resource.RLIMIT_SIGPENDING: 64,  # Queued signals of its own threads; timers are not allowed.
+        resource.RLIMIT_SIGPENDING: 64,  # Queued signals and timers.
         resource.RLIMIT_NICE: 0,
         resource.RLIMIT_RTPRIO: 0,
     }
@@ -257,7 +276,7 @@ def limit(spec: LaunchSpec) -> None:
 
 def files(spec: LaunchSpec) -> None:
     """Restrict files with Landlock."""
-    restrict(spec.landlock_abi, _readable(spec), [d for d in _DEVICES if os.path.exists(d)], [TMP])
+    restrict(spec.landlock_abi, _readable(spec), [d for d in DEVICES if os.path.exists(d)], [TMP])
 
 
 def _readable(spec: LaunchSpec) -> Iterator[str]:
@@ -288,9 +307,17 @@ def handled(abi: int) -> int:
     return _ALL_FILES.get(abi, _FILES_FROM_5)
 
 
-def restrict(abi: int, readable: Iterable[str], usable: Iterable[str], writable: Iterable[str]) -> None:
+def restrict(
+    abi: int,
+    readable: Iterable[str],
+    usable: Iterable[str],
+    writable: Iterable[str],
+    *,
+    runs_programs: bool = False,
+) -> None:
     """Allow only these trees from here on: to read, to read and write existing files, to do anything but run programs."""
-    ruleset = kernel.landlock_ruleset(handled(abi), _TCP, _SCOPES, abi)
+    refused = handled(abi) & ~_EXECUTE if runs_programs else handled(abi)
+    ruleset = kernel.landlock_ruleset(refused, _TCP, _SCOPES, abi)
     try:
         for paths, rights in ((readable, READ), (usable, USE), (writable, handled(abi) & ~_EXECUTE)):
             for path in paths:

@@ -93,7 +93,7 @@ class SandboxProcess:
                 spec = _container_spec(features, limits, code_root, talk, rng, image)
                 process = await _spawn(talk, monitor.BOOT, spec)
             else:
-                launch = _launch_spec(features, limits, code_root, talk, rng)
+                launch = launch_spec(features, limits, code_root, talk, rng, interpreter_view())
                 process = await _spawn(talk, BOOT, widened(launch, playback) if playback else launch)
         except BaseException:
             ours.close()
@@ -201,10 +201,15 @@ class SandboxProcess:
             self._output.cancel()
 
 
-def _launch_spec(
-    features: HostFeatures, limits: SandboxLimits, code_root: str, talk: int, rng: random.Random
+def launch_spec(
+    features: HostFeatures,
+    limits: SandboxLimits,
+    code_root: str,
+    talk: int,
+    rng: random.Random,
+    shown: tuple[list[str], list[str]],
 ) -> LaunchSpec:
-    view, imports = interpreter_view()
+    view, imports = shown
     return LaunchSpec(
         features=sorted(feature.value for feature in features.has),
         user=features.user,

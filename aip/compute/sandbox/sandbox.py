@@ -408,6 +408,7 @@ class _Manifest(msgspec.Struct):
     capabilities: Annotated[dict[str, _Capability], Meta(max_length=1_000)]
     keeps_conversation: bool | msgspec.UnsetType = msgspec.UNSET
     folders: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+    workspace: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 def inspect_sandboxed(

@@ -1,4 +1,4 @@
-"""Filters of system calls: for sandboxed processes as classic BPF, for containers of images as an OCI profile. Pure.
+"""Filters of system calls: for sandboxed processes and commands as classic BPF, for containers of images as an OCI profile. Pure.
 
 **A sandboxed process** runs under a table of system calls:
 
@@ -19,6 +19,9 @@ Source: Linux `Documentation/userspace-api/seccomp_filter.rst`, `include/uapi/li
 **A container** may also start processes, send signals among them, and open sockets of three families: its network leads
 nowhere, but AF_VSOCK would lead from a virtual machine to its host. podman's own profile is wider: it allows new namespaces,
 mounts and keys to processes without capabilities, so that containers can hold others, which agents do not need.
+
+**A command of a workspace** has the calls of a container, as BPF, less those that need a control group. A call that is not listed
+gets ENOSYS, so that a program falls back on an older one.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from __future__ import annotations
 import errno
 import json
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 # System calls by number -------------------------------------------------------------------------------------------------
@@ -83,6 +86,28 @@ capset=126/91 personality=135/92 modify_ldt=154/- pidfd_open=434/434 pidfd_getfd
 pidfd_send_signal=424/424 process_madvise=440/440 lookup_dcookie=212/18 vhangup=153/58 nfsservctl=180/42
 fanotify_init=300/262
 """
+# What programs need beside `_ALLOWED`.
+_PROGRAMS = """
+execve=59/221 execveat=322/281 fork=57/- vfork=58/- kill=62/129 tkill=200/130 tgkill=234/131 setpgid=109/154
+setsid=112/157 sched_setaffinity=203/122 sched_setparam=142/118 sched_setscheduler=144/119 setpriority=141/140
+prctl=157/167 prlimit64=302/261 setrlimit=160/164 bind=49/200 connect=42/203 listen=50/201 accept=43/202
+accept4=288/242 socketpair=53/199 setsockopt=54/208 sendmmsg=307/269 recvmmsg=299/243 pidfd_open=434/434
+pidfd_send_signal=424/424 signalfd=282/- signalfd4=289/74 timer_create=222/107 timer_settime=223/110
+timer_gettime=224/108 timer_getoverrun=225/109 timer_delete=226/111 inotify_init=253/- inotify_init1=294/26
+inotify_add_watch=254/27 inotify_rm_watch=255/28 mlock=149/228 mlock2=325/284 mlockall=151/230 munlock=150/229
+munlockall=152/231 chown=92/- fchown=93/55 lchown=94/- fchownat=260/54 mknod=133/- mknodat=259/33
+fchmodat2=452/452 getxattr=191/8 lgetxattr=192/9 fgetxattr=193/10 listxattr=194/11 llistxattr=195/12
+flistxattr=196/13 removexattr=197/14 lremovexattr=198/15 fremovexattr=199/16 tee=276/77 vmsplice=278/75
+readahead=187/213 sched_rr_get_interval=148/127 sched_getattr=315/275 sched_setattr=314/274 set_mempolicy=238/237
+mbind=237/235 ioprio_get=252/31 ioprio_set=251/30 capget=125/90
+"""
+# Only for containers, which have a control group: these take memory that no process is charged for, or work on the host's disks.
+_WITH_A_CGROUP = """
+memfd_create sync syncfs shmget shmat shmdt shmctl semget semop semctl semtimedop msgget msgsnd msgrcv msgctl mq_open
+mq_unlink mq_timedsend mq_timedreceive mq_notify mq_getsetattr
+""".split()  # noqa: SIM905 - a table is easier to read than a list of strings
+_SETS_ATTRIBUTES = "setxattr=188/5 lsetxattr=189/6 fsetxattr=190/7"
+_SOCKET = "socket=41/198"
 
 
 def _numbers(table: str, machine: str) -> dict[str, int]:
@@ -116,6 +141,7 @@ ALLOW = 0x7FFF_0000
 ERRNO = 0x0005_0000
 REFUSE = ERRNO | errno.EPERM
 UNKNOWN = ERRNO | errno.ENOSYS
+UNSUPPORTED = ERRNO | errno.EOPNOTSUPP
 INSTRUCTIONS_MAX = 4_096  # BPF_MAXINSNS of the kernel.
 _ARCHITECTURES = {X86_64: 0xC000_003E, AARCH64: 0xC000_00B7}
 _X32_BIT = 0x4000_0000
@@ -135,11 +161,43 @@ AF_UNIX = 1
 PRCTL = (2, 3, 15, 16, 21, 30, 39, 0x53564D41)
 # TCGETS and TIOCGWINSZ (isatty, terminal size), FIONREAD, FIONBIO, FIONCLEX, FIOCLEX. Not TIOCSTI: it types for others.
 IOCTL = (0x5401, 0x5413, 0x541B, 0x5421, 0x5450, 0x5451)
+FAMILIES = (1, 2, 10)  # AF_UNIX, AF_INET, AF_INET6.
+_TIOCSTI, _TIOCLINUX = 0x5412, 0x541C  # Typing for others, on a terminal.
 Instruction = tuple[int, int, int, int]  # code, jump if true, jump if false, operand
 
 
 def compiled(machine: str, own_pid: int) -> list[Instruction]:
     """The filter for a process that sees itself as `own_pid`. Raises `KeyError` for a machine that has no table."""
+    judged = {number: list(_judgement(name, own_pid)) for name, number in conditional(machine).items()}
+    return _program(machine, judged, ((allowed(machine), ALLOW), (fatal(machine), KILL)), REFUSE)
+
+
+def compiled_for_programs(machine: str) -> list[Instruction]:
+    """The filter for the commands of a workspace."""
+    numbers = conditional(machine) | _numbers(_SOCKET, machine)
+    judged = {
+        numbers["clone"]: [(_LOAD, 0, 0, _ARGUMENTS), (_ANY_BIT, 0, 1, CLONE_NEW), *_answers(REFUSE, ALLOW)],
+        numbers["ioctl"]: list(_one_of(1, (_TIOCSTI, _TIOCLINUX), REFUSE, ALLOW)),
+        numbers["socket"]: list(_one_of(0, FAMILIES)),
+        numbers["prlimit64"]: list(
+            _one_of(0, (0,))
+        ),  # Not those of the keeper, which may have the same user.
+    }
+    answers = (
+        (allowed(machine) | _numbers(_PROGRAMS, machine), ALLOW),
+        (_numbers(_SETS_ATTRIBUTES, machine), UNSUPPORTED),  # They would not be stored.
+        (fatal(machine), REFUSE),
+    )
+    return _program(machine, judged, answers, UNKNOWN)
+
+
+def _program(
+    machine: str,
+    judged: Mapping[int, Sequence[Instruction]],
+    answers: Sequence[tuple[Mapping[str, int], int]],
+    otherwise: int,
+) -> list[Instruction]:
+    """The first that has a call's number decides: its own instructions, or the answer of a table."""
     program: list[Instruction] = [
         (_LOAD, 0, 0, _ARCHITECTURE),
         (_EQUAL, 1, 0, _ARCHITECTURES[machine]),
@@ -148,13 +206,12 @@ def compiled(machine: str, own_pid: int) -> list[Instruction]:
     ]
     if machine == X86_64:
         program += [(_AT_LEAST, 0, 1, _X32_BIT), (_RETURN, 0, 0, KILL)]
-    for numbers, answer in ((allowed(machine), ALLOW), (fatal(machine), KILL)):
+    for number, body in judged.items():
+        program += [(_EQUAL, 0, len(body), number), *body]
+    for numbers, answer in answers:
         for number in numbers.values():
             program += [(_EQUAL, 0, 1, number), (_RETURN, 0, 0, answer)]
-    for name, number in conditional(machine).items():
-        body = list(_judgement(name, own_pid))
-        program += [(_EQUAL, 0, len(body), number), *body]
-    program.append((_RETURN, 0, 0, REFUSE))
+    program.append((_RETURN, 0, 0, otherwise))
     assert len(program) <= INSTRUCTIONS_MAX, "a filter of this size is not taken by the kernel"
     return program
 
@@ -188,38 +245,34 @@ def _judgement(name: str, own_pid: int) -> Iterator[Instruction]:
         raise KeyError(name)
 
 
-def _one_of(argument: int, values: Sequence[int]) -> Iterator[Instruction]:
-    """Allowed where the argument, an `int` or an `unsigned int` of the kernel, is one of these."""
+def _one_of(
+    argument: int, values: Sequence[int], then: int = ALLOW, otherwise: int = REFUSE
+) -> Iterator[Instruction]:
+    """Answers by whether the argument, an `int` or an `unsigned int` of the kernel, is one of these."""
     yield (_LOAD, 0, 0, _ARGUMENTS + 8 * argument)
     for left, value in zip(range(len(values) - 1, -1, -1), values, strict=True):
         yield (_EQUAL, left + 1, 0, value)
-    yield (_RETURN, 0, 0, REFUSE)
-    yield (_RETURN, 0, 0, ALLOW)
+    yield from _answers(otherwise, then)
+
+
+def _answers(*answers: int) -> list[Instruction]:
+    return [(_RETURN, 0, 0, answer) for answer in answers]
 
 
 # The profile of a container ---------------------------------------------------------------------------------------------
 
 
 _SCMP_ARCHITECTURES = {X86_64: "SCMP_ARCH_X86_64", AARCH64: "SCMP_ARCH_AARCH64"}
-FAMILIES = (1, 2, 10)  # AF_UNIX, AF_INET, AF_INET6.
-_TIOCSTI, _TIOCLINUX = 0x5412, 0x541C  # Typing for others, on a terminal.
-PROGRAMS = """
-execve execveat fork vfork kill tkill tgkill setpgid setsid sched_setaffinity sched_setparam sched_setscheduler
-setpriority prctl prlimit64 setrlimit bind connect listen accept accept4 socketpair setsockopt sendmmsg recvmmsg
-pidfd_open pidfd_send_signal signalfd signalfd4 timer_create timer_settime timer_gettime timer_getoverrun
-timer_delete inotify_init inotify_init1 inotify_add_watch inotify_rm_watch memfd_create mlock mlock2 mlockall munlock
-munlockall chown fchown lchown fchownat mknod mknodat fchmodat2 getxattr lgetxattr fgetxattr listxattr llistxattr
-flistxattr setxattr lsetxattr fsetxattr removexattr lremovexattr fremovexattr sync syncfs tee vmsplice readahead
-shmget shmat shmdt shmctl semget semop semctl semtimedop msgget msgsnd msgrcv msgctl mq_open mq_unlink
-mq_timedsend mq_timedreceive mq_notify mq_getsetattr sched_rr_get_interval sched_getattr sched_setattr
-set_mempolicy mbind ioprio_get ioprio_set capget
-""".split()  # noqa: SIM905 - a table is read, a list of a hundred strings is not
 
 
 def container_profile(machine: str) -> bytes:
     """The profile in the form of OCI runtimes (`linux.seccomp`). Raises `KeyError` for a machine that has no table."""
     rules: list[dict[str, Any]] = [
-        _rule(sorted({*allowed(machine), *PROGRAMS})),
+        _rule(
+            sorted(
+                {*allowed(machine), *_numbers(f"{_PROGRAMS} {_SETS_ATTRIBUTES}", machine), *_WITH_A_CGROUP}
+            )
+        ),
         _rule(["clone"], _argument(0, "SCMP_CMP_MASKED_EQ", CLONE_NEW, 0)),
         _rule(["ioctl"], _argument(1, "SCMP_CMP_NE", _TIOCSTI), _argument(1, "SCMP_CMP_NE", _TIOCLINUX)),
         *(_rule(["socket"], _argument(0, "SCMP_CMP_EQ", family)) for family in FAMILIES),

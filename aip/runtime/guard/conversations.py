@@ -59,6 +59,12 @@ def conversation_owner(address: str) -> str:
     return found[1] if found else ""
 
 
+def conversation_of(address: str) -> str:
+    """The `conversation_key` within the address of a person's agent; "" for an agent that the project shares."""
+    found = _OWNED.fullmatch(address.replace("=2E", ".")) if "+" in address else None
+    return found.string[found.start(1) : found.end(1) + 1 + HASH_CHARS] if found else ""
+
+
 def is_of(address: str, person: str) -> bool:
     """Whether an agent belongs to this person."""
     return conversation_owner(address) == owner_name(person)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
@@ -16,12 +17,22 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 import msgspec
 
 from ...errors import AIPError, InputDeclined, UsageError
-from ...ids import WELL_KNOWN, is_well_known, project_of, well_known
+from ...ids import (
+    WELL_KNOWN,
+    WORKSPACE,
+    is_well_known,
+    name_in_plan,
+    project_of,
+    served_key,
+    type_of,
+    well_known,
+)
 from .. import codec
 from ..agent_error import agent_error, sendable
 from ..durable.turn_keys import TurnKeys
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Part
 from ..guard import question
+from ..guard.conversations import HASH_CHARS, conversation_key, conversation_of
 from ..guard.credential import person_of
 from ..guard.question import Question
 from ..guard.sessions import agent_session
@@ -414,7 +425,25 @@ class CellTurn:
         self._check(capability)
         if target is None:
             return await self.cell.services.resolve(capability, person_of(self.envelope.credential))
-        return self.with_digest(target) if "/" in target else await self.cell.services.named(self.run, target)
+        if "/" in target:
+            return self.with_digest(target)
+        address = await self.cell.services.named(self.run, target)
+        if target == WORKSPACE and not capability.startswith("aip."):
+            return f"{type_of(address)}/{self._workspace_key()}"
+        return address
+
+    def _workspace_key(self) -> str:
+        """The key of the agent that has the workspace of this conversation, or else of this one piece of work."""
+        cause, person = self.reported, self.cell.services.acting_for(self.reported)
+        key = next(filter(None, map(conversation_of, (cause.conversation, *cause.chain, self.agent))), "")
+        if not key:
+            # As for the id of durable work: a plan may give one idempotency key to all items of a task.
+            item = self.labels.get("attempt", "").rpartition(".")[0]
+            work = self.run, item, name_in_plan(self.agent), cause.idempotency_key or cause.id
+            key = conversation_key(person, "\0".join(work) + hashlib.sha256(cause.payload).hexdigest())
+        # A name with many dots leaves no room for itself. The broker still gives each person their own files.
+        is_short = len(f"{self.run}.{WORKSPACE}:{key}") + 2 * key.count(".") <= 128
+        return served_key(self.run, WORKSPACE, key if is_short else key[-HASH_CHARS:])
 
     def _check(self, capability: str) -> None:
         if self.stopped is not None:

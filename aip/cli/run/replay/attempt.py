@@ -42,7 +42,7 @@ from ....errors import (
     UsageError,
     to_record,
 )
-from ....ids import SERVED_BY, project_of, type_of
+from ....ids import SERVED_BY, WORKSPACE_CLASS, project_of, type_of
 from ....orchestration import run_events as ev
 from ....orchestration.decision import answers_for
 from ....orchestration.run import RunMachine
@@ -316,7 +316,8 @@ def agent_types(stored: StoredRun, scratch: Path) -> list[AgentType]:
     called = {**{kind: kind for kind in code}, **stored.spec.types}
     return [
         AgentType(name, "", cls=OutsideAgent)
-        if code[kind][0].startswith(AIP_PREFIX) and code[kind][0] not in SERVED_BY.values()
+        if code[kind][0].startswith(AIP_PREFIX)
+        and code[kind][0] not in (*SERVED_BY.values(), WORKSPACE_CLASS)
         else AgentType(
             name,
             code[kind][0],

@@ -1,0 +1,128 @@
+"""The stored side of workspaces (`aip/workspace`): objects among a person's files, and the steps as notes of their holder.
+
+    the workspace of    is held by            until
+    a chat              its conversation      that is deleted or expires
+    other work          `work-MARK`           `KEPT_DAYS` after its last change
+
+A step and the holds of its objects are one append, after the objects are durable. It is made on the event loop, so that no
+deletion of the conversation falls between the check and the write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import NamedTuple
+
+from aip.errors import NotFound
+from aip.runtime.envelope import Envelope
+from aip.runtime.guard.conversations import HASH_CHARS
+from aip.workspace.steps import BATCH_BYTES, BEFORE, StepLog, no_object
+
+from ..clients.broker import BrokerClient
+from ..ipc.request import handles
+from .files import WORK, PeopleFiles
+from .store import MessageStore
+
+CACHED_MAX = 256  # Logs that are not read again.
+NO_TURN = "-"
+
+Owner = Callable[[Envelope], tuple[PeopleFiles, str, str]]
+
+
+class _Place(NamedTuple):
+    files: PeopleFiles
+    sender: str
+    holder: str
+    branch: list[str]  # As `StepLog` takes it.
+
+
+class _Read(NamedTuple):
+    """A holder's file, as far as it had these bytes."""
+
+    size_bytes: int
+    log: StepLog
+    held: set[str]
+
+
+class BrokerWorkspaces:
+    """`owner` gives the files, the sender and the key of the chat behind a message."""
+
+    def __init__(self, store: MessageStore, owner: Owner) -> None:
+        self._store, self._owner = store, owner
+        self._cached: OrderedDict[tuple[PeopleFiles, str, str], _Read] = OrderedDict()
+
+    def _place(self, work: Envelope) -> _Place:
+        files, sender, key = self._owner(work)
+        labels, chats = dict(work.labels), self._store.project(work.tenant).messages.chats
+        chat = chats.find(sender, labels.get("conversation", ""))
+        if key and chat is None:  # A timer of a chat's agent has only its session.
+            head = next((one for one in chats.of(sender) if one.key[-HASH_CHARS:] == key[-HASH_CHARS:]), None)
+            chat = head and chats.find(sender, head.id)
+        if chat is None:
+            return _Place(files, sender, WORK + work.recipient[-HASH_CHARS:], [NO_TURN])
+        # Work that is no turn goes on from the last one.
+        wanted = labels.get(BEFORE) or labels.get("message")
+        place = next((at for at, turn in enumerate(chat.turns) if turn.id == wanted), None)
+        branch = [chat.turns[at].id for at in chat.branch(place)]
+        return _Place(files, sender, chat.key[-HASH_CHARS:], branch[:-1] if BEFORE in labels else branch)
+
+    def _read(self, place: _Place) -> _Read:
+        if (store := place.files.store_of(place.sender)) is None:
+            return _Read(0, StepLog(), set())
+        known = self._cached.get(place[:3])
+        if known is None or known.size_bytes != store.refs_bytes(place.holder):
+            steps = (one for note in store.notes_of(place.holder) if len(one := note.split()) == 3)
+            known = _Read(store.refs_bytes(place.holder), StepLog(steps), store.held_by(place.holder))
+        return self._keep(place, known)
+
+    def _keep(self, place: _Place, read: _Read) -> _Read:
+        self._cached[place[:3]] = read
+        self._cached.move_to_end(place[:3])
+        if len(self._cached) > CACHED_MAX:
+            self._cached.popitem(last=False)
+        return read
+
+    @handles(BrokerClient.open_workspace)
+    async def _open(self, work: Envelope, key: str) -> tuple[str, str]:
+        place = self._place(work)
+        return self._read(place).log.open(place.branch, key)
+
+    @handles(BrokerClient.read_workspace)
+    async def _objects(self, work: Envelope, digests: list[str]) -> list[bytes]:
+        place = self._place(work)
+        store, is_chat = place.files.store_of(place.sender), not place.holder.startswith(WORK)
+        if store is None or (is_chat and not self._read(place).held.issuperset(digests)):
+            raise no_object()
+
+        def read() -> list[bytes]:
+            found, size_bytes = [], 0
+            for digest in digests:
+                found.append(store.read(digest))
+                if (size_bytes := size_bytes + len(found[-1])) >= BATCH_BYTES:
+                    break
+            return found
+
+        try:
+            return await asyncio.to_thread(read)
+        except NotFound:
+            raise no_object() from None
+
+    @handles(BrokerClient.write_workspace)
+    async def _write(self, work: Envelope, objects: list[bytes], key: str, base: str) -> bool:
+        before = self._place(work)
+        refs = await before.files.put_objects(before.sender, objects)
+        place = self._place(work)
+        if (store := place.files.store_of(place.sender)) is None or place.holder != before.holder:
+            raise NotFound("the conversation of this workspace was deleted")
+        _, log, held = self._read(place)
+        if key and not log.admits(place.branch, key, base):
+            return False
+        new, step = [one for one in refs if one.sha256 not in held], (place.branch[-1], key, refs[-1].sha256)
+        store.hold(place.holder, new, " ".join(step) if key else "")
+        held.update(one.sha256 for one in new)
+        if key:
+            log.add(*step)
+        self._keep(place, _Read(store.refs_bytes(place.holder), log, held))
+        return True

@@ -1,0 +1,176 @@
+"""Runs one command in its keeper, watches its limits, and ends all its processes.
+
+Control groups are not available to most users. So the kernel limits each process, and the keeper adds up the memory and
+the threads of all of them ten times a second.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import sys
+import time
+from typing import NoReturn
+
+from . import root
+from .wire import Ended, Limit, Open, Run
+
+LOOK_EVERY_S = 0.1
+WRITTEN_BYTES_MAX = 64 * 2**20  # A command with more output is a loop.
+_READ_BYTES = 2**16
+
+
+class Output:
+    """Keeps the beginning and the end of what a command writes."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._half = bytes_max // 2
+        self._head, self._tail = b"", b""
+        self.size_bytes = 0
+
+    def add(self, data: bytes) -> None:
+        room = self._half - len(self._head)
+        self._head += data[:room]
+        self._tail = (self._tail + data[room:])[-self._half :]
+        self.size_bytes += len(data)
+
+    @property
+    def cut_bytes(self) -> int:
+        return self.size_bytes - len(self._head) - len(self._tail)
+
+    def kept(self) -> bytes:
+        return (
+            self._head
+            + (b"\n[%d bytes are left out]\n" % self.cut_bytes if self.cut_bytes else b"")
+            + self._tail
+        )
+
+
+class Usage:
+    """Finds the keeper's descendants in the host's /proc, which `proc` has open."""
+
+    def __init__(self, proc: int) -> None:
+        self._proc = proc
+        self._keeper = os.readlink("self", dir_fd=proc)
+        self._known: dict[str, bool] = {}  # By process id: whether it is one of them.
+
+    def passed(self, run: Run) -> Limit:
+        """The limit that they are beyond, if any."""
+        listed = [name for name in os.listdir(self._proc) if name.isdigit()]
+        self._known = {name: self._known[name] for name in listed if name in self._known}
+        own = [self._status(name) for name in listed if name != self._keeper and self._is_below(name)]
+        if sum(one.get(b"Threads", 0) for one in own) > run.processes_max:
+            return "processes"
+        kib = sum(one.get(name, 0) for one in own for name in (b"RssAnon", b"RssShmem", b"VmSwap"))
+        return "memory" if kib * 1_024 > run.memory_bytes else ""
+
+    def _is_below(self, pid: str) -> bool:
+        chain = []
+        while pid not in self._known and pid not in ("0", self._keeper):
+            if (parent := self._status(pid).get(b"PPid")) is None or pid in chain:
+                return (
+                    False  # One of them has just ended. The next look finds the new parent of its children.
+                )
+            chain.append(pid)
+            pid = str(parent)
+        found = self._known.get(pid, pid == self._keeper)
+        self._known |= dict.fromkeys(chain, found)
+        return found
+
+    def _status(self, pid: str) -> dict[bytes, int]:
+        try:
+            with open(os.open(f"{pid}/status", os.O_RDONLY, dir_fd=self._proc), "rb") as file:
+                lines = [line.split() for line in file.read().split(b"\n")]
+        except OSError:
+            return {}
+        return {one[0].rstrip(b":"): int(one[1]) for one in lines if len(one) > 1 and one[1].isdigit()}
+
+
+def run_command(spec: Open, run: Run, calls: bytes, proc: int, cell: int) -> Ended:
+    """Exits if the socket `cell` closes meanwhile."""
+    if sys.platform != "linux":
+        raise OSError("Linux only")
+    reader, writer = os.pipe()
+    os.fchown(writer, spec.launch.uid, spec.launch.uid)  # Else /dev/stdout could not be opened.
+    failure, failed = os.pipe()
+    if (pid := os.fork()) == 0:
+        _become_shell(spec, run, calls, writer, failed)
+    os.close(writer)
+    os.close(failed)
+    with open(failure, "rb") as told, open(reader, "rb", buffering=0) as pipe:
+        output, why = Output(run.output_bytes_max), told.read()
+        limit: Limit = "start" if why else _watch(run, pid, reader, output, Usage(proc), cell)
+        status, left_running = _end_all(pid)
+        output.add(why + pipe.read())
+    code = os.waitstatus_to_exitcode(status)
+    return Ended(code if code >= 0 else 128 - code, output.kept(), output.cut_bytes, limit, left_running)
+
+
+def _become_shell(spec: Open, run: Run, calls: bytes, output: int, failed: int) -> NoReturn:
+    """All other descriptors of the keeper close when the shell starts."""
+    try:
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # A program that asks gets no answer, and does not wait.
+        os.dup2(output, 1)
+        os.dup2(output, 2)
+        root.confine(spec, run, calls)
+        shell = "/bin/bash" if os.path.exists("/bin/bash") else "/bin/sh"
+        os.execve(shell, [os.path.basename(shell), "-c", run.command], spec.environment)  # noqa: S606
+    except BaseException as error:  # noqa: BLE001 - the keeper's code must not go on in this process
+        os.write(failed, f"{type(error).__name__}: {error}".encode(errors="replace"))
+    finally:
+        os._exit(1)
+
+
+def _watch(run: Run, pid: int, pipe: int, output: Output, usage: Usage, cell: int) -> Limit:
+    """Read the output until the shell ends, or a limit is passed."""
+    if sys.platform != "linux":
+        raise OSError("Linux only")
+    shell, events, now = os.pidfd_open(pid), select.poll(), time.monotonic()
+    ends_at, looks_at = now + run.time_s, now + LOOK_EVERY_S
+    for descriptor in (shell, pipe, cell):
+        events.register(descriptor, select.POLLIN)
+    try:
+        while (now := time.monotonic()) < ends_at:
+            if now >= looks_at:
+                _reap_orphans(pid)
+                if limit := usage.passed(run):
+                    return limit
+                looks_at = time.monotonic() + LOOK_EVERY_S
+            ready = dict(events.poll(max(0.0, min(ends_at, looks_at) - now) * 1_000))
+            if cell in ready:
+                os._exit(0)
+            if shell in ready:
+                return ""
+            if pipe in ready:
+                output.add(data := os.read(pipe, _READ_BYTES))
+                if not data:
+                    events.unregister(pipe)
+                if output.size_bytes > WRITTEN_BYTES_MAX:
+                    return "output"
+        return "time"
+    finally:
+        os.close(shell)
+
+
+def _reap_orphans(shell: int) -> None:
+    if sys.platform == "linux":
+        while (
+            found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        ) and found.si_pid != shell:
+            os.waitpid(found.si_pid, 0)
+
+
+def _end_all(shell: int) -> tuple[int, int]:
+    """Kill every other process of the namespace. Returns the shell's status, and how many others were still running."""
+    assert os.getpid() == 1, "elsewhere this would kill all processes of the user"
+    status = killed = 0
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(-1, signal.SIGKILL)
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            pid, ended = os.wait()
+            status = ended if pid == shell else status
+            killed += pid != shell and os.waitstatus_to_exitcode(ended) == -signal.SIGKILL
+    return status, killed

@@ -1,0 +1,145 @@
+"""The keeper's folder, which is its current directory: writes entries, and finds those that a command has changed.
+
+A file is hashed again unless its inode, size and three times are as they were. The time of access is among them, because a
+write through `mmap` changes no other time in tmpfs. A time from the present tick of the kernel's clock proves nothing, since
+a later write could have the same one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import stat
+import time
+from collections.abc import Collection, Iterator
+
+from .wire import CHUNK_BYTES, PATH_BYTES_MAX, WRITABLE, Ended, Entry, Get, Limit, Open, Put
+
+_COARSE_CLOCK = 5  # CLOCK_REALTIME_COARSE, from which files get their times.
+_NO_ACCESS_TIME = getattr(os, "O_NOATIME", 0)
+
+Stamp = tuple[int, int, int, int, int]
+
+
+class TooLarge(Exception):
+    def __init__(self, limit: Limit) -> None:
+        self.limit = limit
+
+
+class Folder:
+    """`covered` are paths that lie under mounts, and are neither written nor read."""
+
+    def __init__(self, spec: Open, covered: Collection[bytes]) -> None:
+        self._spec = spec
+        self._covered = tuple(path + b"/" for path in covered)
+        self._entries: dict[bytes, Entry] = {}  # Below `WRITABLE`.
+        self._stamps: dict[bytes, Stamp] = {}
+        self._unstamped: set[bytes] = set()
+
+    def put(self, request: Put) -> None:
+        for path in filter(self._is_own, request.removed):
+            if stat.S_ISDIR(os.lstat(path).st_mode):
+                shutil.rmtree(path)
+            else:
+                os.unlink(path)
+            self._forget(path)
+        for path, entry, number, data in request.written:
+            if self._is_own(path):
+                self._write(path, entry, number, data)
+
+    def _is_own(self, path: bytes) -> bool:
+        return not (path + b"/").startswith(self._covered)
+
+    def _forget(self, path: bytes) -> None:
+        self._entries.pop(path, None)
+        self._stamps.pop(path, None)
+        self._unstamped.discard(path)
+
+    def _write(self, path: bytes, entry: Entry, number: int, data: bytes) -> None:
+        uid = self._spec.launch.uid
+        if entry.kind == "link":
+            os.symlink(entry.target, path)
+        elif entry.kind == "folder":
+            os.makedirs(path, exist_ok=True)
+            os.chmod(path, entry.mode)
+        else:
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW), "wb") as file:
+                file.seek(number * CHUNK_BYTES)
+                file.write(data)
+            os.chmod(path, entry.mode)
+            os.utime(path, ns=(entry.changed_ns, entry.changed_ns))
+        os.lchown(path, uid, uid)
+        if path.partition(b"/")[0] in WRITABLE:
+            self._entries[path] = entry
+            self._unstamped |= {path} if entry.kind == "file" else set()
+
+    def get(self, request: Get) -> list[bytes]:
+        return [next(_chunks(path, number)) for path, number in request.chunks]
+
+    def stamp(self) -> None:
+        """Note the times of the files that were written or hashed. Call it before a command."""
+        now_ns = time.clock_gettime_ns(_COARSE_CLOCK)
+        for path in self._unstamped:
+            found = os.lstat(path)
+            if max(found.st_ctime_ns, found.st_atime_ns) < now_ns:
+                self._stamps[path] = _stamp_of(found)
+            else:
+                self._stamps.pop(path, None)
+        self._unstamped.clear()
+
+    def scan(self, ended: Ended) -> None:
+        """Enter the changes since the last scan. Raises `TooLarge`."""
+        known, seen, changes, size_bytes = self._entries, set(), dict[bytes, Entry | None](), 0
+        for path, found in self._walk():
+            kind, mode = stat.S_IFMT(found.st_mode), found.st_mode & 0o777
+            if kind == stat.S_IFREG:
+                # Holes and hard links take no room here, but they would when they are stored.
+                if (size_bytes := size_bytes + found.st_size) > self._spec.size_bytes:
+                    raise TooLarge("bytes")
+                ended.has_hard_links |= found.st_nlink > 1
+                if self._stamps.get(path) == _stamp_of(found):
+                    seen.add(path)
+                    continue
+                digests = tuple(hashlib.sha256(one).hexdigest() for one in _chunks(path))
+                entry = Entry("file", mode, found.st_mtime_ns, found.st_size, digests)
+                self._unstamped.add(path)
+            elif kind == stat.S_IFDIR:
+                entry = Entry("folder", mode)
+            elif kind == stat.S_IFLNK:
+                entry = Entry("link", target=os.readlink(path))
+            else:
+                ended.special.append(path)
+                continue
+            seen.add(path)
+            if known.get(path) != entry:
+                changes[path] = known[path] = entry
+        for path in known.keys() - seen:
+            changes[path] = None
+            self._forget(path)
+        ended.changes = changes
+
+    def _walk(self) -> Iterator[tuple[bytes, os.stat_result]]:
+        folders = list(WRITABLE)
+        while folders:
+            with os.scandir(folders.pop()) as listed:
+                for one in listed:
+                    if len(one.path) > PATH_BYTES_MAX:
+                        raise TooLarge("path")
+                    if one.is_dir(follow_symlinks=False):
+                        if not self._is_own(one.path):
+                            continue
+                        folders.append(one.path)
+                    yield one.path, one.stat(follow_symlinks=False)
+
+
+def _stamp_of(found: os.stat_result) -> Stamp:
+    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_atime_ns
+
+
+def _chunks(path: bytes, first: int = 0) -> Iterator[bytes]:
+    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | _NO_ACCESS_TIME), "rb", buffering=0) as file:
+        left = os.fstat(file.fileno()).st_size - file.seek(first * CHUNK_BYTES)
+        while left > 0 and (data := file.read(min(left, CHUNK_BYTES))):
+            left -= len(data)
+            yield data

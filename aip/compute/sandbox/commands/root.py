@@ -1,0 +1,166 @@
+"""The files that a command sees, and the steps that confine it (`../confinement.py` has their reasons).
+
+    /workspace, /tmp         the folder; only these are stored
+    /attachments, /skills    the folder too, but read-only
+    /usr, Python, packages   those of the host under their own paths, read-only
+    /dev                     devices without state, and an empty /dev/shm
+    /proc                    the command's own processes; empty where a container hides parts of the host's
+
+A command gets no variable of the platform's environment.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from .. import confinement, kernel
+from ..confinement import HOST, PACKAGE, QUIET, TMP, interpreter_view, outermost
+from ..host_features import HostFeature
+from .wire import READ_ONLY, WRITABLE, Open, Run
+
+WORKSPACE = "/workspace"
+SHARED, SHARED_BYTES, SHARED_FILES_MAX = "/dev/shm", 64 * 2**20, 4_096  # noqa: S108 - a private one
+OPEN_FILES_MAX = 1_024
+# Beyond the limit on processes, so that the keeper sees it passed and can name it.
+SPARE_PROCESSES = 8
+_PYTHON = "/.bin"  # Has `python` and `python3`, unless a virtual environment does.
+_FOLDER = "/.folder"
+# Not all of /usr and /etc: applications and their secrets are installed there too.
+_OF_THE_SYSTEM = (
+    *("/bin", "/sbin", "/usr/bin", "/usr/sbin", "/usr/libexec", "/usr/share", "/usr/include"),
+    *(
+        "/usr/local/bin",
+        "/usr/local/lib",
+        "/usr/local/share",
+        "/etc/alternatives",
+        "/etc/fonts",
+        "/etc/mime.types",
+    ),
+)
+_IS_VIRTUAL = sys.prefix != sys.base_prefix
+
+
+def view_and_environment() -> tuple[list[str], dict[str, str]]:
+    """The trees of this host that a command may read, and its variables."""
+    view, imports = interpreter_view()
+    programs = os.path.dirname(sys.executable)
+    python: tuple[str, ...] = (sys.executable, os.path.realpath(sys.executable), f"{sys.base_prefix}/bin")
+    python += (programs, f"{sys.prefix}/pyvenv.cfg") if _IS_VIRTUAL else ()
+    # Without `site`, Python would not find the packages of `pip install --user`.
+    users = [one for one in imports if one.endswith("-packages") and not one.startswith(sys.prefix)]
+    environment = {
+        "PATH": f"{programs if _IS_VIRTUAL else _PYTHON}:/usr/local/bin:/usr/bin:/bin",
+        **({"PYTHONPATH": ":".join(users)} if users else {}),
+        "HOME": TMP,
+        "USER": "agent",
+        "LANG": "C.UTF-8",
+        "PYTHONDONTWRITEBYTECODE": "1",
+        "PYTHONUNBUFFERED": "1",  # So that a command that is stopped has shown its output.
+        "MPLBACKEND": "Agg",
+        "OMP_NUM_THREADS": "1",
+        "OPENBLAS_NUM_THREADS": "1",
+    }
+    wanted = (*(one for one in view if one != str(PACKAGE)), *python, *_OF_THE_SYSTEM)
+    return outermost(filter(os.path.exists, wanted)), environment
+
+
+def build(spec: Open) -> set[bytes]:
+    """Change to a new root, and into the folder, whose top no path leads to. Returns its paths that the view covers."""
+    launch = spec.launch
+    confinement.begin_root()
+    os.mkdir(_FOLDER)
+    options = f"size={spec.size_bytes},nr_inodes={spec.entries_max},mode=0700"
+    # `folder.py` needs every time of access.
+    kernel.mount("aip", _FOLDER, "tmpfs", QUIET | kernel.MS_STRICTATIME, options)
+    for name in map(os.fsdecode, (*WRITABLE, *READ_ONLY)):
+        os.mkdir(f"{_FOLDER}/{name}")
+        os.chown(f"{_FOLDER}/{name}", launch.uid, launch.uid)
+        confinement.bind(f"{_FOLDER}/{name}", f"/{name}")
+        if name.encode() in READ_ONLY:
+            kernel.seal(f"/{name}")
+    covered = _show_host(launch.view)
+    _devices(launch.uid)
+    os.mkdir("/proc")
+    with contextlib.suppress(PermissionError):
+        kernel.mount("proc", "/proc", "proc", QUIET | kernel.MS_NOEXEC, "subset=pid,hidepid=2")
+    os.makedirs("/etc", exist_ok=True)
+    Path("/etc/passwd").write_text(f"agent:x:{launch.uid}:{launch.uid}::{TMP}:/bin/sh\n")
+    Path("/etc/group").write_text(f"agent:x:{launch.uid}:\n")
+    os.mkdir(_PYTHON)
+    for name in ("python", "python3"):
+        os.symlink(sys.executable, f"{_PYTHON}/{name}")
+    os.chdir(_FOLDER)
+    kernel.unmount(_FOLDER)
+    os.rmdir(_FOLDER)
+    confinement.end_root()
+    return covered
+
+
+def _show_host(view: Sequence[str]) -> set[bytes]:
+    """An installation below the host's /tmp or /workspace gets a file system of its own, so that the folder has no part of it."""
+    real = [os.path.realpath(HOST + one).removeprefix(HOST) for one in view]
+    parts = (Path(one).parts[1:3] for one in (*view, *real))
+    covered = {"/".join(one) for one in parts if one[0].encode() in (*WRITABLE, *READ_ONLY)}
+    for path in covered:
+        os.mkdir(f"{_FOLDER}/{path}")
+        kernel.mount("aip", f"/{path}", "tmpfs", QUIET, "size=1m,mode=0755")
+    shown: list[str] = []
+    for path in view:
+        confinement.show(path, shown)
+    for path in covered:
+        kernel.seal(f"/{path}")
+    return set(map(os.fsencode, covered))
+
+
+def _devices(uid: int) -> None:
+    for device in confinement.DEVICES:
+        confinement.bind(HOST + device, device)
+    os.symlink("/proc/self/fd", "/dev/fd")
+    for number, name in enumerate(("stdin", "stdout", "stderr")):
+        os.symlink(f"/proc/self/fd/{number}", f"/dev/{name}")
+    os.mkdir(SHARED)
+    _mount_shared(uid)
+
+
+def _mount_shared(uid: int) -> None:
+    options = f"size={SHARED_BYTES},nr_inodes={SHARED_FILES_MAX},uid={uid},gid={uid}"
+    kernel.mount("aip", SHARED, "tmpfs", QUIET, options)
+
+
+def clear(uid: int) -> None:
+    """Undo what a command has changed beside the entries of the folder."""
+    if os.listdir(SHARED):
+        kernel.unmount(SHARED)
+        _mount_shared(uid)
+    for top in (*WRITABLE, SHARED):
+        os.chmod(top, 0o755)  # noqa: S103
+
+
+def confine(spec: Open, run: Run, calls: bytes) -> None:
+    """Confine the process that is about to become the shell. `calls` is its filter."""
+    launch = spec.launch
+    os.setsid()
+    os.chdir(WORKSPACE)
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and programs would inherit that.
+        signal.signal(number, signal.SIG_DFL)
+    confinement.identity(launch)
+    kernel.no_new_privs()
+    confinement.set_limits(
+        {
+            resource.RLIMIT_DATA: run.memory_bytes,  # Of each process, so that a large allocation fails at once.
+            resource.RLIMIT_NPROC: run.processes_max + SPARE_PROCESSES,
+            resource.RLIMIT_NOFILE: OPEN_FILES_MAX,
+        }
+    )
+    if (
+        HostFeature.LANDLOCK in launch.features and launch.landlock_abi > 1
+    ):  # The first one forbids moving files.
+        writable = (WORKSPACE, TMP, SHARED)
+        confinement.restrict(launch.landlock_abi, ["/"], confinement.DEVICES, writable, runs_programs=True)
+    kernel.filter_calls(calls)

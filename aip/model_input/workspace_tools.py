@@ -1,0 +1,54 @@
+"""Prepares an ask whose model has the tools of a workspace (`aip/workspace`). For `LLMAgent` and the adapters."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from ..agent import Context
+from ..file import links_in
+from ..ids import WORKSPACE
+from .chat_history import Exchange, History
+from .model_tools import Tool
+
+
+def _names(tools: Mapping[str, Tool]) -> set[str]:
+    return {name for name, tool in tools.items() if tool.agent == WORKSPACE}
+
+
+async def attach(
+    ctx: Context, tools: Mapping[str, Tool], prompt: str, history: History | None = None
+) -> None:
+    """Give the workspace the files of the prompt and of the earlier ones, the newest first."""
+    if not (offered := [tool for tool in tools.values() if tool.agent == WORKSPACE]):
+        return
+    earlier = (str(one.get("content")) for one in reversed(history or ()) if one.get("role") == "user")
+    if links := " ".join(file.link for file in links_in("\n".join([prompt, *earlier]))):
+        for name in await ctx.call(WORKSPACE, "attach", {"links": links}, timeout_s=offered[0].timeout_s):
+            ctx.log.warning("the workspace lacks the attachment %s, which is gone or has no room", name)
+
+
+def without_undone(earlier: Sequence[Exchange], tools: Mapping[str, Tool]) -> list[Exchange]:
+    """A model is told that the calls of a replaced turn stand, and not to repeat them. Those of its workspace are undone."""
+    names, kept = _names(tools), []
+    for turn in earlier:
+        if turn.details.number or not (names and turn.details.work):
+            kept.append(turn)
+        elif work := _without(turn.details.work, names):
+            kept.append(turn._replace(details=msgspec.structs.replace(turn.details, work=work)))
+    return kept
+
+
+def _without(work: History, names: set[str]) -> History:
+    found, ids = [], set[Any]()
+    for message in work:
+        if calls := [
+            one for one in message.get("tool_calls") or () if one.get("function", {}).get("name") not in names
+        ]:
+            ids |= {one.get("id") for one in calls}
+            found.append({**message, "tool_calls": calls})
+        elif message["role"] == "tool" and message.get("tool_call_id") in ids:
+            found.append(message)
+    return found
