@@ -3,7 +3,7 @@
     held by                 until
     a conversation          it is deleted or expires; its turns reach no other files
     a day, outside chats    `KEPT_DAYS` later, and while the person has a message that is not done
-    a workspace, likewise   as long after its last change (`workspaces.py`)
+    a workspace, likewise   as long after its last change, and while the run of its task has not ended (`workspaces.py`)
     nothing                 the first sweep after an hour: an upload that no turn has followed
 
 A hold ends before the journal has its conversation's end, so after a crash the sweep finds the rest. Views stay in memory.
@@ -40,6 +40,7 @@ SWEEP_EVERY_S = 6 * 3_600.0
 PARSERS_MAX = 2  # Processes of one project.
 CACHED_SIZE_MAX = 64 * 2**20  # Characters of texts and bytes of pictures.
 CACHED_MAX = 1_000
+BLOCK_BYTES = 4_096  # The least that a file takes on disk, and so of a person's limit.
 FREE_BYTES_MIN = 256 * 2**20  # Journals need the rest of a disk.
 DAY, WORK = "day-", "work-"
 
@@ -76,8 +77,9 @@ class PeopleFiles:
 
         def write() -> list[ArtifactRef]:
             store = ArtifactStore(self._folder(sender), free_bytes_min=FREE_BYTES_MIN)
-            used = self._bytes.get(sender) or sum(one.size_bytes for one in store.objects())
-            used += sum(one.size_bytes for one in set(map(ArtifactRef.of, objects)) if not store.has(one))
+            used = self._bytes.get(sender) or sum(max(one.size_bytes, BLOCK_BYTES) for one in store.objects())
+            new = (one for one in set(map(ArtifactRef.of, objects)) if not store.has(one))
+            used += sum(max(one.size_bytes, BLOCK_BYTES) for one in new)
             if used > PERSON_BYTES_MAX:
                 raise ChatLimit(f"your files have reached the limit of {PERSON_BYTES_MAX >> 30} GiB")
             refs, self._bytes[sender] = store.put_all(objects), used
@@ -166,7 +168,7 @@ class PeopleFiles:
         for key in [key for key in self._views if key[0] in senders]:
             del self._views[key]
 
-    async def sweep(self, busy: Callable[[], Iterable[str]]) -> None:
+    async def sweep(self, busy: Callable[[], Iterable[str]], has_ended: Callable[[str], bool] = bool) -> None:
         """Remove the files that nothing holds any more. `busy` gives the senders whose work still needs its files."""
         if self._clock() < self._swept_at + SWEEP_EVERY_S or not self._root.exists():
             return
@@ -178,7 +180,8 @@ class PeopleFiles:
             for holder in () if folder in kept else store.holders():
                 if holder.startswith(DAY) and int(holder.removeprefix(DAY)) + KEPT_DAYS < now // 86_400:
                     store.release(holder)
-                if holder.startswith(WORK) and store.held_at_s(holder) + KEPT_DAYS * 86_400 < now:
+                is_old = holder.startswith(WORK) and store.held_at_s(holder) + KEPT_DAYS * 86_400 < now
+                if is_old and ("." not in holder or has_ended(holder.partition(".")[2])):
                     store.release(holder)
             store.collect(now)
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -171,7 +172,9 @@ class Broker(Process):
         project.messages.events.expire(self.clock())
         await project.files.erase_released()
         unfinished = (one for one, progress in project.messages.listed() if progress.state is not State.DONE)
-        await project.files.sweep(lambda: {one.sender for one in unfinished})
+        await project.files.sweep(
+            lambda: {one.sender for one in unfinished}, partial(has_ended, self.site.home)
+        )
 
     @handles(WorkerClient.drain)
     async def _drain(self, step: Step) -> Work:

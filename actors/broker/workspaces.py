@@ -2,6 +2,7 @@
 
     the workspace of    is held by            until
     a chat              its conversation      that is deleted or expires
+    a task              `work-MARK.RUN`       `KEPT_DAYS` after its last change, if the run has ended
     other work          `work-MARK`           `KEPT_DAYS` after its last change
 
 A step and the holds of its objects are one append, after the objects are durable. It is made on the event loop, so that no
@@ -61,7 +62,8 @@ class BrokerWorkspaces:
             head = next((one for one in chats.of(sender) if one.key[-HASH_CHARS:] == key[-HASH_CHARS:]), None)
             chat = head and chats.find(sender, head.id)
         if chat is None:
-            return _Place(files, sender, WORK + work.recipient[-HASH_CHARS:], [NO_TURN])
+            run = f".{work.run}" if "attempt" in labels else ""
+            return _Place(files, sender, f"{WORK}{work.recipient[-HASH_CHARS:]}{run}", [NO_TURN])
         # Work that is no turn goes on from the last one.
         wanted = labels.get(BEFORE) or labels.get("message")
         place = next((at for at, turn in enumerate(chat.turns) if turn.id == wanted), None)

@@ -234,8 +234,8 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
 
     WHAT is user:NAME with a ROLE (user, approver, viewer, operator, admin), for people who log in with a token;
     chat:SERVICE.AGENT, an agent with which the role user may chat; rehearse:PLAN, whose turns of all people a deploy key may
-    rehearse without reading them; or secret:NAME, cloud:NAME, connector:NAME, origin:URL, agent:module:Name or
-    image:NAME@sha256:DIGEST.
+    rehearse without reading them; or secret:NAME, cloud:NAME, connector:NAME, origin:URL, agent:module:Name,
+    image:NAME@sha256:DIGEST or workspace.
     """
     from ..principals import is_same
     from ..projects import Role

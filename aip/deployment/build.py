@@ -43,7 +43,7 @@ from ..compute.bundle import digest_of, files_of, pack
 from ..compute.inspection import inspect_code, remembered
 from ..errors import NotFound, PlanInvalid, UsageError
 from ..formats.amounts import dollars
-from ..ids import OWN_CODE, SERVED_BY, WELL_KNOWN, council_of, new_id
+from ..ids import OWN_CODE, SERVED_BY, WELL_KNOWN, WORKSPACE, council_of, new_id
 from ..orchestration.egress import is_egress
 from ..orchestration.parse import Problem, agents, check, parse, resolve_inputs
 from ..orchestration.parse.check import unclear_conditions, unknown_connectors
@@ -341,7 +341,7 @@ def _spec(
         from .workspace import with_workspace
 
         plan, more = with_workspace(plan, users, manifests)
-        problems += more
+        problems += [*more, *owner.rule(replace(plan, agents={WORKSPACE: plan.agents[WORKSPACE]}))]
     if added := {name: one for name, one in plan.agents.items() if name not in manifests}:
         manifests |= manifests_of(home, replace(plan, agents=added), bundle)
     if problems:

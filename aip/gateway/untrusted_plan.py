@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from ..errors import NotFound, UsageError
+from ..ids import WORKSPACE_CLASS
 from ..orchestration.parse import Problem
 from ..orchestration.parse.vocabulary import CLOUD_KEYS
 from ..orchestration.plan import AgentSpec, Isolation, Plan
@@ -66,6 +67,10 @@ def missing_secrets(plan: Plan, home: Home) -> Iterator[Problem]:
 
 def _refused(agent: AgentSpec, project: Project, has_code: bool) -> Iterator[tuple[str, str]]:
     name = agent.name
+    if agent.use == WORKSPACE_CLASS:
+        if not project.allows("workspace"):
+            yield "a workspace would start programs on the platform", _grant(project, "workspace")
+        return
     if agent.image and not project.allows(f"image:{agent.image}"):
         yield (
             f"{name} names the image {agent.image}, which is not this project's",

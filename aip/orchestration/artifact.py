@@ -177,7 +177,12 @@ class ArtifactStore:
         self._append(run, "+", refs, note)
 
     def notes_of(self, run: str) -> list[str]:
-        return [line[2:-2] for line in self._lines(run) if line.startswith("= ") and line.endswith(";\n")]
+        """The complete notes, which are durable when this returns: their writer may have died before its sync."""
+        lines = (line.removesuffix("\n") for line in self._lines(run))
+        if notes := [line[2:-1] for line in lines if line.startswith("= ") and line.endswith(";")]:
+            with self._refs_file(run).open("rb") as file:
+                sync_file(file.fileno())
+        return notes
 
     def refs_bytes(self, run: str) -> int:
         """The size of a run's refs file, which grows with each change."""

@@ -21,6 +21,7 @@ the owner granted them:
     origin:URL         a scheme, host and port where models and tool servers are called
     agent:module:Name  an agent that is installed beside AIP, in processes without a sandbox
     image:NAME@DIGEST  an image on the platform's machine, with all that is in it
+    workspace          commands in a workspace, with the machine's programs and packages
     chat:AGENT         no right of plans: the project's end users may chat with this agent
     rehearse:PLAN      no right of plans: deploy keys may rehearse all people's turns of this plan, and get counts of them
 
@@ -57,7 +58,7 @@ OFFERS_MAX = 1_000
 PENALTY_TIMES = 10  # The price, for a broken promise of an offer with a stake.
 MEMBER = re.compile(rf"user:([^\s/]{{1,128}}|(?!({'|'.join(TRIGGERS)})/){ISSUER}/\S{{1,128}})\Z")
 USE = re.compile(
-    r"((secret|connector|origin|agent|image):\S{1,300}|cloud:(azure|vertex|bedrock)|(chat|rehearse):[a-z0-9_.-]{1,200})\Z"
+    r"((secret|connector|origin|agent|image):\S{1,300}|cloud:(azure|vertex|bedrock)|(chat|rehearse):[a-z0-9_.-]{1,200}|workspace)\Z"
 )
 
 
@@ -177,7 +178,7 @@ def check_use(use: str) -> str:
         raise UsageError(
             f"cannot be granted: {use!r}",
             hint="write chat:SERVICE.AGENT, rehearse:PLAN, secret:NAME, cloud:azure (vertex, bedrock), connector:NAME, "
-            "origin:https://HOST, agent:module:Name or image:NAME@sha256:DIGEST",
+            "origin:https://HOST, agent:module:Name, image:NAME@sha256:DIGEST or workspace",
         )
     kind, _, what = use.partition(":")
     return f"origin:{origin_of(what)}" if kind == "origin" else use

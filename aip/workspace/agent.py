@@ -15,13 +15,13 @@ import msgspec
 from .. import documents
 from ..agent import Agent, Context, capability, turn_of
 from ..compute.sandbox.commands.wire import WRITABLE, Entry
-from ..errors import AgentLost, Denied, NotFound, UsageError
+from ..errors import AgentLost, Denied, NotFound
 from ..file import File, from_base64, links_in
 from ..runtime.turns.actions import cell_turn
 from . import text as texts
 from .folders import folders_here, run_command
 from .stored import Skills, Stored
-from .tree import Changes, digest_of, entry_at, file_entry, listing, resolve, shown, with_parents
+from .tree import Changes, WrongCall, digest_of, entry_at, file_entry, listing, resolve, shown, with_parents
 
 CALL_S_MAX = 3_600.0  # A command's own limit comes first. The rest is for the wait behind others.
 COMMAND_BYTES_MAX = 120_000  # Linux takes 128 KiB as one argument.
@@ -73,11 +73,11 @@ class Workspace(Agent):
         The user's attachments are in /attachments, read-only.
         """
         if "\0" in command or len(command.encode()) > COMMAND_BYTES_MAX:
-            raise UsageError(
+            raise WrongCall(
                 f"a command has up to {COMMAND_BYTES_MAX:,} bytes and no NUL: write a script, and run that"
             )
         if not 2 <= output_bytes_max <= OUTPUT_BYTES_MAX or not (timeout_s is None or timeout_s > 0):
-            raise UsageError(
+            raise WrongCall(
                 f"`timeout_s` must be above 0, and `output_bytes_max` from 2 to {OUTPUT_BYTES_MAX:,}"
             )
         result: dict[str, Any] = await self._step(
@@ -105,7 +105,7 @@ class Workspace(Agent):
     ) -> str:
         """Create or replace a workspace file: with `text`, or with the `file` behind a link (aip-file:…) from a tool."""
         if (text is None) == (not file) or (file and len(links_in(file)) != 1):
-            raise UsageError("give either `text`, or as `file` one link (aip-file:…)")
+            raise WrongCall("give either `text`, or as `file` one link (aip-file:…)")
 
         async def step(stored: Stored) -> tuple[str, Changes]:
             place = _writable(stored, path)
@@ -176,7 +176,7 @@ class Workspace(Agent):
             parts = dict[str, list[bytes]]()
             async for skill, name, data in ctx.stream(agent, "contents"):
                 if served_by.setdefault(skill, agent) != agent:
-                    raise UsageError(
+                    raise WrongCall(
                         f"two folders of this plan have a skill {skill}", hint="rename one of them"
                     )
                 parts.setdefault(f"skills/{skill}/{name}", []).append(data)
@@ -199,17 +199,17 @@ Workspace.capabilities["attach"].offered_as = {"named_only": True}
 def _writable(stored: Stored, path: str) -> bytes:
     place = resolve(entries := stored.entries, path)
     if place.partition(b"/")[0] not in WRITABLE:
-        raise UsageError(f"{shown(place)} is read-only: work on a copy in /workspace")
+        raise WrongCall(f"{shown(place)} is read-only: work on a copy in /workspace")
     if b"/" not in place or (place in entries and entries[place].kind == "folder"):
-        raise UsageError(f"{shown(place)} is a folder")
+        raise WrongCall(f"{shown(place)} is a folder")
     return place
 
 
 async def _content(stored: Stored, place: bytes) -> bytes:
     if (entry := entry_at(stored.entries, place)).kind == "folder":
-        raise UsageError(f"{shown(place)} is a folder: name a file, or pack it into one")
+        raise WrongCall(f"{shown(place)} is a folder: name a file, or pack it into one")
     if entry.size_bytes > documents.FILE_BYTES_MAX:
-        raise UsageError(
+        raise WrongCall(
             f"{shown(place)} has more than {documents.FILE_BYTES_MAX >> 20} MiB, the limit: use a command on it"
         )
     return await stored.content(entry)

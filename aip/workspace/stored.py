@@ -9,18 +9,17 @@ from typing import Any
 import msgspec
 
 from ..compute.sandbox.commands.wire import Entry
-from ..errors import UsageError
 from ..runtime.envelope import Envelope
 from ..runtime.ports import Workspaces
 from ..settings import Limits
 from .steps import BATCH_BYTES, BATCH_OBJECTS_MAX
-from .tree import Changes, Entries, Record, Tree, decode_record, digest_of
+from .tree import Changes, Entries, Record, Tree, WrongCall, decode_record, digest_of
 
 
-class WorkspaceFull(UsageError):
+class WorkspaceFull(WrongCall):
     """A change would take a workspace beyond its limit on bytes or files, and is not made."""
 
-    code = "user.usage.workspace_full"
+    code = "user.usage.workspace.full"
     default_hint = "remove files; the operator sets limits.workspace_bytes_max and limits.workspace_files_max"
 
 

@@ -6,8 +6,8 @@ import base64
 from typing import Any
 
 from .. import documents
-from ..errors import UsageError
 from ..model_input.model_tools import PICTURE_MIMES, mime_of
+from .tree import WrongCall
 
 CHARS_MAX = 16_000  # Of one result: within what a model reads of any tool's.
 PICTURE_BYTES_MAX = 3_750_000  # The least that a vendor takes.
@@ -26,7 +26,7 @@ def readable(data: bytes, name: str, line: int) -> Any:
         return page(text, line)
     if (mime := mime_of(data)) in PICTURE_MIMES:
         if len(data) > PICTURE_BYTES_MAX:
-            raise UsageError(
+            raise WrongCall(
                 f"{name} is too large to be shown: scale it to less than {PICTURE_BYTES_MAX:,} bytes"
             )
         return {"type": "image", "mime": mime, "data": base64.b64encode(data).decode()}
@@ -52,19 +52,19 @@ def page(text: str, first: int) -> str:
 
 
 def edited(data: bytes, name: str, old: str, new: str, replace_all: bool) -> tuple[bytes, int]:
-    """The content with `old` replaced, and how often it was. Raises `UsageError`."""
+    """The content with `old` replaced, and how often it was. Raises `WrongCall`."""
     if (text := as_text(data)) is None:
-        raise UsageError(f"{name} is not text in UTF-8: change it with a command")
+        raise WrongCall(f"{name} is not text in UTF-8: change it with a command")
     if not old:
-        raise UsageError("`old` is empty: use `write` for a whole file")
+        raise WrongCall("`old` is empty: use `write` for a whole file")
     if (
         "\r" not in old + new and text.count("\r\n") == text.count("\n") > 0
     ):  # Models write no carriage returns.
         old, new = old.replace("\n", "\r\n"), new.replace("\n", "\r\n")
     if not (count := text.count(old)):
-        raise UsageError(f"{name} does not have the text of `old`: read it, and copy that part exactly")
+        raise WrongCall(f"{name} does not have the text of `old`: read it, and copy that part exactly")
     if not replace_all and text.find(old) != text.rfind(old):
-        raise UsageError(
+        raise WrongCall(
             f"{name} has the text of `old` more than once: add lines around it, or set `replace_all`"
         )
     return text.replace(old, new).encode(), count

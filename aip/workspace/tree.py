@@ -28,6 +28,12 @@ Entries = Mapping[bytes, Entry]
 Changes = Mapping[bytes, Entry | None]
 
 
+class WrongCall(UsageError):
+    """A tool of a workspace cannot do what it was asked. The model reads why, and nothing has changed."""
+
+    code = "user.usage.workspace"
+
+
 class Record(msgspec.Struct, frozen=True, array_like=True):
     """A step: the tree after it, as the digest of each part or "", and the result of its call."""
 
@@ -107,9 +113,9 @@ def used_by(entries: Iterable[Entry]) -> tuple[int, int]:
 
 
 def resolve(entries: Entries, given: str) -> bytes:
-    """The path that a model's spelling leads to, from /workspace and through the tree's links. Raises `UsageError`."""
+    """The path that a model's spelling leads to, from /workspace and through the tree's links. Raises `WrongCall`."""
     if not given or "\0" in given:
-        raise UsageError(f"{given[:200]!r} is not a path")
+        raise WrongCall(f"{given[:200]!r} is not a path")
     spelled = "/tmp" + given[1:] if given == "~" or given.startswith("~/") else given  # noqa: S108 - $HOME of commands
     left, path, links = (
         deque(posixpath.join("/workspace", spelled).encode(errors="replace").split(b"/")),
@@ -121,21 +127,21 @@ def resolve(entries: Entries, given: str) -> bytes:
             path = posixpath.dirname(path) if name == b".." else path
             continue
         if entries.get(path, FOLDER).kind != "folder":
-            raise UsageError(f"{shown(path)} is a file, not a folder")
+            raise WrongCall(f"{shown(path)} is a file, not a folder")
         inner = posixpath.join(path, name)
         if len(name) > NAME_BYTES_MAX or len(inner) > PATH_BYTES_MAX:
-            raise UsageError(
+            raise WrongCall(
                 f"path too long: the limit is {PATH_BYTES_MAX:,} bytes, and {NAME_BYTES_MAX} for a name"
             )
         if (entry := entries.get(inner, FOLDER)).kind != "link":
             path = inner
         elif (links := links + 1) > LINKS_MAX:
-            raise UsageError(f"{given[:200]} leads through too many links")
+            raise WrongCall(f"{given[:200]} leads through too many links")
         else:
             left.extendleft(reversed(entry.target.split(b"/")))
             path = b"" if entry.target.startswith(b"/") else path
     if path.partition(b"/")[0] not in (*WRITABLE, *READ_ONLY):
-        raise UsageError(f"{shown(path)[:200]} is outside the workspace: use a path in /workspace")
+        raise WrongCall(f"{shown(path)[:200]} is outside the workspace: use a path in /workspace")
     return path
 
 

@@ -4,6 +4,7 @@ It speaks OpenAI's chat completions on this machine and follows three rules:
 
 1. It calls each offered tool whose name is a word of the last prompt, one after the other, in the prompt's order.
 2. The prompt's numbers fill a tool's numeric parameters, and its ids (capitals and digits, such as A17) the others.
+   Texts between backticks come first: one for each tool, as its first parameter.
 3. It then answers with the tools' results.
 """
 
@@ -25,13 +26,15 @@ def reply(request: Json) -> Json:
     """The next message of the conversation."""
     messages = request["messages"]
     asked = max(n for n, message in enumerate(messages) if message["role"] == "user")
-    prompt = messages[asked]["content"]
+    texts = re.findall(r"`([^`]*)`", messages[asked]["content"])
+    prompt = re.sub(r"`[^`]*`", "", messages[asked]["content"])
     results = [message["content"] for message in messages[asked:] if message["role"] == "tool"]
     tools = {one["function"]["name"]: one["function"] for one in request.get("tools", [])}
     wanted = [tools[word] for word in dict.fromkeys(re.findall(r"\w+", prompt.lower())) if word in tools]
     if len(results) < len(wanted):
         tool = wanted[len(results)]
-        return call(tool["name"], arguments(tool["parameters"], prompt))
+        quoted = dict(zip(tool["parameters"].get("properties", {}), texts[len(results) :][:1], strict=False))
+        return call(tool["name"], quoted or arguments(tool["parameters"], prompt))
     if results:
         return {"content": f"Result: {'; '.join(results)}."}
     return {"content": f"I am a stand-in. Name one of my tools: {', '.join(tools)}."}

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import io
 import zipfile
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from aip.compute.bundle import packed, unpack
-from aip.errors import InvalidPayload
+from aip.compute.sandbox import Demand, probe
+from aip.deployment.build import prepare
+from aip.errors import InvalidPayload, PlanInvalid
 from aip.gateway.untrusted_plan import violations
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 from aip.projects import Project
 from aip.projects.project import check_use
-from aip.settings import DEFAULT_LIMITS
+from aip.settings import DEFAULT_LIMITS, Home
 
 HEAD = """
 apiVersion: aip/v1
@@ -154,3 +157,22 @@ def test_an_archive_writes_plain_files_below_its_folder_or_is_refused(tmp_path: 
 
 def test_plans_alone_are_no_code(tmp_path: Path) -> None:
     assert unpack(archive(**{"other.yaml": b"", "deep__more.yml": b""}), tmp_path) is False
+
+
+def test_a_workspace_needs_its_grant(tmp_path):
+    if probe().missing(Demand()):
+        pytest.skip("this machine cannot confine commands")
+    model = "models: {writer: {base_url: 'http://127.0.0.1:9/v1', model: small}}"
+    source = f"{HEAD.replace('work}', 'ask, with: {prompt: Hello}}')}{model}\n"
+    source += "agents: {one: {use: 'aip.models:LLMAgent', config: {model: writer, workspace: true}}}"
+    (folder := tmp_path / "plan").mkdir()
+
+    def prepared(*uses):
+        project = Project("acme", uses=("origin:http://127.0.0.1:9", *map(check_use, uses)))
+        rule = partial(violations, project=project, has_code=False)
+        return prepare(Home(tmp_path / "home"), source.encode(), "plan.yaml", folder, {}, rule=rule)
+
+    with pytest.raises(PlanInvalid) as refused:
+        prepared()
+    assert "aip project grant acme workspace" in str(refused.value.details)
+    assert "aip-workspace" in prepared("workspace").types

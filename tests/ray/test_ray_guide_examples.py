@@ -53,6 +53,7 @@ NIGHTLY = {
     "tools",
     "transcripts",
     "triggers",
+    "workspace",
 }
 WHOLE = {
     "adapters",
@@ -69,8 +70,9 @@ WHOLE = {
     "tools",
     "transcripts",
     "typed-output",
+    "workspace",
 }
-SANDBOXED = {"rehearsals", "sandbox"}
+SANDBOXED = {"rehearsals", "sandbox", "workspace"}
 
 
 def cases() -> Iterator[object]:

@@ -21,8 +21,8 @@ from sandbox_kit import needs_container
 from scripted_server import Say, scripted
 
 from aip import File
-from aip.actors.launch import launcher
-from aip.actors.launch.ray_head import free_port
+from aip.actors.launch import launcher, local_nodes
+from aip.actors.launch.ray_head import LaunchOptions, free_port
 from aip.client import Place, RemotePlatform, connect
 from aip.errors import NotFound, PlanInvalid
 from aip.gateway.app import application
@@ -315,3 +315,47 @@ def test_a_kill_at_every_step_gives_the_same_tree(lab, step, victim):
         "280",
         "xx",
     ]
+
+
+@pytest.mark.nightly
+def test_the_files_follow_to_another_node_and_outlast_aip_down_and_a_restored_backup(tmp_path):
+    needs_container()
+    homes, mark = [Home(tmp_path / name) for name in ("home", "restored")], f"3.{random.randrange(10**8)}"
+    (folder := tmp_path / "lab").mkdir()
+    (folder / "analysts.py").write_text(AGENTS)
+
+    def node_of_workspace(platform):
+        (cell,) = {one["cell"] for one in platform.agents() if "aip-workspace:" in one["address"]}
+        pools = platform.ask("orchestrator", "membership")["pools"].values()
+        return next(one["node"] for pool in pools for one in pool if one["cell_id"] == cell)
+
+    try:
+        with scripted(think) as model:
+            plan = PLAN.replace("URL", model.url).replace("skills: skills", "").partition("  boxed")[0]
+            (folder / "plan.yaml").write_text(plan)
+            with connect(homes[0], start=True, options=LaunchOptions(nodes=2), idle_stop_s=0) as platform:
+                list(platform.watch(platform.submit(folder / "plan.yaml", {})))
+                first = say(
+                    platform, "echo 1 >> log; head -c 30M /dev/urandom > large; sha256sum large > sum"
+                )
+                lost, turn = (
+                    node_of_workspace(platform),
+                    send(platform, f"echo 2 >> log; sleep {mark}", after=first),
+                )
+                until(lambda: sleeper(mark))
+                local_nodes.kill(
+                    platform.record, local_nodes.find(platform.record, lost.removeprefix("node-"))
+                )
+                assert ended(platform, turn)["state"] == "done"
+                assert node_of_workspace(platform) not in (lost, "node-0")
+                CommandLine(homes[0])("backup", tmp_path / "backup.tar")
+            launcher.stop(homes[0])
+            CommandLine(homes[1])("restore", tmp_path / "backup.tar")
+            for home in homes:
+                with connect(home, start=True, idle_stop_s=0) as platform:
+                    found = say(platform, "cat log; sha256sum -c sum", after=first)
+                    assert output(found) == ["1", "2", "large:", "OK"]
+                launcher.stop(home)
+    finally:
+        for home in homes:
+            launcher.stop(home)

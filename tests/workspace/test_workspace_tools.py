@@ -23,7 +23,7 @@ from aip.model_input.workspace_tools import without_undone
 from aip.testing import ScriptedModel, configured, tool_call
 from aip.workspace import text as texts
 from aip.workspace.steps import StepLog
-from aip.workspace.tree import FOLDER, Tree, digest_of, resolve
+from aip.workspace.tree import FOLDER, Tree, decode_record, digest_of, resolve
 
 GIF = base64.b64decode("R0lGODlhAQABAAAAACwAAAAAAQABAAACAkQBADs=")
 
@@ -232,3 +232,16 @@ def test_the_pages_of_a_text_have_each_line_once(lengths):
         page, _, note = texts.page(whole, line).partition("[lines ")
         found, line = found + page, note and int(note.rpartition("=")[2][:-1])
     assert found == whole
+
+
+def test_a_tree_as_it_was_first_stored_is_read():
+    part = b"\x81\xc4\x0bworkspace/a\x97\xa4file\xcd\x01\xa4\x05\x02\x91\xa1c\xc4\x00\xa0"
+    digests = ["p" if at == 16 else "" for at in range(64)]
+    record = decode_record(b"\x92\xdc\x00\x40" + b"\xa0" * 16 + b"\xa1p" + b"\xa0" * 47 + b"\xa4done")
+    tree = Tree().loaded(record.parts, {"p": part})
+    assert (record.result, tree.digests, tree.entries) == (
+        "done",
+        tuple(digests),
+        {b"workspace/a": Entry("file", 0o644, 5, 2, ("c",))},
+    )
+    assert tree.changed({b"workspace/a": None})[0].entries == {}

@@ -15,11 +15,11 @@ OWN_PID = 1
 AUDIT = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 
 
-def answer(machine, number, *arguments, architecture=None):
+def answer(machine, number, *arguments, architecture=None, program=None):
     """Run the filter as the kernel's machine would (`Documentation/networking/filter.rst`)."""
     filled = (*arguments, 0, 0, 0, 0, 0, 0)[:6]
     data = struct.pack("<iIQ6Q", number, AUDIT[machine] if architecture is None else architecture, 0, *filled)
-    program, accumulator, place = compiled(machine, OWN_PID), 0, 0
+    program, accumulator, place = program or compiled(machine, OWN_PID), 0, 0
     while True:
         code, yes, no, operand = program[place]
         place += 1
@@ -135,3 +135,23 @@ def test_no_call_is_in_two_tables(machine):
     tables = [table(machine) for table in (seccomp.allowed, seccomp.conditional, seccomp.fatal)]
     numbers = [number for table in tables for number in table.values()]
     assert len(numbers) == len(set(numbers))
+
+
+@machines
+def test_a_command_starts_programs_but_no_namespace_and_takes_no_uncounted_memory(machine):
+    numbers = {**NUMBERS[machine], **seccomp.conditional(machine), **seccomp.fatal(machine)}
+
+    def of(name, *arguments):
+        return answer(machine, numbers[name], *arguments, program=seccomp.compiled_for_programs(machine))
+
+    assert {of("execve"), of("clone", 17), of("socket", 1), of("ioctl", 1, 0x5401), of("prlimit64", 0)} == {
+        ALLOW
+    }
+    assert {
+        of("clone", 0x1000_0011),
+        of("socket", 40),
+        of("ioctl", 1, 0x1_0000_5412),
+        of("prlimit64", 1),
+    } == {REFUSE}
+    assert {of("unshare"), of("mount"), of("ptrace"), of("io_uring_setup")} == {REFUSE}
+    assert {of("clone3"), of("memfd")} == {UNKNOWN}

@@ -116,7 +116,7 @@ def _become_shell(spec: Open, run: Run, calls: bytes, output: int, failed: int) 
         os.dup2(output, 2)
         root.confine(spec, run, calls)
         shell = "/bin/bash" if os.path.exists("/bin/bash") else "/bin/sh"
-        os.execve(shell, [os.path.basename(shell), "-c", run.command], spec.environment)  # noqa: S606
+        os.execve(shell, [os.path.basename(shell), "-c", "--", run.command], spec.environment)  # noqa: S606
     except BaseException as error:  # noqa: BLE001 - the keeper's code must not go on in this process
         os.write(failed, f"{type(error).__name__}: {error}".encode(errors="replace"))
     finally:

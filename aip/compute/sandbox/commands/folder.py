@@ -102,7 +102,7 @@ class Folder:
                     seen.add(path)
                     continue
                 digests = tuple(hashlib.sha256(one).hexdigest() for one in _chunks(path))
-                entry = Entry("file", mode, found.st_mtime_ns, found.st_size, digests)
+                entry = Entry("file", mode, max(0, min(found.st_mtime_ns, 2**63 - 1)), found.st_size, digests)
                 self._unstamped.add(path)
             elif kind == stat.S_IFDIR:
                 entry = Entry("folder", mode)
