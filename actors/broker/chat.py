@@ -147,6 +147,8 @@ class BrokerChat:
             known = self._accept(project, place, given[place.known :], turn, addressed, carried)
             prompts = [prompt, *(one.prompt for one in given[place.known :])]
             project.files.hold(sender, chat.key, prompts, trunk.key if trunk and trunk.user == user else "")
+            if trunk and trunk.user == user and given:
+                project.files.fork_workspace(trunk, given, chat.key, known[0].turns[-2].id)
             _give_way(project, known[0], is_front_end=branch, is_named=bool(conversation))
         chat, turn = known
         if (turn.prompt, chat.agent) != (prompt, agent) or not (branch or conversation in ("", chat.id)):

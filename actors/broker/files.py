@@ -28,10 +28,13 @@ from aip import documents
 from aip.documents.view import View, view_of
 from aip.errors import NotFound
 from aip.file import File, links_in
+from aip.messaging.chat_branches import place_in
 from aip.messaging.chat_log import Chat
 from aip.messaging.chats import PERSON_BYTES_MAX, ChatLimit
+from aip.model_input.chat_history import Exchange
 from aip.orchestration.artifact import ArtifactRef, ArtifactStore
 from aip.runtime.guard.conversations import HASH_CHARS
+from aip.workspace.steps import StepLog
 
 T = TypeVar("T")
 
@@ -100,6 +103,13 @@ class PeopleFiles:
             wanted |= store.held_by(_mark(trunk)) if trunk else set()
             if new := list(filter(store.renew, wanted - store.held_by(holder))):
                 store.hold(holder, (ArtifactRef(one, 0) for one in new))
+
+    def fork_workspace(self, trunk: Chat, given: Sequence[Exchange], chat: str, turn: str) -> None:
+        """Let a turn of a new conversation end with the workspace that `trunk` had after this history. Call it after `hold`."""
+        if (store := self.store_of(trunk.sender)) and (notes := store.notes_of(_mark(trunk.key))):
+            branch = [trunk.turns[at].id for at in trunk.branch(place_in(trunk, given).after)]
+            if record := StepLog.of(notes).open(branch, "")[0]:
+                store.hold(_mark(chat), (), f"{turn} fork {record}")
 
     def holds_any(self, sender: str, chat: str) -> bool:
         return bool((store := self.store_of(sender)) and store.held_by(_mark(chat)))

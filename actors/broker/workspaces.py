@@ -75,8 +75,8 @@ class BrokerWorkspaces:
             return _Read(0, StepLog(), set())
         known = self._cached.get(place[:3])
         if known is None or known.size_bytes != store.refs_bytes(place.holder):
-            steps = (one for note in store.notes_of(place.holder) if len(one := note.split()) == 3)
-            known = _Read(store.refs_bytes(place.holder), StepLog(steps), store.held_by(place.holder))
+            log = StepLog.of(store.notes_of(place.holder))
+            known = _Read(store.refs_bytes(place.holder), log, store.held_by(place.holder))
         return self._keep(place, known)
 
     def _keep(self, place: _Place, read: _Read) -> _Read:

@@ -25,6 +25,11 @@ class StepLog:
         for step in steps:
             self.add(*step)
 
+    @classmethod
+    def of(cls, notes: Iterable[str]) -> StepLog:
+        """From its stored form, in which a step is three words."""
+        return cls(words for note in notes if len(words := note.split()) == 3)
+
     def add(self, turn: str, key: str, record: str) -> None:
         self._by_key[key] = self._last_of_turn[turn] = record
 

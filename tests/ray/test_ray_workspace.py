@@ -207,6 +207,16 @@ def test_a_regenerated_or_edited_turn_begins_with_the_files_of_its_branch(lab):
     assert (found, ask(edited, "cat log")[1]) == (["one", "other"], ["one", "other"])
 
 
+def test_a_fork_of_a_conversation_begins_with_the_files_of_its_place_and_keeps_them(lab):
+    first = say(lab.bob, "echo one > log; echo forked")
+    say(lab.bob, "echo two >> log", after=first)
+    history = [{"role": "user", "content": first["prompt"]}, {"role": "assistant", "content": first["text"]}]
+    fork = ended(lab.bob, lab.bob.chat.send(json.dumps(["cat log"]), agent=ANALYST, history=history))
+    assert (output(fork), fork["conversation"] != first["conversation"]) == (["one"], True)
+    lab.bob.chat.delete(first["conversation"])
+    assert output(say(lab.bob, ("read", {"path": "log"}), after=fork)) == ["one"]
+
+
 def test_a_sandboxed_agent_has_a_workspace_only_by_the_plans_word(lab, tmp_path):
     assert output(say(lab.owner, "echo 1 > a", "cat a", agent="lab.boxed")) == ["1"]
     (tmp_path / "analysts.py").write_text(AGENTS)
@@ -216,8 +226,9 @@ def test_a_sandboxed_agent_has_a_workspace_only_by_the_plans_word(lab, tmp_path)
         .replace("skills: skills", "")
     )
     (tmp_path / "plan.yaml").write_text(plan.replace("name: lab", "name: other"))
-    with pytest.raises(PlanInvalid, match="sandboxed code cannot give itself a workspace"):
+    with pytest.raises(PlanInvalid) as refused:
         lab.owner.submit(tmp_path / "plan.yaml", {})
+    assert "sandboxed code cannot give itself a workspace" in str(refused.value.details)
 
 
 def test_each_item_of_a_task_has_its_own_files(lab, tmp_path):
