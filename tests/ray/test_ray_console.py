@@ -82,7 +82,8 @@ def page(link: str) -> Iterator[Any]:
         page.set_default_timeout(60_000)
         sync_api.expect.set_options(timeout=60_000)
         host = link.partition("/console")[0]
-        page.on("request", lambda sent: None if sent.url.startswith(host) else strays.append(sent.url))
+        own = host, f"blob:{host}"
+        page.on("request", lambda sent: None if sent.url.startswith(own) else strays.append(sent.url))
         page.on("console", lambda said: strays.append(said.text) if "Policy" in said.text else None)
         page.on("pageerror", lambda error: strays.append(str(error)))
         page.on("dialog", lambda dialog: strays.append(dialog.message))

@@ -11,11 +11,13 @@ from typing import Any
 import pytest
 
 sys.path.append(str(Path(__file__).parents[1] / "gateway"))
+from PIL import Image
 from ray_kit import CommandLine, until
 from test_console_pages import PHONE, WIDE, axe, check_rules  # noqa: F401
 from test_ray_console import HOSTILE, link, page, pytestmark, sync_api  # noqa: F401
 from test_ray_teams import Say, scripted
 
+from aip import File
 from aip.client import Platform
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.sign_in import new_code
@@ -24,6 +26,7 @@ from aip.settings import Home
 # ruff: noqa: F811
 
 expect = sync_api.expect
+TALL = {"width": 1_280, "height": 2_400}  # A picture is loaded once it is in view.
 AGENTS = '''
 import asyncio
 from pathlib import Path
@@ -56,6 +59,10 @@ class Clerk(aip.LLMAgent):
     @aip.capability
     async def label(self, flag: str) -> aip.File:
         return aip.File("label.html", "<script>alert(1)</script>")
+
+    @aip.capability
+    async def show(self, flag: str) -> aip.File:
+        return aip.File(flag, Path(flag).read_bytes())
 '''
 PLAN = """
 apiVersion: aip/v1
@@ -71,8 +78,10 @@ agents:
 def obeying(request: dict[str, Any]) -> Say:
     """Calls the tool of a prompt `TOOL FLAG` and tells its result; repeats any other prompt."""
     last = request["messages"][-1]
+    if isinstance(last["content"], list):  # It has a picture.
+        last = {**last, "content": "".join(part.get("text", "") for part in last["content"])}
     tool, _, flag = last["content"].partition(" ")
-    if last["role"] == "user" and tool in ("look", "refund", "book", "weigh", "label"):
+    if last["role"] == "user" and tool in ("look", "refund", "book", "weigh", "label", "show"):
         return Say("One moment.", calls=((tool, {"flag": flag}),))
     return Say(f"Well: {last['content']}")
 
@@ -336,6 +345,34 @@ def test_files_are_attached_refused_and_downloaded(page: Any, lamps: str, tmp_pa
     with page.expect_download() as saved:
         say(page, "label it").get_by_role("button", name="Download label.html").click()
     assert (saved.value.suggested_filename, saved.value.path().read_text()[:8]) == ("label.html", "<script>")
+
+
+def test_pictures_are_shown_by_their_content_once_each_and_after_a_reload(
+    page: Any, link: str, lamps: str, home: Home, tmp_path: Path
+) -> None:
+    page = page_of(page, link, home, Role.OPERATOR, "user:pia", "chat=lamps.clerk", viewport=TALL)
+    for width, kind in enumerate(("png", "jpeg", "gif", "webp"), 10):
+        Image.new("RGB", (width, 9)).save(tmp_path / f"{kind}.svg", kind)
+    (tmp_path / "svg.png").write_text('<svg xmlns="http://www.w3.org/2000/svg" width="5" height="5"/>')
+    (tmp_path / "torn.png").write_bytes(b"\x89PNG\r\n\x1a\n<script>alert(1)</script>")
+    names = "svg.png", "torn.png", "png.svg", "jpeg.svg", "gif.svg", "webp.svg"
+    for name in names:
+        expect(say(page, f"show {tmp_path / name}").get_by_role("button", name="Good")).to_be_visible()
+
+    def shows(*widths: int) -> None:
+        until(lambda: page.evaluate("[...document.images].map(one => one.naturalWidth)") == list(widths))
+
+    shows(10, 11, 12, 13)
+    expect(page.locator(".turn .attached button")).to_have_text([f"↓ {name}" for name in names])
+
+    # A person's own picture is shown too, and not again with the answer that repeats its link.
+    own = File("png.svg", (tmp_path / "png.svg").read_bytes())
+    turn = say(page, f'See ![the lamp](aip-file:{own.sha256}/lamp.png "A title")')
+    expect(turn.get_by_role("button", name="Good")).to_be_visible()
+    expect(turn.get_by_role("img", name="lamp.png")).to_have_count(1)
+    page.reload()
+    shows(10, 11, 12, 13, 10)
+    page.close()
 
 
 @pytest.mark.nightly

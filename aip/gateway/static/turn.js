@@ -47,6 +47,9 @@ function partsOf(turn) {
   return [...parts, {type: 'text', text: typeof answer === 'string' ? answer : JSON.stringify(answer, null, 2)}]
 }
 
+/** All text of the agent that may link to files. */
+const linking = ({events, answer}) => [...events.flatMap(one => one.files ?? one.text ?? []), typeof answer === 'string' ? answer : ''].join('')
+
 const drawn = new WeakMap() // The Markdown of each turn, by the place of its part.
 
 function answer(turn, at, said) {
@@ -109,9 +112,10 @@ export function turnView(app, turn, {resume, rate, shown, toggle}) {
   const error = turn.state !== 'cancelled' && !isOpen(turn) && turn.error
   const status = turn.retry ? `Trying again: ${turn.retry.message}` : turn.state === 'held' && !turn.interrupts.length ? IN_DOUBT : TOLD[turn.state]
   const isShown = shown?.turn === turn.turn
-  return html`<li class="turn"><h2 class="sr">You</h2>${prompt(withoutFiles(turn.prompt))}${files(app, turn.prompt, 'own')}<h2 class="sr">The agent</h2>
+  return html`<li class="turn"><h2 class="sr">You</h2>${prompt(withoutFiles(turn.prompt))}${files(app, turn.prompt, {kind: 'own'})}
+    <h2 class="sr">The agent</h2>
     ${partsOf(turn).map((one, at) => (one.type === 'text' ? answer(turn, at, one.text) : tool(one, turn)))}
-    ${files(app, turn.events.flatMap(one => one.files ?? one.text ?? []).join(''))}
+    ${files(app, linking(turn), {above: turn.prompt})}
     ${sources(turn)}
     ${(turn.left_out ?? []).map(one => html`<p class="left-out" role="note"><b>Left out</b> ${text(one)}</p>`)}
     ${isOpen(turn) && !isAtWork(turn) ? turn.interrupts.map(one => interrupt(app, one, resume)) : nothing}
