@@ -444,18 +444,21 @@ def _other_rays(facts: Facts) -> Finding:
 
 
 def _sandbox(facts: Facts) -> Finding:
-    """Report the isolation features for `isolation: container`. If a required one is missing, only such agents are refused."""
+    """Report the features that confine sandboxes and workspaces. If a required one is missing, only those are refused."""
     if not facts.is_linux:
-        hint = "plans with `isolation: container` or an `image` are refused here: see docs/operate/install.md"
-        return Finding("sandbox", Status.WARN, "sandboxes need Linux", hint)
+        hint = "plans with a `workspace`, `isolation: container` or an `image` are refused here: see docs/operate/install.md"
+        return Finding("sandbox", Status.WARN, "sandboxes need Linux, and so do workspaces", hint)
     means = facts.sandbox
     has = ", ".join(mean.value for mean in sorted(means.has)) or "none"
     if missing := means.missing(Demand()):
         lacks = "; ".join(f"{mean.value} ({means.why.get(mean, 'not there')})" for mean in missing)
-        hint = "only plans with agents of `isolation: container` are refused here: see docs/guides/sandbox.md"
+        hint = (
+            "only plans with a `workspace` or with `isolation: container` are refused here; "
+            "Ubuntu needs AIP's AppArmor profile, and Docker its seccomp profile: see docs/guides/sandbox.md"
+        )
         return Finding("sandbox", Status.WARN, f"missing: {lacks}; there: {has}", hint)
     further = ", ".join(f"no {mean.value}" for mean in HostFeature if mean not in means.has | DEFAULT)
-    text = f"`isolation: container` uses {means.user}, {has}"
+    text = f"`isolation: container` and workspaces use {means.user}, {has}"
     return Finding("sandbox", Status.OK, f"{text}; {further}, which is optional" if further else text)
 
 

@@ -594,7 +594,8 @@ def test_the_doctor_names_each_wall_of_a_sandbox_that_is_missing_and_why() -> No
     )
     (told,) = (f for f in doctor.examine(replace(HEALTHY, sandbox=one_less)) if f.check == "sandbox")
     assert told.text.startswith("missing: user (EPERM from unshare); there: ")
-    assert "`isolation: container` are refused" in told.hint
+    assert "a `workspace` or with `isolation: container` are refused" in told.hint
+    assert "AppArmor" in told.hint
 
 
 def test_a_second_wall_that_nobody_demands_may_be_missing() -> None:
