@@ -56,6 +56,7 @@ from bench_rows import (
     small_runs,
     start,
     wake,
+    workspace,
 )
 from bench_rows.row import Row
 from bench_rows.stage import stage
@@ -263,6 +264,12 @@ def services(_: Options) -> Iterator[Plain]:
         yield from plain(kept.rows(platform))
 
 
+def workspaces(_: Options) -> Iterator[Plain]:
+    with stage(settings=workspace.SETTINGS) as platform:
+        say("running commands and editing files in a workspace")
+        yield from plain(workspace.rows(platform))
+
+
 def governance(options: Options) -> Iterator[Plain]:
     """The checks on the path of every message: policy, audit, effects, kill."""
     for name in ("policy", "audit", "effects", "kill"):
@@ -301,6 +308,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "keys": threshold_keys,
     "memory": memories,
     "knowledge": lambda options: (row.plain() for row in knowledge.rows(options.questions, options.large)),
+    "workspace": workspaces,
     "idle_memory": idle_memories,
     "messages": accepting,
     "cluster": several_nodes,
