@@ -206,7 +206,7 @@ class CallRules:
 
     def _concern(self, envelope: Envelope, callee: Callee) -> Concern:
         names, is_outside = self._agent(envelope.sender if envelope.recipient == OWN else envelope.recipient)
-        is_unknown = is_outside or callee.is_function
+        is_unknown = is_outside or (callee.is_function and not callee.only_delegates)
         is_source = is_unknown or (envelope.capability == SEARCH and names[1].partition("-")[0] == KNOWLEDGE)
         concern = self.book.concern(names, envelope.capability, is_source, is_unknown or callee.writes)
         if envelope.capability in LIKE_SEARCH and not is_unknown and names[1].partition("-")[0] == KNOWLEDGE:

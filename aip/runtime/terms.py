@@ -184,6 +184,8 @@ class Function(NamedTuple):
     only_admits: bool = (
         False  # The tool runs afterwards: in a call under the same key, or unseen by the author's code.
     )
+    # It acts only by calls that pass the guard, and repeats their idempotency keys. So it is no effect, and no source.
+    only_delegates: bool = False
 
 
 def result_in(record: Any) -> list[Any]:

@@ -101,6 +101,7 @@ class Callee(NamedTuple):
     acts_once: bool = False  # A repetition under its idempotency key continues it, or gets its result.
     only_admits: bool = False  # As in `Function`.
     recall: Recall | None = None  # For rules that remember.
+    only_delegates: bool = False  # As in `Function`.
 
 
 class Recall(Protocol):

@@ -109,6 +109,9 @@ class OwnTurn(CellTurn):
 
     async def _act(self) -> bytes:
         assert self._action is not None
+        if self._function.only_delegates:  # An effect of its name is judged by itself.
+            self._has_acted = True
+            return self.reply(await self._action())
         await check_first_attempt(self._caller, self.envelope.capability)
         functions = self._caller.keys.functions
         functions.append(self.envelope.capability)

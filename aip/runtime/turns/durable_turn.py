@@ -199,7 +199,8 @@ class DurableTurn:
 
         async def make(_: str, key: str, tool: Any) -> Any:
             async def run() -> Any:
-                if asked.repeat and (known := await result_on_record(turn, asked, asked.repeat)) is not None:
+                repeat = None if function and function.only_delegates else asked.repeat
+                if repeat and (known := await result_on_record(turn, asked, repeat)) is not None:
                     return [known]  # As `adapters/recorded_call.py` has a result.
                 try:
                     return await tool()

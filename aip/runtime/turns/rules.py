@@ -59,6 +59,7 @@ def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Fun
         is_call=True,
         acts_once=acts_once,
         only_admits=only_admits,
+        only_delegates=bool(function and function.only_delegates),
     )
 
 
