@@ -11,6 +11,7 @@
     agentdojo  AgentDojo's prompt injections, at the guard of a platform in this process
     guard  programs of crewAI, LangChain and Vercel's AI SDK, under `aip guard`
     documents  public sample files and skills, at the readers of `knowledge` and `skills`
+    deepagents  LangChain's suite for sandboxes, at the `WorkspaceBackend` of a platform in one process
 
 The agents that a suite calls by name are in tests/conformance. Each row counts scenarios (`outcome.py`). What is not installed is
 not run, which is no success: the exit code is 1 unless every scenario passed or was skipped.
@@ -33,7 +34,20 @@ import click
 import httpx2
 import msgspec
 from bench_rows.stage import temporary_home
-from conformance_suites import a2a, agentdojo, anp, desk, documents, front_ends, guard, mcp, sdk, tuf, x402
+from conformance_suites import (
+    a2a,
+    agentdojo,
+    anp,
+    deepagents,
+    desk,
+    documents,
+    front_ends,
+    guard,
+    mcp,
+    sdk,
+    tuf,
+    x402,
+)
 from conformance_suites.forwarder import HOST
 from conformance_suites.outcome import NotInstalled, Outcome
 from rich.console import Console
@@ -222,7 +236,19 @@ def render(found: list[Outcome]) -> None:
     "name",
     metavar="SUITE",
     type=click.Choice(
-        ["mcp", "a2a", "anp", "tuf", "x402", "openai", "ag-ui", "agentdojo", "guard", "documents"]
+        [
+            "mcp",
+            "a2a",
+            "anp",
+            "tuf",
+            "x402",
+            "openai",
+            "ag-ui",
+            "agentdojo",
+            "guard",
+            "documents",
+            "deepagents",
+        ]
     ),
 )
 @click.option("--json", "as_json", is_flag=True, help="One JSON object a row.")
@@ -231,7 +257,7 @@ def render(found: list[Outcome]) -> None:
     "--suite",
     help="The program of the suite: `conformance` for mcp, `anp/bin/python`, `x402/bin/python`, `agentdojo/bin/python`; "
     "its folder: `a2a-tck` for a2a, `tuf-conformance` for tuf, `front-ends` for openai and ag-ui, `frameworks` for guard, "
-    "`samples` for documents.",
+    "`samples` for documents, `langchain-tests` for deepagents.",
 )
 def main(name: str, as_json: bool, node: str, suite: str | None) -> None:
     found = []
@@ -242,6 +268,7 @@ def main(name: str, as_json: bool, node: str, suite: str | None) -> None:
         "agentdojo": partial(agentdojo.outcomes, suite or "agentdojo/bin/python", say),
         "guard": partial(guard.outcomes, node, suite or "frameworks", say),
         "documents": partial(documents.outcomes, suite or "samples"),
+        "deepagents": partial(deepagents.outcomes, suite or "langchain-tests"),
         "tuf": partial(tuf_outcomes, suite or ""),
         "x402": partial(x402_outcomes, suite or ""),
         "openai": partial(

@@ -124,6 +124,7 @@ class AdaptedAgent(Agent):
     framework_agent: ClassVar[Any] = None
     model: ClassVar[str | None] = None  # None: it brings its own.
     tools: ClassVar[Sequence[str | Callable[..., Any]]] = ()
+    workspace: ClassVar[bool] = False
     steps_max: ClassVar[int] = STEPS
     own_model: ClassVar[OwnModel | None] = None
     approval: ClassVar[Approval] = APPROVAL
@@ -346,6 +347,8 @@ def _check(options: dict[str, Any]) -> None:
             "agent_of(context=…) takes a function that makes the context of a turn",
             hint="context=lambda ctx: Shopper(ctx.principal.id)",
         )
+    if not isinstance(options.get("workspace", False), bool):
+        raise UsageError(f"agent_of(workspace={options['workspace']!r}): give True or False")
     if not 1 <= options["steps_max"] <= STEPS_MAX:
         raise UsageError(f"agent_of(steps_max={options['steps_max']}): give 1 to {STEPS_MAX}")
     if not isinstance(approval := options.get("approval", APPROVAL), Approval) or approval.when:

@@ -126,6 +126,14 @@ def cannot_wait(tool: str) -> UsageError:
     )
 
 
+def no_workspace() -> UsageError:
+    """The error for a `WorkspaceBackend` in an agent without the setting."""
+    return UsageError(
+        "this agent uses a WorkspaceBackend, and has no workspace",
+        hint="give agent_of `workspace=True`, or the agent's class the attribute `workspace = True`",
+    )
+
+
 def not_a_function(tool: Any) -> UsageError:
     """The error for a tool that a vendor runs."""
     return UsageError(

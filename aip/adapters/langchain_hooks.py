@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import copy
 import functools
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ from ..runtime.terms import Function
 from ..runtime.transcripts.transcript import REHEARSAL
 from ..runtime.turns.ungoverned import UNSERVED
 from .model_choice import gives_way, plan_model_for
-from .recorded_call import AGAIN, OF_AN_AGENT, TYPED
+from .recorded_call import AGAIN, OF_AN_AGENT, OF_WORKSPACE, TYPED
 from .shared_values import closure_of
 from .turn_limits import NotRun, TurnLimits, governed_turn
 from .ungoverned import ungoverned
@@ -178,7 +179,25 @@ def install_tools(module: ModuleType) -> None:
                 await ends[0]
         return await call.guarded(lambda: arun(self, call.input, *given, **options))
 
-    kind.run, kind.arun = functools.wraps(run)(governed_run), functools.wraps(arun)(governed_arun)
+    async def ordered_arun(self: Any, *given: Any, **options: Any) -> Any:
+        # Before the tool's callbacks, which run in threads and end in any order.
+        if not is_of_workspace(self) or (turn := governed_turn()) is None:
+            return await governed_arun(self, *given, **options)
+        async with turn.in_order(True):
+            return await governed_arun(self, *given, **options)
+
+    kind.run, kind.arun = functools.wraps(run)(governed_run), functools.wraps(arun)(ordered_arun)
+
+
+def is_of_workspace(tool: Any) -> bool:
+    """Whether a tool does nothing but call the workspace."""
+    return bool((tool.metadata or {}).get(OF_WORKSPACE)) or is_on_backend(tool)
+
+
+def is_on_backend(tool: Any) -> bool:
+    """Whether a tool is one of deepagents on a `WorkspaceBackend`, which only an author's import brings."""
+    module = sys.modules.get(f"{__package__}.deepagents")
+    return module is not None and module.is_built_in(tool)
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,9 +208,11 @@ class _Bubbling:
 
 
 class ToolCall:
-    """One call of a tool. `input` has an approver's correction."""
+    """One call of a tool. `input` has an approver's correction. `is_wrapped`: a middleware may act in the tool's place."""
 
-    def __init__(self, turn: TurnLimits, tool: Any, given: Any, id: str | None) -> None:
+    def __init__(
+        self, turn: TurnLimits, tool: Any, given: Any, id: str | None, is_wrapped: bool = False
+    ) -> None:
         self._turn, self._tool, self._id, self.input = turn, tool, id, given
         self.is_beside = turn.is_older and turn.keeps_threads and REHEARSAL not in turn.ctx.labels
         shown = tool._filter_injected_args(given) if isinstance(given, dict) else None
@@ -206,6 +227,7 @@ class ToolCall:
             None if shown is None else _schema(tool),
             correction.digest if correction else "",
             doc=tool.description,
+            only_delegates=not is_wrapped and is_on_backend(tool),
         )
 
     @contextlib.contextmanager

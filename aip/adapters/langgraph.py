@@ -25,7 +25,9 @@ from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from ..agent import Approval, Context, capability
+from ..agent.folders import workspace_of
 from ..errors import UsageError
+from ..ids import WORKSPACE
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.transcripts.transcript import REHEARSAL
 from .adapted_agent import AdaptedAgent, OwnModel, Report, adapted_class
@@ -46,10 +48,17 @@ class LangGraphAgent(AdaptedAgent):
     is_one_loop = False
     keeps_conversation = True  # Its threads.
 
+    @classmethod
+    def check_framework_agent(cls) -> None:
+        if cls.workspace:
+            _expect_workspace_use(cls.framework_agent)
+
     async def on_start(self, ctx: Context) -> None:
         from .langgraph_checkpointer import Threads
 
         await super().on_start(ctx)
+        if workspace_of(type(self), self.config.model_dump(exclude_unset=True)):
+            _expect_workspace_use(self.framework_agent)
         self._threads = Threads(ctx.restored)
         self._graph: Any = None
         self._graph_tools: Any = None
@@ -331,6 +340,7 @@ def agent_of(
     own_model: OwnModel | None = None,
     name: str = "",
     approval: Approval = APPROVAL,
+    workspace: bool = False,
 ) -> type[LangGraphAgent]:
     """The class of AIP agents that run a graph; a plan names it as `use: "module:name"`.
 
@@ -344,6 +354,8 @@ def agent_of(
         own_model: With `model=None`, the most that one run may use, and the prices.
         name: The name of the agent's type is made from it; by default from that of the graph or the function.
         approval: The people who decide what the framework wants approved; by default `role:operator`.
+        workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`. A compiled graph takes no tools,
+            and must bring its own way there, such as `aip.adapters.deepagents.WorkspaceBackend`.
     """
     try:
         from langgraph.pregel import Pregel
@@ -364,6 +376,7 @@ def agent_of(
         context=context,
         own_model=own_model,
         approval=approval,
+        workspace=workspace,
     )
 
 
@@ -372,6 +385,33 @@ def plan_model() -> PlanModel:
     from .langgraph_model import PlanModel
 
     return PlanModel()
+
+
+def _expect_workspace_use(graph: Any) -> None:
+    """Refuse a compiled graph that shows no way to its workspace: it cannot be given the tools."""
+    from langgraph.pregel import Pregel
+
+    from .langchain_hooks import is_of_workspace
+    from .reach import is_tool, reach_of
+
+    if not isinstance(graph, Pregel):
+        return
+    graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
+    bound = [node.bound for one in graphs for node in getattr(one, "nodes", {}).values()]
+    tools = [tool for one in bound for tool in getattr(one, "tools_by_name", {}).values()]
+    if any(map(is_of_workspace, tools)):
+        return
+    for reach in map(reach_of, (*bound, *tools)):
+        if WORKSPACE in reach.words or any(
+            is_of_workspace(one) if is_tool(one) else type(one).__name__ == "WorkspaceBackend"
+            for one in reach.objects.values()
+        ):
+            return
+    raise UsageError(
+        "workspace: a compiled graph cannot be given the tools of a workspace",
+        hint="give agent_of a function of `model` and `tools` that returns the graph, "
+        "or give a deep agent `backend=aip.adapters.deepagents.WorkspaceBackend()`",
+    )
 
 
 def _expect_graph(graph: Any) -> None:

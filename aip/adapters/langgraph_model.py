@@ -26,13 +26,14 @@ from langchain_core.utils.function_calling import convert_to_json_schema, conver
 from pydantic import Field
 
 from ..errors import UsageError
+from ..ids import WORKSPACE
 from ..model_input.model_tools import Tool
 from .chat_completions import arguments_of
 from .errors import Interrupted
 from .hosted_search import CALL, annotations_of, search_call_of
 from .langgraph_by_hand import bare_tools
 from .langgraph_run import graph_run
-from .recorded_call import OF_AN_AGENT
+from .recorded_call import OF_AN_AGENT, OF_WORKSPACE
 from .turn_limits import current_turn_limits
 
 # In a message's `additional_kwargs`, which a checkpoint keeps: the fields that the endpoint wants back with the next question.
@@ -212,7 +213,7 @@ def _tool(tool: Tool) -> BaseTool:
         args_schema={"title": tool.name, "properties": {}, **tool.schema},
         func=use_from_thread,
         coroutine=use,
-        metadata={OF_AN_AGENT: True},
+        metadata={OF_AN_AGENT: True} | ({OF_WORKSPACE: True} if tool.agent == WORKSPACE else {}),
     )
 
 

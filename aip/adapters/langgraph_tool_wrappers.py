@@ -24,7 +24,7 @@ def install(module: ModuleType) -> None:
     def _run_one(self: Any, call: Any, input_type: Any, runtime: Any) -> Any:
         if (turn := _guarding(self, call, runtime)) is None or turn.loop.is_blocked():
             return run(self, call, input_type, runtime)
-        asked = ToolCall(turn, self.tools_by_name[call["name"]], call["args"], call["id"])
+        asked = ToolCall(turn, self.tools_by_name[call["name"]], call["args"], call["id"], is_wrapped=True)
 
         def wrapped() -> Any:
             with asked.passed():
@@ -35,7 +35,7 @@ def install(module: ModuleType) -> None:
     async def _arun_one(self: Any, call: Any, input_type: Any, runtime: Any) -> Any:
         if (turn := _guarding(self, call, runtime)) is None:
             return await arun(self, call, input_type, runtime)
-        asked = ToolCall(turn, self.tools_by_name[call["name"]], call["args"], call["id"])
+        asked = ToolCall(turn, self.tools_by_name[call["name"]], call["args"], call["id"], is_wrapped=True)
 
         async def wrapped() -> Any:
             with asked.passed():

@@ -149,6 +149,7 @@ def agent_of(
     context: Callable[[Context], Any] | None = None,
     own_model: OwnModel | None = None,
     approval: Approval = APPROVAL,
+    workspace: bool = False,
 ) -> type[OpenAIAgentsAgent]:
     """The class of AIP agents that answer with an `agents.Agent`; a plan names it as `use: "module:name"`.
 
@@ -159,6 +160,7 @@ def agent_of(
         context: A function that makes `wrapper.context` from the turn's `aip.Context`, which is the default.
         own_model: With `model=None`, the most that one run may use, and the prices.
         approval: The people who decide what the framework wants approved; by default `role:operator`.
+        workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`.
     """
     expected(agent, sdk().Agent, "an agents.Agent")
     return adapted_class(
@@ -172,6 +174,7 @@ def agent_of(
         context=context,
         own_model=own_model,
         approval=approval,
+        workspace=workspace,
     )
 
 

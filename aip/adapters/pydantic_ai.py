@@ -121,6 +121,7 @@ def agent_of(
     context: Callable[[Context], Any] | None = None,
     own_model: OwnModel | None = None,
     approval: Approval = APPROVAL,
+    workspace: bool = False,
 ) -> type[PydanticAIAgent]:
     """The class of AIP agents that answer with a `pydantic_ai.Agent`; a plan names it as `use: "module:name"`.
 
@@ -132,6 +133,7 @@ def agent_of(
         context: In place of `deps`: the same, but changes of the dependencies last through the turns of a chat.
         own_model: With `model=None`, the most that one run may use, and the prices.
         approval: The people who decide what the framework wants approved; by default `role:operator`.
+        workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`.
     """
     try:
         from pydantic_ai.agent import AbstractAgent
@@ -152,6 +154,7 @@ def agent_of(
         "own_model": own_model,
         "approval": approval,
         "context": context,
+        "workspace": workspace,
     }
     # As a static method: a function in a class body would become a method.
     bound = {"deps": None if deps is None else staticmethod(deps)}

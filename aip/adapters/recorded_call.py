@@ -39,6 +39,7 @@ _RECORDABLE = "let it give data: JSON-like values, dataclasses or pydantic model
 _RUNNING: ContextVar[RecordedCall | None] = ContextVar("aip_recorded_call", default=None)
 SEND: ContextVar[Callable[[list[Any]], None]] = ContextVar("aip_graph_send")  # Of the graph's task at work.
 OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to another agent anyway.
+OF_WORKSPACE = "aip_workspace"  # Likewise, if that agent is the workspace.
 
 
 def running_call(changes: ContextChanges) -> RecordedCall | None:

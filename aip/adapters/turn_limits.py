@@ -26,8 +26,17 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter, defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import aclosing, contextmanager
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
@@ -36,8 +45,8 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 
 from ..agent import Context, turn_of
-from ..errors import AIPError, Denied, UsageError
-from ..ids import capability_name
+from ..errors import AIPError, Denied, NotFound, UsageError
+from ..ids import WORKSPACE, capability_name
 from ..model_input.chat_history import Exchange, History, model_messages
 from ..model_input.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
 from ..model_input.reading_tools import Library
@@ -50,7 +59,7 @@ from ..runtime.guard.correction import Correction, in_force, note_for_model
 from ..runtime.terms import Approval, Function
 from ..runtime.turns.frameworks import current_turn
 from .context_changes import ContextChanges
-from .errors import cannot_wait
+from .errors import cannot_wait, no_workspace
 from .extra_fields import ExtraFields, distinct, has_extra
 from .recorded_call import TYPED, RecordedCall, running_call
 from .request_view import Views
@@ -64,6 +73,7 @@ USAGE = ("tokens", "usd_micro", "requests", "input_tokens", "output_tokens")
 
 T = TypeVar("T")
 _RUN: ContextVar[Run | None] = ContextVar("aip_framework_run", default=None)
+_HELD: ContextVar[asyncio.Lock | None] = ContextVar("aip_workspace_order", default=None)
 
 
 def current_context() -> Context:
@@ -227,6 +237,7 @@ class TurnLimits:
         self._admitted: defaultdict[str, list[Scope]] = defaultdict(list)  # By the digest of a call.
         self._handed: dict[str, tuple[str, str, RecordedCall | None]] = {}  # Admitted calls, by their ids.
         self._is_first_due = False
+        self._workspace_order = asyncio.Lock()
 
     @property
     def has_own_model(self) -> bool:
@@ -393,7 +404,8 @@ class TurnLimits:
             )
 
         try:
-            result = await self.library.call(tool, arguments, send)
+            async with self.in_order(tool.agent == WORKSPACE):
+                result = await self.library.call(tool, arguments, send)
         except AIPError as error:
             self._tool_failed(tool.agent, error)
             if ends_the_ask(tool.agent, outcome := tool.outcome_of(error)):
@@ -402,6 +414,46 @@ class TurnLimits:
         else:
             text = self.pictures.result_text(result, KEPT_CHARS_MAX if self.model else RESULT_CHARS_MAX)
         return note_for_model(self.ctx.labels, key, text)
+
+    @asynccontextmanager
+    async def in_order(self, is_of_workspace: bool) -> AsyncIterator[None]:
+        """Run the tools of the workspace one by one, as they were started: a model writes a script and runs it in one answer."""
+        if not is_of_workspace or not self.loop.is_here or _HELD.get() is self._workspace_order:
+            yield
+            return
+        async with self._workspace_order:
+            token = _HELD.set(self._workspace_order)
+            try:
+                yield
+            finally:
+                with suppress(ValueError):  # The garbage collector closes a lost task in another context.
+                    _HELD.reset(token)
+
+    async def call_workspace(self, capability: str, arguments: Mapping[str, Any]) -> Any:
+        """Call the workspace for a framework's own tool. An error that ends the turn does so even if it is caught."""
+        self.check()
+        if self.is_adapted and all(one.agent != WORKSPACE for one in self.tools.values()):
+            self.stop(no_workspace())
+        key = f"{self.ctx.idempotency_key}:{self.keys.numbered(digest(capability, arguments))}"
+        try:
+            return await self.ctx.call(
+                WORKSPACE, capability, arguments, timeout_s=CALL_S_MAX, idempotency_key=key
+            )
+        except AIPError as error:
+            if isinstance(error, ENDS_THE_ATTEMPT):
+                self._end(error)
+            if isinstance(error, NotFound | UsageError) and not (
+                self.is_adapted or await self._has_workspace()
+            ):
+                self.stop(no_workspace())
+            raise
+
+    async def _has_workspace(self) -> bool:
+        try:
+            await self.ctx.call(WORKSPACE, "aip.describe")
+        except (NotFound, UsageError):
+            return False
+        return True
 
     def correction(self, name: str, arguments: Mapping[str, Any]) -> tuple[Correction | None, str]:
         """An approver's correction of the call that `own_tool` gets next, and the note for the end of its result."""
@@ -622,13 +674,20 @@ class TurnLimits:
         return Scope(f"{here.name}/{name}" if here.name else name, single=True)
 
     def _request(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        messages = self.pictures.shown(arguments["messages"])
+        messages = self.pictures.shown([*map(self._with_mark, arguments["messages"])])
         request = {**arguments, "messages": messages}
         if not self.has_tools and "tools" in request:
             request.setdefault("tool_choice", "none")  # A call that the framework demands may be its output.
         if self._budget:
             request["limit"] = {unit: max(0, most - self.used[unit]) for unit, most in self._budget.items()}
         return request
+
+    def _with_mark(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
+        """A picture from `read_file` of deepagents as that of any tool: most endpoints take none within a result."""
+        match message:
+            case {"role": "tool", "name": "read_file", "content": [{"image_url": {"url": str(url)}}]}:
+                return {**message, "content": self.pictures.result_text(url)}
+        return message
 
     def _answered(self, answer: dict[str, Any], messages: History) -> dict[str, Any]:
         self._count({unit: answer["usage"].get(unit, 0) for unit in USAGE})

@@ -11,7 +11,9 @@ from typing import Any
 
 import pytest
 from adapter_kit import results
+from workspace_kit import needs_container
 
+from aip import File
 from aip.runtime.turns.frameworks import watch_imports
 from aip.runtime.turns.ungoverned import UngovernedRefused
 from aip.testing import ScriptedModel, configured, platform, tool_call
@@ -50,6 +52,15 @@ async def test_a_tool_runs_after_its_approval(
     async with platform(shown(use), model, approver=lambda _: True, ungoverned="refuse") as p:
         assert await p.call("app/ada", capability, prompt="Do it.") == "Done."
     assert (results(model.requests[-1]), len(p.approvals)) == ([result], 1)
+
+
+async def test_the_analyst_shares_what_its_command_has_made(shown: Shown) -> None:
+    needs_container()
+    calls = [tool_call("execute", command="echo 9 > total"), tool_call("share", path="total")]
+    model = ScriptedModel("writer", calls, "Done.", serves=["gpt-4o"])
+    async with platform(shown("analyst:analyst"), model, ungoverned="refuse") as p:
+        await p.call("app/ada", "ask", prompt="Total it.")
+    assert results(model.requests[-1])[-1] == File("total", "9\n").link
 
 
 async def test_the_cashier_gets_a_wallet(shown: Shown) -> None:
