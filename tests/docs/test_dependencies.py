@@ -41,6 +41,7 @@ USERS = {
     "tee": ("aip/compute/attestation/tdx.py",),
     "vertex": ("aip/models/cloud.py",),
 }
+NOT_IMPORTED = ("analysis", "dev")  # The commands of workspaces use the first.
 BY_NAME = re.compile(r"""(?:import_module|find_spec)\("([\w.]+)"\)""")
 
 
@@ -120,7 +121,7 @@ def test_each_import_is_required_or_in_an_extra_of_its_file() -> None:
 
 
 def test_each_dependency_is_imported() -> None:
-    assert {*USERS, "dev"} == set(PROJECT["optional-dependencies"])
+    assert {*USERS, *NOT_IMPORTED} == set(PROJECT["optional-dependencies"])
     names = {name for extra in ("", *USERS) for name in declared(extra)}
     assert names - set(imported()) == set()
 
@@ -187,7 +188,7 @@ def test_the_named_pythons_are_those_that_may_install() -> None:
     assert list(required.filter(f"3.{minor}" for minor in range(30))) == PYTHONS
 
 
-@pytest.mark.parametrize(("kind", "with_extras"), [("runtime", ()), ("dev", (*USERS, "dev"))])
+@pytest.mark.parametrize(("kind", "with_extras"), [("runtime", ()), ("dev", (*USERS, *NOT_IMPORTED))])
 def test_the_lock_satisfies_pyproject(kind: str, with_extras: tuple[str, ...]) -> None:
     locked = defaultdict(list)
     for pin in pins(kind):
