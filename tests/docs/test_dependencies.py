@@ -111,6 +111,8 @@ def test_each_import_is_required_or_in_an_extra_of_its_file() -> None:
     allowed |= {name: files for extra, files in USERS.items() for name in declared(extra)}
     allowed["pydantic-evals"] = ("aip/rehearsals/",)  # Only for an evaluator, which has imported it.
     allowed["pillow-heif"] = ("aip/documents/formats/picture.py",)  # Only if the user has installed it.
+    allowed["deepagents"] = ("aip/adapters/deepagents.py",)  # Only the author of a deep agent imports it.
+    allowed["langchain-core"] += allowed["deepagents"]
     undeclared = [
         f"{file} imports {name}"
         for name, files in imported().items()
