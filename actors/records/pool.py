@@ -166,6 +166,7 @@ class Pool:
         self.load: dict[str, int] = {}  # cell -> its number of agents, by its last heartbeat
         self.busy: dict[str, float] = {}  # cell -> the part of the time in which it wanted a processor
         self.waiting = 0  # Calls of its runs at vendor gates.
+        self.waiting_since: float | None = None  # Without a pause.
         self.vendor_bound_until: float | None = None  # Until then its number of agents asks for no node.
         self.node_cells: dict[str, float] = {}  # Wanted ones -> when each was last there, or first wanted
         self.local: dict[str, dict[str, str]] = {}  # node -> type -> its node cell

@@ -17,6 +17,7 @@ from ..records.pool import Pool
 BUSY = 0.8  # Of the time, in the mean of a pool's cells.
 BUSY_FOR_S = 10.0  # Longer than a start with its imports.
 GATE_WITHIN_S = 20.0  # By then the calls of new agents wait at their gate, if they have to.
+WAITING_FOR_S = 5.0  # Each burst of calls waits a moment for its slots, also if the vendor has room.
 AGENTS_OF_CELL_MIN = 4  # Fewer are not spread evenly by a hash.
 Nodes = Mapping[str, Mapping[str, Any]]
 
@@ -36,16 +37,17 @@ class Spreading:
 
     def cells_max(self, pool: Pool, most: int, nodes: Nodes, now: float) -> int:
         """The cells that a pool's number of agents may ask for: only those that have room, while a vendor is its limit."""
-        cells = len(pool.serving())
+        cells, since = len(pool.serving()), now if pool.waiting_since is None else pool.waiting_since
+        pool.waiting_since = since if pool.waiting else None
         if pool.spec.density or pool.spec.at_control or sum(pool.load.values()) <= cells * pool.density:
             pool.vendor_bound_until = None
             return most
-        if pool.waiting:
+        if pool.waiting and now - since >= WAITING_FOR_S:
             pool.vendor_bound_until = now + 3 * GATE_WITHIN_S  # Also while the agents of an ended run stop.
         elif pool.vendor_bound_until is None:
             has_vendor = any(one.spec.at_control and not one.runs.isdisjoint(pool.runs) for one in self.pools)
             pool.vendor_bound_until = now + has_vendor * GATE_WITHIN_S
-        if now >= pool.vendor_bound_until:
+        if now >= pool.vendor_bound_until and not pool.waiting:
             return most
         return min(most, cells + max(0, self.free_slots(pool.spec.node, nodes)) // pool.density)
 

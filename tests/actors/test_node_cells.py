@@ -111,3 +111,14 @@ def test_busy_cells_get_a_node_and_waiting_calls_do_not() -> None:
     assert list(spreading.short.values()) == [2_500]
     assert spreading.grow_busy([pool], two, 300) == [pool]
     assert (spreading.choose(pool, "cell-a-1", two), spreading.short) == ("node-c", {})
+
+
+@pytest.mark.parametrize(("waits_s", "grows"), [(2, True), (8, False)])
+def test_bursts_that_wait_only_for_a_moment_get_a_node(waits_s, grows) -> None:
+    pool = running(PoolSpec("a", {}, "/code"), "node-b")
+    spreading, found = Spreading([pool, running(own(base_url=FAR), "node-0")]), set()
+    pool.load["cell-a-0"] = 5_000
+    for now in range(100):
+        pool.waiting = 5_000 * (now % 10 < waits_s)
+        found.add(spreading.cells_max(pool, 100, nodes("node-b"), now))
+    assert (100 in found) is grows
