@@ -61,7 +61,7 @@ class Stored:
         if done:
             return decode_record(await self.object(done))
         if last != self.base:
-            parts = decode_record(await self.object(last)).parts if last else Tree().digests
+            parts = decode_record(await self.object(last)).digests if last else Tree().digests
             objects = {digest: data async for digest, data in self.objects(self.tree.missing(parts))}
             self.base, self.tree = last, self.tree.loaded(parts, objects)
         return None
@@ -112,7 +112,8 @@ class Stored:
         tree, parts = self.tree.changed(changes)
         if tree.digests == self.tree.digests:
             return True  # Its repetition would change nothing either.
-        await self.add([*parts, record := msgspec.msgpack.encode(Record(tree.digests, result))])
+        record = msgspec.msgpack.encode(Record(tuple(map(bytes.fromhex, tree.digests)), result))
+        await self.add([*parts, record])
         if is_added := await self._send(key):
             self.base, self.tree = digest_of(record), tree
         return is_added

@@ -35,10 +35,14 @@ class WrongCall(UsageError):
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """A step: the tree after it, as the digest of each part or "", and the result of its call."""
+    """A step: the tree after it, as the digest of each part or no bytes, and the result of its call."""
 
-    parts: tuple[str, ...]
+    parts: tuple[bytes, ...]
     result: Any
+
+    @property
+    def digests(self) -> tuple[str, ...]:
+        return tuple(map(bytes.hex, self.parts))
 
 
 _PART = msgspec.msgpack.Decoder(dict[bytes, Entry])

@@ -190,6 +190,7 @@ def test_no_other_person_or_conversation_sees_a_file_and_it_goes_with_its_conver
 
 
 def test_a_regenerated_or_edited_turn_begins_with_the_files_of_its_branch(lab):
+    """Y2."""
     client = openai.OpenAI(base_url=f"{lab.url}/openai/v1", api_key=lab.keys["ada"], timeout=300)
 
     def ask(earlier, command):

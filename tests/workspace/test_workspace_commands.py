@@ -52,6 +52,7 @@ async def test_python_and_the_shell_work_with_the_installed_packages(each_user):
 
 
 async def test_a_command_has_no_network_no_secrets_and_no_files_of_the_host(each_user, tmp_path, monkeypatch):
+    """Y3."""
     monkeypatch.setenv("VENDOR_KEY", "sk-4711")
     (secret := tmp_path / "secret").write_text("sk-4711")
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -163,6 +164,7 @@ async def test_a_budget_counts_the_seconds_and_stops_a_command():
 
 
 async def test_without_confinement_no_command_runs_and_the_error_names_the_cure(monkeypatch):
+    """Y4."""
     lacking = HostFeatures(
         frozenset(HostFeature) - {HostFeature.NETWORK}, why={HostFeature.NETWORK: "not permitted"}
     )
@@ -194,6 +196,7 @@ async def test_changes_that_leave_size_and_time_as_they_were_are_stored():
 
 
 async def test_a_restored_folder_has_large_unreadable_and_oddly_named_files(each_user):
+    """Y2."""
     make = "head -c 20M /dev/urandom > large; cp large copy; mkdir -p d/empty; echo x > $'d/\\xff \\n'; "
     make += "echo y > /tmp/t; chmod 0 d copy"
     look = "stat -c '%n %a %s %y' large copy /tmp/t; stat -c %a d; "
@@ -244,7 +247,7 @@ def random_command(rng):
     "seed", [0, 1, *(pytest.param(one, marks=pytest.mark.nightly) for one in range(2, 40))]
 )
 async def test_random_commands_under_faults_give_the_tree_of_a_plain_shell(seed, tmp_path, monkeypatch):
-    """Each request to the store fails now and then, before or after it has acted, and folders are dropped."""
+    """Each request to the store fails now and then, before or after it has acted, and folders are dropped (Y1)."""
     rng = random.Random(seed)
 
     def faulty(request):
