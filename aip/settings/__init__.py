@@ -77,13 +77,9 @@ class Limits:
     workspace_command_s: float = 120.0  # The time of one command.
     workspace_memory_bytes: int = 2**30  # The memory of all processes of a command.
     workspace_processes_max: int = 128  # The processes and threads of a command.
-    workspace_bytes_max: int = (
-        256 * 2**20
-    )  # The files of one workspace; its attachments may have as many again.
+    workspace_bytes_max: int = 256 * 2**20  # The files of one workspace, without its attachments.
     workspace_files_max: int = 20_000  # The files and folders of one workspace.
-    workspace_commands_max: int = (
-        8  # Commands that one cell runs at a time, and folders that it keeps in memory.
-    )
+    workspace_commands_max: int = 8  # The commands that one cell runs at a time.
 
     def but(self, **changes: float) -> Limits:
         """A copy with some limits changed.
