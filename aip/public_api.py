@@ -11,6 +11,7 @@ RESULTS = ["aip.results", *(one.name for one in iter_modules(results.__path__, "
 MODULES: dict[str, list[str] | None] = {
     "aip": None,
     "aip.adapters": None,
+    "aip.adapters.deepagents": None,
     "aip.adapters.langgraph": ["agent_of", "plan_model"],
     "aip.adapters.openai_agents": ["agent_of"],
     "aip.adapters.pydantic_ai": ["agent_of"],

@@ -40,7 +40,9 @@ INTERNAL = {
     "aip.testing.LocalTransport.transmit",
 }
 CLIENTS = ("AsyncPlatform", "RemotePlatform")  # Their methods are described at `Platform`.
-WITHOUT_METHODS = (*CLIENTS, "Server")  # Only the routes of `opa.app` call those of a server.
+# Only the routes of `opa.app` call those of a server, and deepagents defines those of a backend.
+WITHOUT_METHODS = (*CLIENTS, "Server", "WorkspaceBackend")
+WITHOUT_SOURCE = {"aip.adapters.deepagents.share"}  # Objects, which their neighbour's docstring describes.
 MADE_BY_RUNTIME = (
     "AgentRef",
     "ChatAPI",
@@ -74,7 +76,7 @@ def entries() -> Iterator[tuple[str, Any]]:
         if module in RESULTS:
             yield module, import_module(module)
             continue
-        for name in names_of(module):
+        for name in (one for one in names_of(module) if f"{module}.{one}" not in WITHOUT_SOURCE):
             value = getattr(import_module(module), name)
             if value in seen or (inspect.isclass(value) and issubclass(value, Exception)):
                 continue

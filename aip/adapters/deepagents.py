@@ -240,7 +240,10 @@ def _edit_error(failed: _Failed, path: str) -> str:
 
 
 class WorkspaceBackend(SandboxBackendProtocol):
-    """The files and commands of the workspace of whichever conversation or task the graph works for. It has no state."""
+    """A backend of deepagents: the workspace of whichever conversation or task the graph works for. It has no state.
+
+    Give the graph the tool `aip.adapters.deepagents.share` too, with which its model gives the person a file.
+    """
 
     @property
     def id(self) -> str:
