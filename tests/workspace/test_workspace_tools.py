@@ -237,7 +237,9 @@ def test_the_pages_of_a_text_have_each_line_once(lengths):
 def test_a_tree_as_it_was_first_stored_is_read():
     part = b"\x81\xc4\x0bworkspace/a\x97\xa4file\xcd\x01\xa4\x05\x02\x91\xa1c\xc4\x00\xa0"
     digests = ["ab" if at == 16 else "" for at in range(64)]
-    record = decode_record(b"\x92\xdc\x00\x40" + b"\xc4\x00" * 16 + b"\xc4\x01\xab" + b"\xc4\x00" * 47 + b"\xa4done")
+    record = decode_record(
+        b"\x92\xdc\x00\x40" + b"\xc4\x00" * 16 + b"\xc4\x01\xab" + b"\xc4\x00" * 47 + b"\xa4done"
+    )
     tree = Tree().loaded(record.digests, {"ab": part})
     assert (record.result, tree.digests, tree.entries) == (
         "done",
