@@ -67,7 +67,7 @@ class Shop(ThreadingHTTPServer):
 
     def deltas(self, messages: list[dict[str, Any]], may_call: bool) -> Iterator[dict[str, Any]]:
         prompt = next(one["content"] for one in reversed(messages) if one["role"] == "user")
-        verb, _, item = prompt.partition(" ")
+        verb, _, item = (prompt if isinstance(prompt, str) else prompt[0]["text"]).partition(" ")
         if messages[-1]["role"] == "tool":
             if verb == "stall":
                 self.gates[item].wait(WAIT_S)

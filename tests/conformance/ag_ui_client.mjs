@@ -38,6 +38,8 @@ const last = (agent) => agent.messages.at(-1).content;
 const roles = (agent) => agent.messages.map((one) => one.role).join(" ");
 const conversation = (agent) => http("GET", `/v1/chat/conversations/${agent.threadId}`, "ada");
 const turns = async (agent) => (await conversation(agent)).turn_count;
+const picture = (value) => ({ type: "image", source: { type: "data", value, mimeType: "image/gif" } });
+const GIF = "R0lGODlhAQABAIAAAAAAAP///yH5BAEAAAAALAAAAAABAAEAAAIBRAA7"; // One pixel.
 const WITH_TOOL = "user assistant tool assistant";
 
 await run({
@@ -104,9 +106,13 @@ await run({
   },
   async context_and_parts() {
     const agent = thread();
-    const picture = { type: "image", source: { type: "data", value: "AAAA", mimeType: "image/png" } };
-    await say(agent, [{ type: "text", text: "Look" }, picture], { context: [{ description: "Page", value: "Cart" }] });
-    assert.deepEqual(readIn(last(agent)), ["Page: Cart\n\nLook"]);
+    await say(agent, [{ type: "text", text: "Look" }, picture(GIF)], { context: [{ description: "Page", value: "Cart" }] });
+    const [parts] = readIn(last(agent));
+    assert.match(parts[0].text, /^Page: Cart\n\nLook/);
+    assert.deepEqual(parts.flatMap((one) => one.image_url?.url ?? []), [`data:image/gif;base64,${GIF}`]);
+  },
+  async unreadable_picture_is_refused() {
+    await assert.rejects(say(thread(), [picture("AAAA")]), { status: 400, message: /cannot read image/ });
   },
   async question_is_an_interrupt() {
     const agent = thread();
