@@ -23,6 +23,12 @@
 #  run_hosts: 2                           # Processes that runs share, up to 4,000 runs each. [1 to 64]
 #  idle_stop_s: 1800                      # A platform without work this long ends; 0: never. `aip up --idle-stop` overrides it. [0 to 31622400]
 #  ended_processes_max: 10000             # The orchestrator restarts after so many, to free Ray's records. [1 to 1000000000]
+#  workspace_command_s: 120               # Time limit of a command in a workspace. [1 to 3000]
+#  workspace_memory_bytes: 1073741824     # Memory of all processes of such a command. [67108864 to 1099511627776]
+#  workspace_processes_max: 128           # Processes and threads of such a command. [4 to 4096]
+#  workspace_bytes_max: 268435456         # Size of the files of one workspace. [1048576 to 2147483648]
+#  workspace_files_max: 20000             # Files and folders of one workspace. [16 to 200000]
+#  workspace_commands_max: 8              # Commands at a time in one process of agents. [1 to 256]
 
 # Signers who may lower a kill order, and conditions that issue one automatically. Changes apply within a second.
 #kill:
