@@ -135,6 +135,7 @@ class _Scripts(BaseSandbox):
 
     execute = _blocking(aexecute)
 
+    # The base class demands these two. Only its `write` and `edit` would call them, and the backend uses neither.
     def upload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:
         raise NotImplementedError
 

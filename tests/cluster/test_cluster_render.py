@@ -281,7 +281,7 @@ def test_nothing_stays_on_a_given_host_after_its_raylet(tmp_path: Path, then: st
     assert held.read_text() == "ended\n"
 
 
-# What has no effect ----------------------------------------------------------------------------------------------------
+# Settings without an effect --------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

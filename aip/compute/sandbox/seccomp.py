@@ -86,7 +86,7 @@ capset=126/91 personality=135/92 modify_ldt=154/- pidfd_open=434/434 pidfd_getfd
 pidfd_send_signal=424/424 process_madvise=440/440 lookup_dcookie=212/18 vhangup=153/58 nfsservctl=180/42
 fanotify_init=300/262
 """
-# What programs need beside `_ALLOWED`.
+# The calls that programs need beside `_ALLOWED`.
 _PROGRAMS = """
 execve=59/221 execveat=322/281 fork=57/- vfork=58/- kill=62/129 tkill=200/130 tgkill=234/131 setpgid=109/154
 setsid=112/157 sched_setaffinity=203/122 sched_setparam=142/118 sched_setscheduler=144/119 setpriority=141/140

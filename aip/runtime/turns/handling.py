@@ -183,7 +183,7 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
     passages = None if passes_on else PassageWriter.of(cell.live_text, envelope, cell.limits)
     turn.wake = asyncio.Event()
     try:
-        async with aclosing(parts):  # What the agent's generator still has to clean up belongs to this turn.
+        async with aclosing(parts):  # The clean-up of the agent's generator belongs to this turn.
             async for part in parts:
                 if envelope.kind != Kind.STREAM:
                     number += 1
