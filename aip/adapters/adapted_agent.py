@@ -159,7 +159,7 @@ class AdaptedAgent(Agent):
         prompt = await attached(turn_of(ctx), prompt, files)
         async with self.working(ctx) as (turn, report):
             turn.views.prompt = prompt
-            await attach(ctx, turn.tools, prompt)
+            turn.left_out |= dict.fromkeys(await attach(ctx, turn.tools, prompt))
             answer = await self.answer(prompt, turn, report)
             report_left_out(ctx, turn.left_out)
             return answer
@@ -177,7 +177,7 @@ class AdaptedAgent(Agent):
         states, has_log = [one.extra.pop(STATE, None) for one in earlier], bool(conversation_owner(ctx.agent))
         async with self.working(ctx) as (turn, report):
             turn.views.prompt = prompt
-            await attach(ctx, turn.tools, prompt, history)
+            turn.left_out |= dict.fromkeys(await attach(ctx, turn.tools, prompt, history))
             turn.has_tools, turn.state = tool_choice != "none", state_of(history)
             if not has_log and not turn.state and states and isinstance(states[-1], dict):
                 turn.state = states[-1]

@@ -20,14 +20,15 @@ def _names(tools: Mapping[str, Tool]) -> set[str]:
 
 async def attach(
     ctx: Context, tools: Mapping[str, Tool], prompt: str, history: History | None = None
-) -> None:
-    """Give the workspace the files of the prompt and of the earlier ones, the newest first."""
+) -> list[str]:
+    """Give the workspace the files of the prompt and of the earlier ones, the newest first. Returns a sentence on each gap."""
     if not (offered := [tool for tool in tools.values() if tool.agent == WORKSPACE]):
-        return
+        return []
     earlier = (str(one.get("content")) for one in reversed(history or ()) if one.get("role") == "user")
-    if links := " ".join(file.link for file in links_in("\n".join([prompt, *earlier]))):
-        for name in await ctx.call(WORKSPACE, "attach", {"links": links}, timeout_s=offered[0].timeout_s):
-            ctx.log.warning("the workspace lacks the attachment %s, which is gone or has no room", name)
+    if not (links := " ".join(file.link for file in links_in("\n".join([prompt, *earlier])))):
+        return []
+    names = await ctx.call(WORKSPACE, "attach", {"links": links}, timeout_s=offered[0].timeout_s)
+    return [f"{name}: It is not in the workspace, because it is gone or has no room there." for name in names]
 
 
 def without_undone(earlier: Sequence[Exchange], tools: Mapping[str, Tool]) -> list[Exchange]:

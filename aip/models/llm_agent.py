@@ -272,7 +272,7 @@ class LLMAgent(Agent):
         self, prompt: str, ctx: Context, *, streamed: bool, history: History | None = None, acts: bool = True
     ) -> AsyncGenerator[dict[str, Any], None]:
         tools, spent = await self._tools(ctx), _Spent(self.config.budget)
-        await attach(ctx, tools, prompt, history)
+        gaps = await attach(ctx, tools, prompt, history)
         children = await Children.open(self._team, ctx, self.config.budget)
         try:
             with children.within_budget():
@@ -282,6 +282,7 @@ class LLMAgent(Agent):
                     async for part in parts:
                         if "answer" in part:
                             await self._report(ctx, spent)
+                            part.update({"left_out": [*part.get("left_out", ()), *gaps]} if gaps else {})
                         yield part
         except (AIPError, asyncio.CancelledError) as error:
             # Work that waits is suspended by a cancellation.

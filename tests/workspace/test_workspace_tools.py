@@ -20,6 +20,7 @@ from aip.errors import Denied, NotFound, UsageError
 from aip.model_input.chat_history import Details, Exchange
 from aip.model_input.model_tools import Tool
 from aip.model_input.workspace_tools import without_undone
+from aip.settings import Limits
 from aip.testing import ScriptedModel, configured, tool_call
 from aip.workspace import text as texts
 from aip.workspace.steps import StepLog
@@ -78,6 +79,17 @@ async def test_a_file_from_another_tool_is_written_by_its_link_and_each_ask_begi
         assert "2 in.csv" in results(model)[-1]
         await p.call("analyst/a", "ask", prompt="Count")
     assert results(model) == ["error: there is no file /workspace/in.csv"]
+
+
+async def test_an_attachment_without_room_is_named_with_the_answer():
+    async with aip.testing.platform(
+        Analyst, ScriptedModel("writer", "Read.", "Again."), limits=Limits(workspace_bytes_max=4)
+    ) as p:
+        await p.call("analyst/a", "ask", prompt="Read", files=[file := aip.File("large.txt", "12345")])
+        parts = [part async for part in p.stream("analyst/a", "ask_stream", prompt=file.link)]
+    assert parts[-1]["left_out"] == [
+        "large.txt: It is not in the workspace, because it is gone or has no room there."
+    ]
 
 
 async def test_the_script_of_a_skill_runs_and_cannot_be_changed(tmp_path):
