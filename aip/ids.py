@@ -55,6 +55,7 @@ _NO_VERSION = "0" * 12
 _UNSAFE = re.compile(r"[^A-Za-z0-9_.:+-]|\A[^A-Za-z0-9]|\Ar(?=-[0-9a-hjkmnp-tv-z]{18}\.)")
 _ESCAPED = re.compile(r"(?:=[0-9A-F]{2})+")
 ID_RANDOM_BITS = 40
+PERSONS_MAX = 10_000  # In the cache of their addresses.
 _BASE32 = "0123456789abcdefghjkmnpqrstvwxyz"
 _PAIRS = [first + second for first in _BASE32 for second in _BASE32]
 _DIGITS = _BASE32.encode() * 8  # The digit for each value of a byte.
@@ -113,6 +114,12 @@ def key_of(name: str) -> str:
         problem = f"a name of {len(name)} characters" if name else "an empty name"
         raise UsageError(problem, hint="write 1 to 128 letters and digits; others count threefold or more")
     return key
+
+
+@lru_cache(PERSONS_MAX)
+def sender_of(person: str) -> str:
+    """The address as whose messages those of a person are sent."""
+    return f"client/{key_of(person)}"
 
 
 def name_of_key(key: str) -> str:

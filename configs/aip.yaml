@@ -21,6 +21,7 @@
 #  idle_run_s: 15                         # A run that only waits for a person or a call this long has no process. [1 to 86400]
 #  update_watch_s: 3600                   # An update whose work fails within this time is rolled back; 0: never. [0 to 86400]
 #  run_hosts: 2                           # Processes that runs share, up to 4,000 runs each. [1 to 64]
+#  broker_partitions: 1                   # Processes of the broker, among which people's chats are divided. [1 to 16]
 #  idle_stop_s: 1800                      # A platform without work this long ends; 0: never. `aip up --idle-stop` overrides it. [0 to 31622400]
 #  ended_processes_max: 10000             # The orchestrator restarts after so many, to free Ray's records. [1 to 1000000000]
 #  workspace_command_s: 120               # Time limit of a command in a workspace. [1 to 3000]

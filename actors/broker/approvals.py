@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from aip.errors import AIPError, ErrorRecord, from_record
+from aip.ids import sender_of
 from aip.messaging import Message, NewMessage, State, approvals, views
 from aip.messaging.states import Progress
 from aip.messaging.wait_index import Audience
@@ -28,7 +29,6 @@ from aip.runtime.guard.waiting import Reader, WaitQuery, cursor, page
 
 from ..base.process import Process, only_clients
 from ..clients.broker import BrokerClient
-from ..clients.client_cell import sender_of
 from ..ipc.request import handles
 from ..runs.people import roles_of
 from .history import note_answers

@@ -37,13 +37,14 @@ from aip.runtime.guard.question import decode_answers, encode_answers
 
 from ..base.process import Process, only_clients
 from ..clients.broker import Answer, BrokerClient, ChatNews, Who
-from ..clients.client_cell import sender_of
+from ..clients.broker_partition import PartitionClient
 from ..ipc.request import handles
 from .approvals import BrokerApprovals
 from .files import no_file
 from .history import note_answers
+from .partitions import LISTED_MAX
 from .project import ProjectMessages
-from .requests import LISTED_MAX, WAIT_S
+from .requests import WAIT_S
 from .store import MessageStore
 
 CAPABILITY = "ask_stream"
@@ -58,7 +59,7 @@ class BrokerChat:
 
     def _own(self, who: Who) -> tuple[ProjectMessages, str]:
         only_clients("use the conversations of people")
-        return self._store.project(who.tenant), sender_of(who.person)
+        return self._store.of_person(who.tenant, who.person)
 
     def _find(self, who: Who, conversation: str) -> tuple[ProjectMessages, Chat]:
         project, sender = self._own(who)
@@ -197,11 +198,13 @@ class BrokerChat:
     @handles(BrokerClient.chat_effect)
     async def _effect(self, work: Envelope, id: str, name: str) -> None:
         claims = self._store.guard.policy.credentials.of(work).claims
-        project, turn_id = self._store.project(work.tenant), dict(work.labels).get("message", "")
-        known = project.messages.chats
-        if claims.project == work.tenant and turn_id in known:
+        if not claims.person or claims.project != work.tenant:
+            return
+        project, sender = self._store.of_person(work.tenant, claims.person)
+        known, turn_id = project.messages.chats, dict(work.labels).get("message", "")
+        if turn_id in known:
             chat, turn = known.turn(turn_id)
-            if chat.sender == sender_of(claims.person):
+            if chat.sender == sender:
                 project.delivery.write(*known.act(turn, id[:NAME_CHARS_MAX], name[:NAME_CHARS_MAX]))
                 await project.journal.durable()
 
@@ -399,16 +402,31 @@ class BrokerChat:
     @handles(BrokerClient.chat_delete)
     async def _delete(self, who: Who, conversation: str) -> None:
         project, chat = self._find(who, conversation)
-        messages, mark = project.messages, chat.key.rpartition("+")[2]
-        ids = [
-            message.id
-            for message, _ in messages.listed()
-            if mark in message.recipient or (message.timer and mark in message.sender)
-        ]
-        project.delivery.write(messages.chats.delete(chat))
+        mark, first = chat.key.rpartition("+")[2], self._store.partitions.first
+        if first:  # Before, so that a repetition finds the conversation; and afterwards, for a turn that was still at work.
+            await first.erase_of_chat(who.tenant, mark)
+            project, chat = self._find(who, conversation)
+        ids = _of_chat(project.messages, mark)
+        project.delivery.write(project.messages.chats.delete(chat))
         await project.delivery.erase(ids)
         await project.files.erase_released()
         await project.journal.compact()
+        if first:
+            await first.erase_of_chat(who.tenant, mark)
+
+    @handles(PartitionClient.erase_of_chat)
+    async def _erase_of_chat(self, tenant: str, mark: str) -> None:
+        project = self._store.project(tenant)
+        if ids := _of_chat(project.messages, mark):
+            await project.delivery.erase(ids)
+            await project.journal.compact()
+
+
+def _of_chat(messages: Messages, mark: str) -> list[str]:
+    """The messages to a conversation's agent, and the timers that it has set."""
+    return [
+        one.id for one, _ in messages.listed() if mark in one.recipient or (one.timer and mark in one.sender)
+    ]
 
 
 def _sent_before(messages: Messages, sender: str, key: str, now: float) -> tuple[Chat, Turn] | None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Collection
 from itertools import islice
 
-from aip.ids import name_of_key
+from aip.ids import name_of_key, sender_of
 from aip.messaging.chat_log import OPEN
 from aip.messaging.chats import REMOVED_AT_ONCE_MAX
 from aip.messaging.states import ENDED, Message
@@ -16,7 +16,6 @@ from aip.runtime.guard.credential import person_of
 
 from ..base.process import only_clients
 from ..clients.broker import BrokerClient, Naming
-from ..clients.client_cell import sender_of
 from ..ipc.request import handles
 from .store import MessageStore
 

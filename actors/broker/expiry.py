@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from itertools import islice
 
 from aip.ids import is_standing, type_of
@@ -14,18 +14,19 @@ from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.conversations import HASH_CHARS, conversation_owner
 
 from ..clients.broker import BrokerClient
+from ..clients.broker_partition import PartitionClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from ..records.pool import run_of
-from .project import ProjectMessages
+from .store import MessageStore
 
 
 class BrokerExpiry:
     """A conversation is named by its mark, the hash in its agent's key."""
 
-    def __init__(self, projects: Mapping[str, ProjectMessages]) -> None:
-        self._projects = projects
+    def __init__(self, store: MessageStore) -> None:
+        self._projects, self._partitions = store.projects, store.partitions
 
     @handles(BrokerClient.in_use)
     async def _in_use(self) -> dict[str, set[str]]:
@@ -55,20 +56,31 @@ class BrokerExpiry:
     @handles(BrokerClient.idle_chats)
     async def _idle_chats(self, before_s: float, limit: int | None = None) -> list[str]:
         _only(OrchestratorClient.process)
-        idle = (chat for one in self._projects.values() for chat in _idle(one.messages, before_s))
+        busy = await self._busy_elsewhere(before_s)
+        idle = (chat for one in self._projects.values() for chat in _idle(one.messages, before_s, busy))
         return list(map(_mark, islice(idle, limit)))
+
+    async def _busy_elsewhere(self, before_s: float) -> set[str]:
+        return await first.busy_chats(before_s) if (first := self._partitions.first) else set()
+
+    @handles(PartitionClient.busy_chats)
+    async def _busy_chats(self, before_s: float) -> set[str]:
+        return set().union(*(_busy(one.messages, before_s) for one in self._projects.values()))
 
     @handles(BrokerClient.expire_chats)
     async def _expire_chats(self, marks: list[str], before_s: float) -> list[str]:
         _only(OrchestratorClient.process)
         left = set(marks)
         for project in list(self._projects.values()):
-            messages = project.messages
-            meant = (chat for chat in _idle(messages, before_s) if _mark(chat) in left)
+            messages, busy = project.messages, await self._busy_elsewhere(before_s)
+            if self._partitions.others and (ids := _ended(messages, left - _busy(messages, before_s))):
+                project.delivery.write(*map(messages.forget, ids))  # Their conversations may be elsewhere.
+                await project.journal.compact()
+            meant = (chat for chat in _idle(messages, before_s, busy) if _mark(chat) in left)
             if idle := list(islice(meant, len(left))):
                 expired = set(map(_mark, idle))
                 left -= expired
-                ids = [one.id for one, _ in messages.listed() if _mark_of(one.recipient) in expired]
+                ids = _ended(messages, expired)
                 project.delivery.write(*map(messages.chats.delete, idle), *map(messages.forget, ids))
                 await project.files.erase_released()
                 await project.journal.compact()
@@ -78,16 +90,25 @@ class BrokerExpiry:
         return sorted(set(marks).difference(key[-HASH_CHARS:] for key in keys))
 
 
-def _idle(messages: Messages, before_s: float) -> Iterator[Chat]:
+def _idle(messages: Messages, before_s: float, busy_elsewhere: set[str]) -> Iterator[Chat]:
     """The conversations whose last turn, message and timer had ended by then."""
     old = (chat for kind in (True, False) for chat in messages.chats.idle(before_s, is_temporary=kind))
-    busy = {
+    busy = _busy(messages, before_s) | busy_elsewhere
+    return (chat for chat in old if _mark(chat) not in busy)
+
+
+def _busy(messages: Messages, before_s: float) -> set[str]:
+    return {
         _mark_of(address)
         for message, progress in messages.listed()
         if progress.state not in ENDED or progress.at >= before_s
         for address in (message.sender, message.recipient)
     }
-    return (chat for chat in old if _mark(chat) not in busy)
+
+
+def _ended(messages: Messages, marks: set[str]) -> list[str]:
+    """The messages to the agents of these idle conversations."""
+    return [one.id for one, _ in messages.listed() if _mark_of(one.recipient) in marks]
 
 
 def _mark(chat: Chat) -> str:

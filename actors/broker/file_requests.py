@@ -9,6 +9,7 @@ import msgspec
 from aip.documents.view import View, text_of
 from aip.errors import NotFound
 from aip.file import File
+from aip.ids import sender_of
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.conversations import conversation_owner
@@ -16,7 +17,7 @@ from aip.runtime.guard.credential import person_of
 
 from ..base.process import only_clients
 from ..clients.broker import BrokerClient, Origin, Who
-from ..clients.client_cell import sender_of
+from ..clients.broker_partition import PartitionClient
 from ..ipc.request import handles
 from .files import PeopleFiles
 from .project import ProjectMessages
@@ -27,36 +28,45 @@ class FileRequests:
     def __init__(self, store: MessageStore) -> None:
         self._store = store
 
+    def _own(self, who: Who) -> tuple[PeopleFiles, str]:
+        only_clients("use the files of people")
+        project, sender = self._store.of_person(who.tenant, who.person)
+        return project.files, sender
+
     @handles(BrokerClient.upload)
     async def _upload(self, who: Who, name: str, data: bytes) -> str:
-        only_clients("use the files of people")
-        await self._store.project(who.tenant).files.put(sender_of(who.person), file := File(name, data), True)
+        files, sender = self._own(who)
+        await files.put(sender, file := File(name, data), True)
         return file.link
 
     @handles(BrokerClient.download)
     async def _download(self, who: Who, link: str) -> tuple[str, bytes]:
-        only_clients("use the files of people")
-        file = await self._store.project(who.tenant).files.get(sender_of(who.person), link)
+        files, sender = self._own(who)
+        file = await files.get(sender, link)
         return file.name, file.data
 
     @handles(BrokerClient.origin)
     async def _origin(self, id: str, tenant: str) -> Origin:
         only_clients("use the files of people")
-        project = self._store.find(id, tenant)
-        message = project.messages.get(id)[0]
+        message = self._store.find(id, tenant).messages.get(id)[0]
         person = person_of(message.credential) or self._store.guard.policy.credentials.owner
+        holder = self._store.partitions.holder_of(sender := sender_of(person))
+        chat_of = holder.chat_of if holder else self._chat_of
         return {
             "person": person,
-            "chat": _chat_of(project, sender_of(person), message.conversation, message.session),
+            "chat": await chat_of(message.tenant, sender, message.conversation, message.session),
             "recipient": message.recipient,
             "work": message.work_of,
             "arguments": codec.decode(message.payload),
         }
 
+    @handles(PartitionClient.chat_of)
+    async def _chat_of(self, tenant: str, sender: str, conversation: str, session: str) -> str:
+        return _chat_of(self._store.project(tenant), sender, conversation, session)
+
     @handles(BrokerClient.open_file)
     async def _open_file(self, who: Who, link: str, chat: str, as_text: bool) -> tuple[bytes, str, str]:
-        only_clients("use the files of people")
-        files, sender = self._store.project(who.tenant).files, sender_of(who.person)
+        files, sender = self._own(who)
         file = await files.get(sender, link, chat)
         return (b"", *text_of(await files.view(sender, file), file.name)) if as_text else (file.data, "", "")
 
@@ -65,7 +75,7 @@ class FileRequests:
         claims = self._store.guard.policy.credentials.of(work).claims
         if not claims.person or claims.project != work.tenant:
             raise NotFound("this work is done for no person, so it has no files")
-        project, sender = self._store.project(work.tenant), sender_of(claims.person)
+        project, sender = self._store.of_person(work.tenant, claims.person)
         conversation = dict(work.labels).get("conversation", "")
         return project.files, sender, _chat_of(project, sender, conversation, work.conversation)
 

@@ -12,7 +12,6 @@ A hold ends before the journal has its conversation's end, so after a crash the 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import os
 import shutil
 import time
@@ -34,6 +33,7 @@ from aip.messaging.chats import PERSON_BYTES_MAX, ChatLimit
 from aip.model_input.chat_history import Exchange
 from aip.orchestration.artifact import ArtifactRef, ArtifactStore
 from aip.runtime.guard.conversations import HASH_CHARS
+from aip.runtime.partitions import digest_of
 from aip.workspace.steps import StepLog
 
 T = TypeVar("T")
@@ -51,8 +51,11 @@ DAY, WORK = "day-", "work-"
 class PeopleFiles:
     """The files of one project. People are named as senders, and a `chat` by the key or address of its agent."""
 
-    def __init__(self, root: Path, clock: Callable[[], float] = time.time) -> None:
-        self._root, self._clock = root, clock
+    def __init__(
+        self, root: Path, clock: Callable[[], float] = time.time, is_own: Callable[[str], bool] = bool
+    ) -> None:
+        """Only the partition of a person changes their folder. `is_own` says so by its name."""
+        self._root, self._clock, self._is_own = root, clock, is_own
         self._disk = ThreadPoolExecutor(1, "files")
         self._parsers = ThreadPoolExecutor(PARSERS_MAX, "parser")
         self._views: OrderedDict[tuple[str, str, int], asyncio.Future[View]] = OrderedDict()
@@ -61,7 +64,7 @@ class PeopleFiles:
         self._released: dict[str, dict[str, float]] = {}
 
     def _folder(self, sender: str) -> Path:
-        return self._root / hashlib.sha256(sender.encode()).hexdigest()[:HASH_CHARS]
+        return self._root / digest_of(sender)
 
     def store_of(self, sender: str) -> ArtifactStore | None:
         return ArtifactStore(folder) if (folder := self._folder(sender)).exists() else None
@@ -169,6 +172,8 @@ class PeopleFiles:
 
     async def erase(self, sender: str) -> None:
         """Remove all files of a person."""
+        if not self._is_own(digest_of(sender)):
+            return
         self._forget(sender)
         with suppress(FileNotFoundError):
             await self._on_disk(lambda: shutil.rmtree(self._folder(sender)))
@@ -195,7 +200,7 @@ class PeopleFiles:
                     store.release(holder)
             store.collect(now)
 
-        for name in await self._on_disk(lambda: os.listdir(self._root)):
+        for name in filter(self._is_own, await self._on_disk(lambda: os.listdir(self._root))):
             await self._on_disk(partial(sweep, self._root / name))
         self._bytes.clear()
 

@@ -1,7 +1,8 @@
 """Gives outside events to the work that waits for them (`aip/messaging/outside_events.py`), and wakes that work.
 
 A message that waits is in the index of waits. A run with a process asks for its events by itself, and one that rests is revived.
-The journal has no record of that: a new broker looks at all events that are unclaimed.
+The journal has no record of that: a new broker looks at all events that are unclaimed. The first partition has all events: the
+others tell it of their waits, and it wakes those too.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from aip.runtime.ports import CellLost, NotSent
 from ..base.open_runs import OpenRuns
 from ..base.process import Process
 from ..clients.broker import BrokerClient
+from ..clients.broker_partition import PartitionClient
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.request import handles
 from .project import ProjectMessages
@@ -87,8 +89,11 @@ class OutsideEvents:
         """Leave in `event_queues` those for which work was woken: it may end before it claims its event."""
         looked_at, project.event_queues = project.event_queues, set()
         try:
-            left = {one for one in looked_at if self._wake_messages(project, one)}
-            if left:
+            if first := self._store.partitions.first:
+                if looked_at:
+                    await first.look_for_events.once(project.tenant, list(looked_at))
+            elif left := {one for one in looked_at if self._wake_messages(project, one)}:
+                await self._wake_partitions(project, left)
                 await self._wake_runs(project, left)
         except BaseException:
             project.event_queues |= looked_at
@@ -100,12 +105,38 @@ class OutsideEvents:
         ids = list(islice(project.waits.waiting_for(queue), count))
         if ids or count < min(WOKEN_MAX, len(list(islice(unclaimed(messages, queue, math.inf), WOKEN_MAX)))):
             project.event_queues.add(queue)  # Also for the end of a kill order.
-        for id in ids:
-            message, progress = messages.get(id)
-            if progress.state not in (State.ACCEPTED, State.WORKING):
-                project.delivery.write(messages.resume(id, self._broker.clock()))
-                project.delivery.serve(message.line)
+        self._resume(project, ids)
         return count > len(ids)
+
+    def _resume(self, project: ProjectMessages, ids: list[str]) -> None:
+        for id in ids:
+            message, progress = project.messages.get(id)
+            if progress.state not in (State.ACCEPTED, State.WORKING):
+                project.delivery.write(project.messages.resume(id, self._broker.clock()))
+                project.delivery.serve(message.line)
+
+    async def _wake_partitions(self, project: ProjectMessages, queues: set[str]) -> None:
+        for other in self._store.partitions.others:
+            counts = {one: self._count(project, one) for one in queues}
+            try:
+                async with asyncio.timeout(LOOK_AGAIN_S):
+                    wanted = await other.wake_for_events.once(project.tenant, counts)
+            except (AIPError, NotSent, CellLost, TimeoutError):
+                wanted = list(queues)
+            project.event_queues.update(wanted)
+
+    @handles(PartitionClient.wake_for_events)
+    async def _wake_for_events(self, tenant: str, counts: dict[str, int]) -> list[str]:
+        project = self._store.project(tenant)
+        waiting = {one: list(islice(project.waits.waiting_for(one), count)) for one, count in counts.items()}
+        for ids in waiting.values():
+            self._resume(project, ids)
+        return [queue for queue, ids in waiting.items() if ids]
+
+    @handles(PartitionClient.look_for_events)
+    async def _look_for_events(self, tenant: str, queues: list[str]) -> None:
+        for queue in queues:
+            self._store.project(tenant).look_at(queue)
 
     async def _wake_runs(self, project: ProjectMessages, queues: set[str]) -> None:
         for run in await self._runs.read():

@@ -8,7 +8,7 @@ broker, `approvals.py` their decisions, `failed_work.py` their retries, `chat.py
 
 Each project has a journal of its own in `state/broker`, so that one cannot fill the other's, and its size is the project's. The
 process lives from its first use on. Its client cell, which keeps a platform up, leaves when no message waits in a line or for a
-time.
+time. `partitions.py` divides the chats among several such processes.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from aip.errors import (
     DeadlineExceeded,
     InvalidPayload,
     Killed,
+    PlatformUnavailable,
 )
 from aip.file import LEFT_OUT
 from aip.governance.effects.connector import KeyedSemaphore
@@ -34,7 +35,6 @@ from aip.ids import TOPIC, type_of
 from aip.messaging import (
     Message,
     NewMessage,
-    State,
     Updates,
     joined,
     queues,
@@ -74,7 +74,9 @@ from .guard import ATTEMPT_S, LOOK_EVERY_S
 from .history import BrokerHistory
 from .kept_effects import EFFECTS, KeptEffects
 from .outside_events import OutsideEvents
+from .partitions import Partitions
 from .project import ProjectMessages, has_ended
+from .rebalance import rebalance, until_balanced
 from .requests import BrokerRequests
 from .store import MessageStore
 from .triggers import BrokerTriggers
@@ -92,14 +94,19 @@ class Broker(Process):
     role = "broker"
 
     async def opened(self) -> None:
-        store = self.store = MessageStore(self, self.deliver)
+        partitions, home = Partitions(self), self.site.home
+        if partitions.first:
+            await until_balanced(home, partitions.count)
+        else:
+            await rebalance(home, partitions.count, f"{self.name}#{self.generation}")
+        store = self.store = MessageStore(self, self.deliver, partitions)
         await store.open()
         self._places = KeyedSemaphore(AT_ONCE)
         approvals, self._kept_effects = BrokerApprovals(self, store), KeptEffects(self, store)
         self._failed_work = FailedWork(self, store)
         requests = BrokerRequests(self, store)
         self._events = OutsideEvents(self, store, requests.hand_out)
-        parts = requests, self._events, BrokerChat(self, store, approvals), BrokerExpiry(store.projects)
+        parts = requests, self._events, BrokerChat(self, store, approvals), BrokerExpiry(store)
         self.methods |= handlers_of(
             store,
             approvals,
@@ -113,6 +120,7 @@ class Broker(Process):
             EndedServices(store, self.site.home),
             *parts,
         )
+        partitions.route(self.methods, store.holds)
 
     def measures(self) -> Iterable[Measure]:
         return *self._kept_effects.measures(), *self._failed_work.measures()
@@ -171,10 +179,12 @@ class Broker(Process):
             await project.journal.keep_up()
         project.messages.events.expire(self.clock())
         await project.files.erase_released()
-        unfinished = (one for one, progress in project.messages.listed() if progress.state is not State.DONE)
-        await project.files.sweep(
-            lambda: {one.sender for one in unfinished}, partial(has_ended, self.site.home)
-        )
+        first = self.store.partitions.first
+        with contextlib.suppress(PlatformUnavailable):  # The files stay until the next time.
+            elsewhere = await first.busy_senders(project.tenant) if first else set()
+            await project.files.sweep(
+                lambda: elsewhere | project.busy_senders(), partial(has_ended, self.site.home)
+            )
 
     @handles(WorkerClient.drain)
     async def _drain(self, step: Step) -> Work:

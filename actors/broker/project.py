@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from operator import attrgetter
-from pathlib import Path
 
 from aip import stores
 from aip.errors import (
@@ -25,8 +24,8 @@ from aip.messaging import (
     views,
 )
 from aip.messaging.delivery import PartlyRead
-from aip.messaging.messages import FORM, Written, progress_then
-from aip.messaging.states import Line
+from aip.messaging.messages import FORM, Written, folder, progress_then
+from aip.messaging.states import Line, State
 from aip.messaging.wait_index import WaitIndex
 from aip.messaging.webhooks import Webhooks
 from aip.projects import DEFAULT
@@ -40,6 +39,7 @@ from aip.stored_runs import last_view
 from ..base.process import Process
 from .files import PeopleFiles
 from .live_turns import LiveTurns
+from .partitions import Partitions
 from .webhooks import WebhookSender, form_named
 
 Deliver = Callable[[Message, bytes], Awaitable[bytes | PartlyRead]]  # One attempt, with the answers so far.
@@ -53,21 +53,23 @@ class ProjectMessages:
     def __init__(
         self,
         broker: Process,
-        path: Path,
+        name: str,
+        partitions: Partitions,
         executor: ThreadPoolExecutor,
         deliver: Deliver,
         sender: WebhookSender,
         has_event_news: asyncio.Event,
     ) -> None:
         self._clock, self._sender = broker.clock, sender
-        self.tenant = "" if path.name == DEFAULT else path.name
+        self.tenant = "" if name == DEFAULT else name
         self.messages = Messages()
         self.waits = WaitIndex(self.messages)
         self.event_queues: set[str] = set()  # Those of outside events that may have work to wake.
-        self.waits.on_event_wait, self._has_event_news = self._look_at, has_event_news
+        self.waits.on_event_wait, self._has_event_news = self.look_at, has_event_news
         self.updates = Updates(self.messages, broker.clock)
         self._changed: asyncio.Event | None = None  # For those who wait.
-        storage = DiskStorage(path, holder=f"{broker.name}#{broker.generation}")
+        home = broker.site.home
+        storage = DiskStorage(folder(home, name, partitions.own), holder=f"{broker.name}#{broker.generation}")
         self.journal = StateJournal(
             storage, self.messages, form=FORM, executor=executor, start_task=broker.task, may_block=True
         )
@@ -90,13 +92,17 @@ class ProjectMessages:
             rng=broker.rng,
             start_task=broker.task,
             note=broker.feed.note,
-            has_ended=lambda run: has_ended(broker.site.home, run),
+            has_ended=lambda run: has_ended(home, run),
+            floor=partitions.floor,
         )
         self.turns = LiveTurns(self.messages.chats, self.delivery)
-        self.files = PeopleFiles(stores.ATTACHMENTS.at(broker.site.home) / path.name)
+        self.files = PeopleFiles(stores.ATTACHMENTS.at(home) / name, is_own=partitions.has_folder)
         self.messages.chats.on_remove = self.files.release
 
-    def _look_at(self, queue: str) -> None:
+    def busy_senders(self) -> set[str]:
+        return {one.sender for one, progress in self.messages.listed() if progress.state is not State.DONE}
+
+    def look_at(self, queue: str) -> None:
         self.event_queues.add(queue)
         self._has_event_news.set()
 
@@ -142,7 +148,7 @@ class ProjectMessages:
         self.messages.take_over(ahead)
         for alike in ahead.accepted:
             if alike[0].recipient.startswith(EVENTS):
-                self._look_at(alike[0].recipient)
+                self.look_at(alike[0].recipient)
         return answers, [alike[0].line for alike in ahead.accepted]
 
     async def _notify(self, notification: Notification) -> None:

@@ -31,10 +31,10 @@ from ..clients.broker import BrokerClient
 from ..ipc.request import handles
 from .guard import LOOK_EVERY_S
 from .history import note_answers
+from .partitions import LISTED_MAX
 from .project import ProjectMessages
 from .store import MessageStore
 
-LISTED_MAX = 1_000
 WAIT_S = 5.0  # Of one request for a message that does not change: less than a client tries to reach the next broker.
 
 

@@ -11,12 +11,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from aip import stores
 from aip.errors import (
     AIPError,
     ErrorRecord,
     NotFound,
     to_record,
 )
+from aip.ids import sender_of
 from aip.messaging import (
     Message,
     NewMessage,
@@ -30,18 +32,21 @@ from aip.runtime.guard.approval import Grant
 
 from ..base.process import Process
 from ..clients.broker import BrokerClient
+from ..clients.broker_partition import PartitionClient
 from ..clients.client_cell import ClientCell, OnDemandCell
 from ..ipc.platform_keys import prover_of
 from ..ipc.request import handles
 from .guard import BrokerGuard, TypeCache
 from .kill_orders import OrderWaits
+from .partitions import Partitions
 from .project import Deliver, ProjectMessages, has_ended
 from .webhooks import WebhookSender
 
 
 class MessageStore:
-    def __init__(self, broker: Process, deliver: Deliver) -> None:
+    def __init__(self, broker: Process, deliver: Deliver, partitions: Partitions) -> None:
         home = broker.site.home
+        self.partitions = partitions
         self._broker, self._deliver = broker, deliver
         self._executor = ThreadPoolExecutor(4, thread_name_prefix="journal")
         self.types = TypeCache(broker.peers)
@@ -53,13 +58,21 @@ class MessageStore:
 
     async def open(self) -> None:
         await self.guard.open()
-        root = folder(self._broker.site.home, "").parent
+        home, own = self._broker.site.home, self.partitions.own
+        root = (stores.PARTITIONS if own else stores.MESSAGES).at(home)
         root.mkdir(parents=True, exist_ok=True)
-        self.projects = {path.name: self._open(path) for path in root.iterdir() if path.is_dir()}
+        names = [path.name for path in root.iterdir() if folder(home, path.name, own).is_dir()]
+        self.projects = {name: self._open(name) for name in names}
 
-    def _open(self, path: Path) -> ProjectMessages:
+    def _open(self, name: str) -> ProjectMessages:
         project = ProjectMessages(
-            self._broker, path, self._executor, self._deliver, self.webhook_sender, self.has_event_news
+            self._broker,
+            name,
+            self.partitions,
+            self._executor,
+            self._deliver,
+            self.webhook_sender,
+            self.has_event_news,
         )
         project.messages.may_be_durable = self.types.may_be_durable
         return project
@@ -110,11 +123,26 @@ class MessageStore:
         return answers
 
     def project(self, tenant: str) -> ProjectMessages:
-        found = self.projects.get(tenant or DEFAULT)
+        found = self.projects.get(name := tenant or DEFAULT)
         if found is None:
-            path = folder(self._broker.site.home, tenant)
-            found = self.projects[path.name] = self._open(path)
+            found = self.projects[name] = self._open(name)
         return found
+
+    def of_person(self, tenant: str, person: str) -> tuple[ProjectMessages, str]:
+        """The project with a person's conversations and files, and the person as a sender. Raises `OtherPartition`."""
+        self.partitions.check(sender := sender_of(person))
+        return self.project(tenant), sender
+
+    def holds(self, id: str) -> bool:
+        return any(id in one.messages or one.messages.clean_up_of(id) for one in self.projects.values())
+
+    @handles(PartitionClient.holds)
+    async def _holds(self, id: str) -> bool:
+        return self.holds(id)
+
+    @handles(PartitionClient.busy_senders)
+    async def _busy_senders(self, tenant: str) -> set[str]:
+        return self.project(tenant).busy_senders()
 
     def projects_of(self, tenant: str | None) -> list[ProjectMessages]:
         """The messages of a project; of all for the platform's owner (None)."""

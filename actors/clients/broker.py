@@ -12,14 +12,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 
 import msgspec
 
-from aip.errors import AIPError, ErrorRecord, from_record
+from aip.errors import AIPError, ErrorRecord, PlatformUnavailable, from_record
+from aip.ids import sender_of
 from aip.runtime.batcher import Batcher
 from aip.runtime.envelope import Envelope
 from aip.runtime.failure_selection import Selection
+from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.waiting import Reader, WaitQuery
 from aip.runtime.new_message import NewMessage
+from aip.runtime.partitions import BROKER, OtherPartition, partition_of, process_of
 
-from ..ipc.request import idempotent
+from ..ipc.request import Request, idempotent
 from .orchestrator import OnDemandClient, OrchestratorClient
 
 if TYPE_CHECKING:
@@ -102,7 +105,48 @@ class ChatNews(TypedDict):
 class BrokerClient(OnDemandClient):
     """Belongs to one event loop."""
 
-    process = "broker"
+    process = BROKER
+    _count = 1  # Of the partitions, as far as one of them has told it (`actors/broker/partitions.py`).
+
+    @cached_property
+    def _first(self) -> BrokerClient:
+        return self
+
+    @cached_property
+    def _others(self) -> dict[int, BrokerClient]:
+        return {}
+
+    def _partition(self, number: int) -> BrokerClient:
+        if number and number not in self._others:
+            made = self._others[number] = BrokerClient(
+                self.peers, process_of(number), timeout_s=self.timeout_s
+            )
+            made._first = self
+        return self._others.get(number, self)
+
+    def chosen(self, request: Request[..., Any], args: Sequence[Any]) -> BrokerClient:
+        if self._count == 1 or not args or request is BrokerClient.claim_event:
+            return self
+        about = args[0]
+        if isinstance(about, Envelope):
+            person = person_of(about.credential)
+        else:
+            person = about.person if isinstance(about, Who) else ""
+        return self._partition(partition_of(sender_of(person), self._count)) if person else self
+
+    async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:
+        try:
+            return await super().retrying(request, payload, timeout_s)
+        except OtherPartition as other:
+            self._first._count, named = (
+                other.details["count"],
+                self._first._partition(other.details["partition"]),
+            )
+        except PlatformUnavailable:
+            if self is not self._first:
+                self._first._count = 1  # The platform may have started again, with fewer.
+            raise
+        return await OnDemandClient.retrying(named, request, payload, timeout_s)
 
     async def want(self, orchestrator: OrchestratorClient) -> None:
         await orchestrator.want_broker()

@@ -14,7 +14,7 @@ import secrets
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
-from functools import cached_property, lru_cache
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
@@ -33,7 +33,7 @@ from aip.errors import (
 )
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import Fence, KillCheck
-from aip.ids import is_well_known, key_of
+from aip.ids import is_well_known, sender_of
 from aip.runtime import codec
 from aip.runtime.delivery.calls import Listener
 from aip.runtime.delivery.peer_identity import PeerProver
@@ -67,7 +67,6 @@ if TYPE_CHECKING:
 RENEW_EVERY_S = 5.0
 WAKE_AGAIN_S = 1.0  # A message that still waits then may be for a cell that has ended meanwhile.
 ACCEPTED_WITHIN_S = 60.0  # The broker issues credentials of its own for later.
-PERSONS_MAX = 10_000  # In the cache of their addresses.
 ASK_TIMEOUT_S = 10.0  # An actor that was killed is back within some seconds.
 
 
@@ -78,12 +77,6 @@ class Rights(TypedDict, total=False):
     may: Sequence[str]
     tenant: str
     budget: str
-
-
-@lru_cache(PERSONS_MAX)
-def sender_of(person: str) -> str:
-    """The address as whose messages those of a person are sent."""
-    return f"client/{key_of(person)}"
 
 
 class OnDemandCell:

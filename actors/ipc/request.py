@@ -154,7 +154,9 @@ class Call(Generic[P, R]):
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         request = self._request
         return request.result(
-            await self._client.retrying(request, request.payload(args, kwargs), self._timeout_s)
+            await self._client.chosen(request, args).retrying(
+                request, request.payload(args, kwargs), self._timeout_s
+            )
         )
 
     async def once(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -222,6 +224,10 @@ class Client:
         self.peers = peers
         self.process = process or self.process
         self.timeout_s = timeout_s
+
+    def chosen(self, request: Request[..., Any], args: Sequence[Any]) -> Client:
+        """The client that sends a request: this one, unless its process has partitions."""
+        return self
 
     async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:
         """Send a request as its declaration allows. The client of a process that starts on demand extends this."""

@@ -72,7 +72,7 @@ class WaitingWork:
                 )
 
     async def _of_messages(self) -> AsyncIterator[Waiting]:
-        if not stores.MESSAGES.at(self._home).exists():
+        if not stores.has_messages(self._home):
             return
         while True:
             page = await self._broker.waits(NOBODY, WaitQuery(True, KINDS, after=self._after, limit=PAGE))

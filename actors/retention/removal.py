@@ -70,7 +70,7 @@ class Root:
 
     @property
     def has_broker(self) -> bool:
-        return stores.MESSAGES.at(self.home).exists()
+        return stores.has_messages(self.home)
 
     async def forget_in_rules(self, **which: Any) -> None:
         """As `RuleMemoryClient.forget_conversations`."""

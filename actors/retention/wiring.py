@@ -196,6 +196,6 @@ class Retention:
 
 def give_defaults_if_new(home: Home, declarations: Declarations) -> None:
     """A home is new if no orchestrator has run in it, or in the one that it was restored from, and it has no runs or messages."""
-    has_messages = stores.MESSAGES.at(home).exists()
+    has_messages = stores.has_messages(home)
     if not (declarations.term or has_messages or (home.runs.is_dir() and os.listdir(home.runs))):
         write_defaults(home)

@@ -44,6 +44,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.later_versions import record_formats
 from aip.runtime.journal.records import Record
 from aip.runtime.journal.state_journal import StateJournal
+from aip.runtime.partitions import process_of
 from aip.runtime.supervision.runner import Living
 from aip.runtime.supervision.supervisor import ChildSpec, Strategy, SupervisorSpec
 from aip.runtime.tick import next_tick
@@ -364,8 +365,12 @@ class Orchestrator(Process):
         await self._want(name)
 
     async def _want(self, name: str) -> None:
-        if name not in self.control.living:
-            self.control.add(Child(ChildSpec(name), ON_DEMAND[name]))
+        for one in self._brokers() if name == BROKER else [name]:
+            if one not in self.control.living:
+                self.control.add(Child(ChildSpec(one), ON_DEMAND[name]))
+
+    def _brokers(self) -> list[str]:
+        return list(map(process_of, range(self.site.limits.broker_partitions)))
 
     async def _child_changed(self, name: str, living: Living | None, reason: str) -> None:
         if not name.startswith(RUN_HOST):  # Its runs are watched over that connection.
@@ -406,9 +411,10 @@ class Orchestrator(Process):
         self.cluster.adopt(alive)
         self.run_supervisors.adopt(alive)
         await asyncio.to_thread(remove_reservations)
+        # The broker may have messages to deliver, and the bank settlements in doubt.
+        has_work = {BROKER: stores.has_messages(self.site.home), BANK: (self.site.home.state / BANK).exists()}
         for name in ON_DEMAND:
-            # The broker may have messages to deliver, and the bank settlements in doubt.
-            if name in alive or (name != EFFECTS and (self.site.home.state / name).exists()):
+            if name in alive or has_work.get(name):
                 await self._want(name)
         # Runs that may be at work on calls from outside: they count as cells.
         self._serving = [spec.run for spec in pools if run_process(spec.run) in alive]
@@ -526,7 +532,7 @@ class Orchestrator(Process):
     def _working(self) -> dict[str, Role]:
         """The living processes that send or handle messages."""
         senders = [name for one in self.run_supervisors.of_processes() for name in one.living]
-        senders += {BROKER} & self.control.living.keys()
+        senders += self.control.living.keys() & self._brokers()
         found = dict.fromkeys(senders, Role.SENDER)
         for name, pool in self._pools.items():
             role = Role.OWN_AGENTS if pool.spec.at_control and not pool.spec.data else Role.AGENTS

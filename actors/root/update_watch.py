@@ -121,7 +121,7 @@ class UpdateWatch:
         until_s = max((one for one in ends_s if one <= process.clock()), default=0.0)
         if until_s <= self._retried_until_s.get(spec.run, 0.0):
             return
-        for cause in RETRIED if stores.MESSAGES.at(process.site.home).exists() else ():
+        for cause in RETRIED if stores.has_messages(process.site.home) else ():
             chosen = Selection(cause, spec.plan, rollback.since_s, until_s)
             await BrokerClient(process.peers).retry_failed(chosen, ROLLED_BACK_BY, spec.project)
         self._retried_until_s[spec.run] = until_s
@@ -158,7 +158,7 @@ class UpdateWatch:
     async def _lost(self, spec: RunSpec, since_s: float) -> Counter[str]:
         """The dead letters of each agent whose last attempt has lost its process."""
         found = Counter[str]()
-        if stores.MESSAGES.at(self._process.site.home).exists():
+        if stores.has_messages(self._process.site.home):
             with contextlib.suppress(*_AWAY):
                 chosen = Selection(AgentLost.code, spec.plan, since_s)
                 asked = BrokerClient(self._process.peers).failures.once(chosen, spec.project)

@@ -28,7 +28,7 @@ class CleanUpFailed(AIPError):
 
 async def has_open_messages(peers: Peers, home: Home, spec: RunSpec) -> bool:
     """Whether the service has to wait for clean-ups. A broker that does not answer may have some."""
-    if not (stores.MESSAGES.at(home) / (spec.project or "default")).is_dir():
+    if not stores.has_messages(home, spec.project):
         return False
     try:
         async with asyncio.timeout(ASK_S):

@@ -349,7 +349,7 @@ class CheckpointShard(Process):
         return membership
 
     async def _open_messages(self) -> set[str]:
-        if not stores.MESSAGES.at(self.site.home).exists():
+        if not stores.has_messages(self.site.home):
             return set()
         return await BrokerClient(self.peers).as_started().open_messages()
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from .. import stores
 from ..errors import PlatformUnavailable
-from ..messaging.messages import folder
 from ..principals import folded, is_address, is_same
 from ..projects import ProjectStore
 from ..projects.names import names_file
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def tenants_with_messages(home: Home) -> list[str]:
     """Those that the broker has a journal of. Asking it about others would start it, and make one."""
-    return [one.tenant for one in ProjectStore(home).page().all() if folder(home, one.tenant).exists()]
+    return [one.tenant for one in ProjectStore(home).page().all() if stores.has_messages(home, one.tenant)]
 
 
 def spellings_of(platform: Platform, person: str) -> list[str]:

@@ -504,7 +504,7 @@ class Platform(PlatformAPI):
         return approvals.all_pages(read, limit)
 
     def _waits(self, reader: Reader, query: WaitQuery) -> WaitPage:
-        if not stores.MESSAGES.at(self.home).exists():
+        if not stores.has_messages(self.home):
             return {"rows": [], "total": 0, "next": ""}
         return self.get(self.broker.waits(reader, query))
 
@@ -645,7 +645,7 @@ class Platform(PlatformAPI):
         return self._failures(Selection(cause, agent, since_s, until_s))
 
     def _failures(self, chosen: Selection, project: str | None = None) -> list[FailureRow]:
-        if not stores.MESSAGES.at(self.home).exists():
+        if not stores.has_messages(self.home):
             return []
         return self.get(self.broker.failures(chosen, project))
 
@@ -671,7 +671,7 @@ class Platform(PlatformAPI):
         self, by: str = "", role: str = "", project: str | None = None
     ) -> list[WaitingMessage]:
         """The approvals and questions for which messages and calls wait, the oldest first. `mine`: this person is asked."""
-        if not stores.MESSAGES.at(self.home).exists():
+        if not stores.has_messages(self.home):
             return []
         return self.get(self.broker.waiting(by or whoami(), role, project))
 

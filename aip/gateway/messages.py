@@ -9,7 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
-from aip.actors.clients.client_cell import Rights, sender_of
+from aip.actors.clients.client_cell import Rights
+from aip.ids import sender_of
 
 from ..errors import AIPError, NotFound
 from ..ids import is_channel

@@ -129,7 +129,7 @@ class Ahead:
         self.size_bytes = 0  # Of them, less that of the forgotten ones.
 
 
-class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
+class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     kept: list[tuple[Message, Progress]]
     order: list[str]  # Ended messages, and those in each line.
     webhooks: webhooks.Snapshot = webhooks.Snapshot()
@@ -139,7 +139,7 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     events: dict[int, bytes] = {}
 
 
-_snapshot = msgspec.msgpack.Decoder(_Snapshot)
+_snapshot = msgspec.msgpack.Decoder(Snapshot)
 
 
 def series(messages: Iterable[Message]) -> Iterator[list[Message]]:
@@ -147,9 +147,11 @@ def series(messages: Iterable[Message]) -> Iterator[list[Message]]:
     return (list(alike) for _, alike in groupby(messages, attrgetter("sender", "recipient", "accepted_at")))
 
 
-def folder(home: Home, tenant: str) -> Path:
+def folder(home: Home, tenant: str, partition: int = 0) -> Path:
     """The journal of a project's messages."""
-    return stores.MESSAGES.at(home) / (tenant or "default")
+    return (
+        stores.PARTITIONS.at(home, tenant, str(partition)) if partition else stores.MESSAGES.at(home, tenant)
+    )
 
 
 class Messages:
@@ -547,6 +549,9 @@ class Messages:
             self.webhooks.apply(record)
 
     def snapshot(self) -> bytes:
+        return _encode(self.parts())
+
+    def parts(self) -> Snapshot:
         # Both maps get and lose each id together, so they have one order.
         kept = list(zip(self._messages.values(), self._progress.values(), strict=True))
         order = list(
@@ -555,10 +560,8 @@ class Messages:
             )
         )
         events = {number: bytes(entries) for number, entries in self.events.buckets.items()}
-        return _encode(
-            _Snapshot(
-                kept, order, self.webhooks.snapshot(), self.topics.all(), [], self.chats.stored(), events
-            )
+        return Snapshot(
+            kept, order, self.webhooks.snapshot(), self.topics.all(), [], self.chats.stored(), events
         )
 
     def restore(self, snapshot: bytes) -> None:

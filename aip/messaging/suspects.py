@@ -11,6 +11,9 @@ next attempt, which does not run beside the other messages for the same pool of 
 
 Suspects and other messages take turns, and an attempt keeps others waiting only for its first `APART_S`. Durable work replays
 its records, so that it soon gets to where it was lost. Nothing here is journaled: a suspect is known by its last error.
+
+The partitions of the broker do not see each other's attempts. There the last two rows also need the pool's *floor*, which one
+partition has at a time: a message that was lost twice does not meet that culprit again.
 """
 
 from __future__ import annotations
@@ -29,6 +32,9 @@ APART_S = 15.0  # A process restarts within it, and a short turn ends.
 LOOK_S = 0.05
 PARTS = 8  # A thousand messages that were lost twice take about fifty turns.
 
+# Takes the floor of a pool: the call that gives it back, or None if another partition has it.
+Floor = Callable[[str], Callable[[], None] | None]
+
 
 class Suspicion(IntEnum):
     NONE = 0
@@ -43,6 +49,7 @@ class _Pool:
     suspicion: Suspicion = Suspicion.NONE  # Of the attempts that began last.
     waiting: dict[str, tuple[Suspicion, asyncio.Future[None]]] = field(default_factory=dict)
     is_watched: bool = False
+    give_back: Callable[[], None] | None = None  # While it has the floor.
 
 
 def _suspicion(progress: Progress) -> Suspicion:
@@ -65,7 +72,9 @@ class Suspects:
         clock: Callable[[], float],
         sleep: Callable[[float], Awaitable[None]],
         start_task: Callable[[Coroutine[Any, Any, None]], object],
+        floor: Floor | None = None,
     ) -> None:
+        self._floor = floor
         self._clock = clock
         self._sleep = sleep
         self._start_task = start_task
@@ -80,7 +89,8 @@ class Suspects:
         suspicion = _suspicion(progress)
         # The retries after one crash come at slightly different times, and pass the messages that came between them.
         joins = suspicion is Suspicion.FIRST or (suspicion is Suspicion.NONE and not pool.waiting)
-        if (joins and suspicion is pool.suspicion) or (not pool.waiting and self._is_free(pool)):
+        is_next = not (pool.waiting or self._needs_floor(suspicion)) and self._is_free(pool)
+        if (joins and suspicion is pool.suspicion) or is_next:
             pool.suspicion, pool.running[message.id] = suspicion, self._clock()
             return None
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -103,20 +113,36 @@ class Suspects:
 
     async def _watch(self, name: str, pool: _Pool) -> None:
         try:
-            while pool.waiting:
+            while pool.waiting or pool.give_back:
                 if self._is_free(pool):
-                    self._admit(pool)
+                    self._give_floor_back(pool)
+                    if pool.waiting:
+                        self._admit(name, pool)
                 await self._sleep(LOOK_S)
         finally:
+            self._give_floor_back(pool)
             pool.is_watched = False
             if not pool.running:
                 del self._pools[name]
 
-    def _admit(self, pool: _Pool) -> None:
+    def _needs_floor(self, suspicion: Suspicion) -> bool:
+        return self._floor is not None and suspicion >= Suspicion.SECOND
+
+    def _give_floor_back(self, pool: _Pool) -> None:
+        if pool.give_back:
+            pool.give_back()
+            pool.give_back = None
+
+    def _admit(self, name: str, pool: _Pool) -> None:
         """Begin the next turn. Of the suspects, the least suspect go first."""
         rows = sorted({suspicion for suspicion, _ in pool.waiting.values()})
         is_skipped = rows[0] is pool.suspicion is Suspicion.NONE and len(rows) > 1
-        pool.suspicion = rows[is_skipped]
+        row = rows[is_skipped]
+        if self._floor and self._needs_floor(row):
+            pool.give_back = self._floor(name)
+            if not pool.give_back and self._needs_floor(row := rows[0]):
+                return
+        pool.suspicion = row
         ids = [id for id, (suspicion, _) in pool.waiting.items() if suspicion is pool.suspicion]
         most = {Suspicion.SECOND: 1 + len(ids) // PARTS, Suspicion.LATER: 1}.get(pool.suspicion)
         for id in ids[:most]:

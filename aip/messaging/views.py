@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
@@ -107,6 +107,20 @@ def failures(messages: Messages, chosen: Selection, now: float) -> Iterator[Fail
             row = _failure(messages, kind, cause, agent, parts)
             if kind == "failed" or now - row["first_at"] >= STALLED_AFTER_S:
                 yield row
+
+
+def merged_failures(rows: Iterable[FailureRow]) -> list[FailureRow]:
+    """The rows of several partitions as one list, the latest first."""
+    found: dict[tuple[str, ...], FailureRow] = {}
+    for row in sorted(rows, key=lambda one: -one["last_at"]):
+        if (
+            known := found.setdefault((row["kind"], row["cause"], row["agent"], row["project"]), row)
+        ) is not row:
+            known["count"] += row["count"]
+            known["first_at"] = min(known["first_at"], row["first_at"])
+            known["expires_at"] = min(known["expires_at"], row["expires_at"])
+            known["messages"] = [*known["messages"], *row["messages"]][:IDS_MAX]
+    return list(found.values())
 
 
 def _time(messages: Messages, id: str) -> float:

@@ -80,6 +80,8 @@ class Limits:
     workspace_bytes_max: int = 256 * 2**20  # The files of one workspace, without its attachments.
     workspace_files_max: int = 20_000  # The files and folders of one workspace.
     workspace_commands_max: int = 8  # The commands that one cell runs at a time.
+    # The broker
+    broker_partitions: int = 1  # The processes among which people's chats are divided.
 
     def but(self, **changes: float) -> Limits:
         """A copy with some limits changed.

@@ -103,6 +103,10 @@ class LimitSettings(Section):
     run_hosts: Annotated[
         int, Field(ge=1, le=64, description="Processes that runs share, up to 4,000 runs each.")
     ] = BY_DEFAULT.run_hosts
+    broker_partitions: Annotated[
+        int,
+        Field(ge=1, le=16, description="Processes of the broker, among which people's chats are divided."),
+    ] = BY_DEFAULT.broker_partitions
     idle_stop_s: Annotated[
         float,
         Field(

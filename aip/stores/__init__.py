@@ -18,7 +18,7 @@ To add a store, declare it in this file. `tests/ray/test_ray_journey.py` fails o
 
 from __future__ import annotations
 
-from .store import ANY, ITSELF, Copy, Encryption, Erasure, Files, Quota, Retention, Store, journal
+from .store import ANY, ITSELF, Copy, Encryption, Erasure, Files, Quota, Retention, Rooted, Store, journal
 
 IMPERSONAL = Erasure("", "")
 FOR_GOOD = Retention((), "never", by_age=False)
@@ -180,6 +180,12 @@ MESSAGES = Store(
     retention=Retention((), "by kind; chats after `conversations_days`", by_age=False),
     quota=Quota.FOLDER,
     if_lost="messages are not delivered, and chats are empty",
+)
+PARTITIONS = MESSAGES._replace(
+    name="partitions",
+    path="state/partitions/{project}/{number}",
+    holds="the conversations of the broker's further partitions",
+    if_lost="the chats of some people are empty",
 )
 CHECKPOINTS = Store(
     name="checkpoints",
@@ -612,6 +618,9 @@ RESTORED = _note(
 ALL_SEALED = _note("sealing", "state/all-sealed", "that earlier files are encrypted", _PLAIN_FILE, REBUILT)
 MOUNTED = _note("mounted", "state/mounted.json", "which settings came from Kubernetes", _PLAIN_FILE, REBUILT)
 CARRIED = _note("carried", "state/carried", "how much of its logs a node has sent", _PLAIN_FILE, REBUILT)
+BALANCED = _note(
+    "balanced", "state/partitions.json", "the number of the broker's partitions", _PLAIN_FILE, REBUILT
+)
 RUN_INDEX = Store(
     name="index of runs",
     path="state/runs.index",
@@ -647,3 +656,8 @@ FORMER_PROXY = _note(
 )
 
 ALL = tuple(one for one in globals().values() if isinstance(one, Store))
+
+
+def has_messages(home: Rooted, *project: str) -> bool:
+    """Whether the broker has a journal, of this project or of any. A request to it would start it, and make one."""
+    return MESSAGES.at(home, *project).exists() or PARTITIONS.at(home, *project).exists()

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,29 +19,39 @@ from aip.actors.clients.broker import BrokerClient
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.governance.kill import Fence
+from aip.runtime.partitions import process_of
 
 
 class Sender:
     def __init__(self, made: Processes, cell: ClientCell) -> None:
         self.made = made
         self.cell = cell
-        self.brokers: list[Broker] = []
+        self.brokers: list[Broker] = []  # The first partition, of each start.
+        self.partitions: dict[int, Broker] = {}  # Those that live.
+        self._generations = itertools.count(1)
+        self.count = 1
 
     async def start(self) -> None:
-        broker = Broker(self.made.site, BrokerClient.process, len(self.brokers) + 1)
-        self.brokers.append(broker)
-        await broker.open()
+        """Start those of `count` partitions that do not live."""
+        site = replace(self.made.site, limits=self.made.site.limits.but(broker_partitions=self.count))
+        for number in sorted(set(range(self.count)) - set(self.partitions)):
+            broker = Broker(site, process_of(number), next(self._generations))
+            await broker.open()
+            self.partitions[number] = broker
+            if not number:
+                self.brokers.append(broker)
 
-    async def kill(self) -> None:
-        """End the broker as kill -9 does: it finishes nothing. The journal's lock goes with a process."""
-        broker = self.brokers[-1]
-        for task in list(broker._tasks):
-            task.cancel()
-        await broker.endpoint.close()
-        for project in broker.store.projects.values():
-            project.journal.journal.close()
-        await broker.store.cell.leave(0.0)
-        self.cell.peers.forget(BrokerClient.process)  # Its connections end with a process.
+    async def kill(self, *numbers: int) -> None:
+        """End these partitions, or all, as kill -9 does: they finish nothing. The journal's lock goes with a process."""
+        for broker in [self.partitions.pop(one) for one in numbers or list(self.partitions)]:
+            for task in list(broker._tasks):
+                task.cancel()
+            await broker.endpoint.close()
+            for project in broker.store.projects.values():
+                project.journal.journal.close()
+            await broker.store.cell.leave(0.0)
+            for process in (self.cell, *self.partitions.values()):
+                process.peers.forget(broker.name)  # Its connections end with a process.
 
     async def send(self, target: str, message: Any, capability: str = "", **more: Any) -> str:
         return await self.cell.send(target, message, capability=capability, by="user:ada", **more)
@@ -49,8 +61,9 @@ class Sender:
         return msgspec.msgpack.decode(await self.cell.peers.request_with_retry("broker", method, asked))
 
     async def until(self, id: str, state: str) -> Any:
+        broker = BrokerClient(self.cell.peers).as_started()
         for _ in range(3_000):
-            if (shown := await self.ask("message", id=id))["state"] == state:
+            if (shown := await broker.message(id))["state"] == state:
                 return shown
             await asyncio.sleep(0.02)
         raise AssertionError(shown)

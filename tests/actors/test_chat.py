@@ -131,12 +131,18 @@ class Scene:
         return turn
 
     async def restart(self) -> None:
-        broker = self.sender.brokers[-1]
-        for project in broker.store.projects.values():  # A process that is killed writes nothing more.
-            project.journal.append = lambda *records: None
-        await self.sender.kill()
-        self.service.cell.peers.forget("broker")
+        await self.crash()
         await self.sender.start()
+
+    async def crash(self, *numbers: int) -> None:
+        """End these partitions of the broker, or all."""
+        brokers = [self.sender.partitions[one] for one in numbers or self.sender.partitions]
+        for broker in brokers:
+            for project in broker.store.projects.values():  # A process that is killed writes nothing more.
+                project.journal.append = lambda *records: None
+        await self.sender.kill(*numbers)
+        for broker in brokers:
+            self.service.cell.peers.forget(broker.name)
 
 
 @pytest.fixture

@@ -85,7 +85,8 @@ STORES = {
 def test_each_declared_journal_has_samples() -> None:
     journals = {one for one in stores.ALL if one.files[0].encryption is Encryption.JOURNAL}
     without_a_form = {stores.KILL, stores.CREDENTIALS, stores.FORMER_CALLS, stores.FORMER_PROXY}
-    assert journals - {STORES[kind] for kind in FORMS} == without_a_form
+    assert journals - {STORES[kind] for kind in FORMS} == {*without_a_form, stores.PARTITIONS}
+    assert stores.PARTITIONS.version == stores.MESSAGES.version
     assert {one.version for one in without_a_form} == {1}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -94,6 +95,32 @@ def test_an_input_that_ends_its_process_fails_alone_and_hits_no_later_message(se
             world.began[one.id] - one.accepted_at for one, _ in world.messages.listed() if "later" in one.id
         ]
         assert max(waits_s) < APART_S
+
+    play(story, seed)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_an_input_that_ends_its_process_makes_no_message_of_another_partition_fail(seed: int) -> None:
+    async def story(world: World) -> None:
+        taken: set[str] = set()
+
+        def floor(pool: str) -> Callable[[], None] | None:
+            return None if pool in taken else taken.add(pool) or (lambda: taken.remove(pool))
+
+        worlds = [world, *(copy.copy(world) for _ in range(3))]
+        for one in worlds:
+            one.messages = Messages()
+            one.delivery = Delivery(
+                one.messages, lambda *_: None, one.send, clock=one.now, rng=one.rng, floor=floor
+            )
+        world.accept("bad")
+        for number in range(200):
+            worlds[number % 4].accept(f"other-{number}")
+            await asyncio.sleep(number > 50)
+        assert sum([await one.ends() for one in worlds], Counter()) == {State.DONE: 200, State.FAILED: 1}
+        assert world.lost.pop("bad") == len(world.crashes)
+        assert max(world.lost.values()) <= 3
+        assert not taken
 
     play(story, seed)
 

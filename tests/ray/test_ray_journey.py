@@ -135,6 +135,7 @@ ELSEWHERE = {
         stores.RELEASES,
         stores.GATEWAY,
     ),
+    *(stores.PARTITIONS, stores.BALANCED),
     *(stores.IN_FORCE, stores.RUN_INDEX, stores.FORMER_CALLS, stores.FORMER_PROXY),
 }
 

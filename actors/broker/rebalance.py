@@ -1,0 +1,141 @@
+"""Moves each person's conversations to their partition when the number of partitions has changed.
+
+The first partition does it before it answers a request, and the others wait for that:
+
+    forget the stored number → for each project: messages, then conversations in batches → store the new number
+
+Each batch is durable at its target before it leaves its source. After a crash the next start goes on, with the number that it
+has then. People's files stay where they are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+from aip import stores
+from aip.messaging import webhooks
+from aip.messaging.chat_log import Chat
+from aip.messaging.messages import FORM, folder
+from aip.messaging.moving import MovableMessages, of_people
+from aip.runtime.journal.disk import DiskStorage
+from aip.runtime.journal.state_journal import StateJournal
+from aip.runtime.partitions import partition_of
+from aip.settings import Home
+from aip.system.private_file import sync_folder, write_private
+
+BATCH_BYTES = 64 * 2**20  # Of conversations, which are in memory until they are stored.
+CHAT_BYTES = 2_000  # Of a conversation in memory beside its turns.
+LOOK_EVERY_S = 0.1
+
+
+class _Journal(NamedTuple):
+    messages: MovableMessages
+    journal: StateJournal
+
+    async def store(self) -> None:
+        self.journal.append(
+            (webhooks.REMOVED, b"")
+        )  # It changes nothing, and gives the snapshot a new index.
+        await self.journal.compact()
+        await self.journal.durable()
+
+
+def is_balanced(home: Home, count: int) -> bool:
+    try:
+        return bool(json.loads(stores.BALANCED.at(home).read_bytes()) == {"partitions": count})
+    except FileNotFoundError:
+        return count == 1 and not stores.PARTITIONS.at(home).exists()
+    except ValueError:
+        return False
+
+
+async def until_balanced(home: Home, count: int) -> None:
+    while not is_balanced(home, count):  # noqa: ASYNC110 - another process writes the file
+        await asyncio.sleep(LOOK_EVERY_S)
+
+
+async def rebalance(home: Home, count: int, holder: str) -> None:
+    if is_balanced(home, count):
+        return
+    root, record = stores.PARTITIONS.at(home), stores.BALANCED.at(home)
+    root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    record.unlink(missing_ok=True)
+    sync_folder(record.parent)
+    for project in sorted({one.name for top in (stores.MESSAGES.at(home), root) for one in _folders(top)}):
+        numbers = {*range(count), *(int(one.name) for one in _folders(root / project))}
+        async with AsyncExitStack() as stack:
+            journals = {one: _open(stack, folder(home, project, one), holder) for one in sorted(numbers)}
+            await _move(journals, count)
+        for number in numbers.difference(range(count)):
+            _remove_empty(folder(home, project, number))
+    if count == 1:
+        shutil.rmtree(root)
+    else:
+        write_private(record, json.dumps({"partitions": count}) + "\n", replace=True)
+
+
+def _folders(parent: Path) -> list[Path]:
+    return [one for one in parent.iterdir() if one.is_dir()] if parent.is_dir() else []
+
+
+def _open(stack: AsyncExitStack, path: Path, holder: str) -> _Journal:
+    messages = MovableMessages()
+    journal = StateJournal(DiskStorage(path, holder), messages, form=FORM, takes_snapshots=False)
+    stack.push_async_callback(journal.close)
+    messages.freeze()
+    return _Journal(messages, journal)
+
+
+def _remove_empty(path: Path) -> None:
+    """Remove a journal that has nothing. Half of it would count as damaged, so it first gets a name that no start opens."""
+    gone = path.parents[1].with_name(f".{path.parents[1].name}.part")
+    shutil.rmtree(gone, ignore_errors=True)
+    path.rename(gone)
+    sync_folder(path.parent)
+    shutil.rmtree(gone)
+
+
+async def _move(journals: Mapping[int, _Journal], count: int) -> None:
+    personal = of_people([one.messages for one in journals.values()])
+    for number, source in journals.items():
+        leaving = defaultdict[int, set[str]](set)
+        for message in source.messages.kept():
+            if message.id in personal and (target := partition_of(message.sender, count)) != number:
+                leaving[target].add(message.id)
+        for target, ids in leaving.items():
+            journals[target].messages.copy_messages(source.messages, ids)
+            await journals[target].store()
+        if leaving:
+            source.messages.remove_messages(set().union(*leaving.values()))
+            await source.store()
+    for number, source in journals.items():
+        senders = [
+            one for one in source.messages.chats.senders(float("inf")) if partition_of(one, count) != number
+        ]
+        while batch := list(_batch(source.messages, senders)):
+            for chat in batch:
+                journals[partition_of(chat.sender, count)].messages.copy_chat(chat)
+            for target in {partition_of(chat.sender, count) for chat in batch}:
+                await journals[target].store()
+            for chat in batch:
+                source.messages.remove_chat(chat)
+            await source.store()
+
+
+def _batch(source: MovableMessages, senders: list[str]) -> Iterator[Chat]:
+    """The next conversations of these people. It takes those who have no further ones off the list."""
+    size_bytes = 0
+    while senders:
+        for head in source.chats.of(senders[-1]):
+            if size_bytes >= BATCH_BYTES:
+                return
+            size_bytes += head.size_bytes + CHAT_BYTES
+            yield source.chats.get(head.sender, head.id)
+        senders.pop()

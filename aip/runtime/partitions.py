@@ -1,0 +1,38 @@
+"""Says which of the broker's partitions has a person's conversations and files (`actors/broker/partitions.py`)."""
+
+from __future__ import annotations
+
+import hashlib
+from functools import lru_cache
+
+from ..errors import AIPError
+from .guard.conversations import HASH_CHARS, PERSONS_MAX
+
+BROKER = "broker"
+
+
+class OtherPartition(AIPError):
+    """Another partition of the broker answers this request. Clients ask it by themselves. Details: `partition`, `count`."""
+
+    code = "broker.other_partition"
+    retryable = True
+    default_hint = "try again"
+
+
+def process_of(partition: int) -> str:
+    return f"{BROKER}-{partition}" if partition else BROKER
+
+
+@lru_cache(PERSONS_MAX)
+def digest_of(sender: str) -> str:
+    """The name of the folder with a person's files."""
+    return hashlib.sha256(sender.encode()).hexdigest()[:HASH_CHARS]
+
+
+def partition_of(sender: str, count: int) -> int:
+    """Homes store their conversations by this function, so it never changes."""
+    return partition_of_digest(digest_of(sender), count)
+
+
+def partition_of_digest(digest: str, count: int) -> int:
+    return int(digest, 16) % count if count > 1 else 0
