@@ -150,3 +150,9 @@ def test_each_part_names_paths_that_exist() -> None:
 def test_a_test_that_is_listed_as_sensitive_to_load_exists(listed: str) -> None:
     file, _, name = listed.partition("::")
     assert (f"def {name}(" if name else "def test_") in (HERE / file).read_text(encoding="utf-8")
+
+
+def test_no_two_test_files_have_one_name() -> None:
+    """The nightly run collects them all in one process, where the second could not be imported."""
+    names = [one.name for one in HERE.rglob("test_*.py")]
+    assert sorted(names) == sorted(set(names))
