@@ -43,6 +43,7 @@ from bench_rows import (
     memory,
     messages,
     paid_calls,
+    partitions,
     peers,
     plan_check,
     policy,
@@ -179,6 +180,13 @@ def chatting(_: Options) -> Iterator[Plain]:
         yield from plain(chat.rows(platform))
 
 
+def divided_broker(_: Options) -> Iterator[Plain]:
+    for count in partitions.COUNTS:
+        say(f"a crowd, with broker_partitions: {count}")
+        with stage(settings=partitions.settings(count)) as platform:
+            yield from plain(list(partitions.rows(platform, count)))
+
+
 def loaded_service(options: Options) -> Iterator[Plain]:
     with stage() as platform:
         say("turns and webhooks at a rising rate, then a crowd at once")
@@ -298,6 +306,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "gateway": http,
     "chat": chatting,
     "service": loaded_service,
+    "partitions": divided_broker,
     "conversations": lambda options: plain(
         conversations.rows(conversations.COUNT_LARGE if options.large else conversations.COUNT)
     ),

@@ -123,7 +123,7 @@ class Partitions:
         self.first = self._clients[0] if self.own else None
         self.others = [] if self.own else self._clients[1:]
         lock = Path(broker.site.sockets) / "suspects.lock"
-        self.floor = partial(_locked, lock) if self.count > 1 else None
+        self.pool_lock = partial(_locked, lock) if self.count > 1 else None
 
     def holder_of(self, sender: str) -> PartitionClient | None:
         """The partition of a person, unless it is this one."""
@@ -197,7 +197,7 @@ class Partitions:
 
 
 def _locked(path: Path, pool: str) -> Callable[[], None] | None:
-    """The `Floor` of `suspects.py`. All partitions are on one node, and a lock ends with its process."""
+    """The `PoolLock` of `suspects.py`. All partitions are on one node, and a lock ends with its process."""
     file = path.with_stem(f"{path.stem}-{pool}").open("ab")
     if try_lock(file):
         return file.close

@@ -93,7 +93,7 @@ class ProjectMessages:
             start_task=broker.task,
             note=broker.feed.note,
             has_ended=lambda run: has_ended(home, run),
-            floor=partitions.floor,
+            pool_lock=partitions.pool_lock,
         )
         self.turns = LiveTurns(self.messages.chats, self.delivery)
         self.files = PeopleFiles(stores.ATTACHMENTS.at(home) / name, is_own=partitions.has_folder)

@@ -138,10 +138,8 @@ class BrokerClient(OnDemandClient):
         try:
             return await super().retrying(request, payload, timeout_s)
         except OtherPartition as other:
-            self._first._count, named = (
-                other.details["count"],
-                self._first._partition(other.details["partition"]),
-            )
+            self._first._count = other.details["count"]
+            named = self._first._partition(other.details["partition"])
         except PlatformUnavailable:
             if self is not self._first:
                 self._first._count = 1  # The platform may have started again, with fewer.

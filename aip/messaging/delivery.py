@@ -17,7 +17,7 @@ from ..runtime.journal.records import Record
 from . import approvals, retries, timers, views
 from .messages import Messages, Written
 from .states import ENDED, Line, Message, Progress, State
-from .suspects import Floor, Suspects
+from .suspects import PoolLock, Suspects
 
 ALARM = "alarm"  # Among the pending work: the wait for the next message that is held or scheduled.
 ALARM_S_MAX = 60.0  # A clock may be set, and a machine may sleep.
@@ -50,7 +50,7 @@ class Delivery:
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         note: Callable[[str, str, Mapping[str, Any]], None] = lambda kind, subject, detail: None,
         has_ended: Callable[[str], bool] = lambda run: False,
-        floor: Floor | None = None,
+        pool_lock: PoolLock | None = None,
     ) -> None:
         """`append` journals records, as `StateJournal` does. `send` raises `AIPError`. `note` writes into the audit log."""
         self._note = note
@@ -63,7 +63,7 @@ class Delivery:
         self._rng = rng
         self._start_task = start_task
         self._sleep = sleep
-        self._suspects = Suspects(clock, sleep, start_task, floor)
+        self._suspects = Suspects(clock, sleep, start_task, pool_lock)
         self._served: set[Line] = set()
         self._is_held = self._is_cut = False
         self._pending: dict[str, asyncio.Future[Any]] = {}  # By message: its attempt, or the pause before it.

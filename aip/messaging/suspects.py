@@ -12,7 +12,7 @@ next attempt, which does not run beside the other messages for the same pool of 
 Suspects and other messages take turns, and an attempt keeps others waiting only for its first `APART_S`. Durable work replays
 its records, so that it soon gets to where it was lost. Nothing here is journaled: a suspect is known by its last error.
 
-The partitions of the broker do not see each other's attempts. There the last two rows also need the pool's *floor*, which one
+The partitions of the broker do not see each other's attempts. There the last two rows also need the pool's lock, which one
 partition has at a time: a message that was lost twice does not meet that culprit again.
 """
 
@@ -32,8 +32,8 @@ APART_S = 15.0  # A process restarts within it, and a short turn ends.
 LOOK_S = 0.05
 PARTS = 8  # A thousand messages that were lost twice take about fifty turns.
 
-# Takes the floor of a pool: the call that gives it back, or None if another partition has it.
-Floor = Callable[[str], Callable[[], None] | None]
+# Takes the lock of a pool: the call that releases it, or None if another partition has it.
+PoolLock = Callable[[str], Callable[[], None] | None]
 
 
 class Suspicion(IntEnum):
@@ -49,7 +49,7 @@ class _Pool:
     suspicion: Suspicion = Suspicion.NONE  # Of the attempts that began last.
     waiting: dict[str, tuple[Suspicion, asyncio.Future[None]]] = field(default_factory=dict)
     is_watched: bool = False
-    give_back: Callable[[], None] | None = None  # While it has the floor.
+    release: Callable[[], None] | None = None  # While it has the lock.
 
 
 def _suspicion(progress: Progress) -> Suspicion:
@@ -72,9 +72,9 @@ class Suspects:
         clock: Callable[[], float],
         sleep: Callable[[float], Awaitable[None]],
         start_task: Callable[[Coroutine[Any, Any, None]], object],
-        floor: Floor | None = None,
+        pool_lock: PoolLock | None = None,
     ) -> None:
-        self._floor = floor
+        self._pool_lock = pool_lock
         self._clock = clock
         self._sleep = sleep
         self._start_task = start_task
@@ -89,7 +89,7 @@ class Suspects:
         suspicion = _suspicion(progress)
         # The retries after one crash come at slightly different times, and pass the messages that came between them.
         joins = suspicion is Suspicion.FIRST or (suspicion is Suspicion.NONE and not pool.waiting)
-        is_next = not (pool.waiting or self._needs_floor(suspicion)) and self._is_free(pool)
+        is_next = not (pool.waiting or self._needs_lock(suspicion)) and self._is_free(pool)
         if (joins and suspicion is pool.suspicion) or is_next:
             pool.suspicion, pool.running[message.id] = suspicion, self._clock()
             return None
@@ -113,34 +113,34 @@ class Suspects:
 
     async def _watch(self, name: str, pool: _Pool) -> None:
         try:
-            while pool.waiting or pool.give_back:
+            while pool.waiting or pool.release:
                 if self._is_free(pool):
-                    self._give_floor_back(pool)
+                    self._release(pool)
                     if pool.waiting:
                         self._admit(name, pool)
                 await self._sleep(LOOK_S)
         finally:
-            self._give_floor_back(pool)
+            self._release(pool)
             pool.is_watched = False
             if not pool.running:
                 del self._pools[name]
 
-    def _needs_floor(self, suspicion: Suspicion) -> bool:
-        return self._floor is not None and suspicion >= Suspicion.SECOND
+    def _needs_lock(self, suspicion: Suspicion) -> bool:
+        return self._pool_lock is not None and suspicion >= Suspicion.SECOND
 
-    def _give_floor_back(self, pool: _Pool) -> None:
-        if pool.give_back:
-            pool.give_back()
-            pool.give_back = None
+    def _release(self, pool: _Pool) -> None:
+        if pool.release:
+            pool.release()
+            pool.release = None
 
     def _admit(self, name: str, pool: _Pool) -> None:
         """Begin the next turn. Of the suspects, the least suspect go first."""
         rows = sorted({suspicion for suspicion, _ in pool.waiting.values()})
         is_skipped = rows[0] is pool.suspicion is Suspicion.NONE and len(rows) > 1
         row = rows[is_skipped]
-        if self._floor and self._needs_floor(row):
-            pool.give_back = self._floor(name)
-            if not pool.give_back and self._needs_floor(row := rows[0]):
+        if self._pool_lock and self._needs_lock(row):
+            pool.release = self._pool_lock(name)
+            if not pool.release and self._needs_lock(row := rows[0]):
                 return
         pool.suspicion = row
         ids = [id for id, (suspicion, _) in pool.waiting.items() if suspicion is pool.suspicion]

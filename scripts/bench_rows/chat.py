@@ -108,12 +108,12 @@ def rows(stage: Stage, *, conversations: int = CONVERSATIONS, rounds: int = ROUN
 
 
 @contextmanager
-def service(stage: Stage, more: str = "") -> Iterator[tuple[int, list[str], int]]:
+def service(stage: Stage, more: str = "", people: int = PEOPLE) -> Iterator[tuple[int, list[str], int]]:
     """The service behind a gateway, with `more` in its plan: the gateway's port, people's keys, and the model's port."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     with ProjectStore(stage.home).changed(lambda changes: None) as page:
-        minted = [mint(DEFAULT, Role.OPERATOR, f"user:{number}", time.time()) for number in range(PEOPLE)]
+        minted = [mint(DEFAULT, Role.OPERATOR, f"user:{number}", time.time()) for number in range(people)]
         for record, _ in minted:
             page.add_key(record)
     with _model() as model:

@@ -76,7 +76,7 @@ def crowd_rows(stage: Stage, port: int, keys: list[str], count: int) -> list[Row
     async def together() -> list[float | BaseException]:
         nonlocal memory_bytes, urgent_s
         turns = (
-            asyncio.wait_for(_turn(port, keys[one % len(keys)], 0.0), CROWD_S_MAX) for one in range(count)
+            asyncio.wait_for(turn(port, keys[one % len(keys)], 0.0), CROWD_S_MAX) for one in range(count)
         )
         outcomes = asyncio.gather(*turns, return_exceptions=True)
         while not outcomes.done():
@@ -106,14 +106,14 @@ async def _step(port: int, keys: list[str], per_s: float, step_s: float) -> Step
         if rng.random() < WEBHOOK_SHARE:
             hooks.append(asyncio.create_task(_webhook(port)))
         else:
-            turns.append(asyncio.create_task(_turn(port, rng.choice(keys), due)))
+            turns.append(asyncio.create_task(turn(port, rng.choice(keys), due)))
     outcomes = await asyncio.wait_for(asyncio.gather(*turns, *hooks, return_exceptions=True), chat.ALL_S_MAX)
     if failed := [one for one in outcomes if isinstance(one, BaseException)]:
         return Step(per_s, 0.0, repr(failed[0])[:300])
     return Step(per_s, 1e3 * quantile([one.result() for one in turns], 0.95), "")
 
 
-async def _turn(port: int, key: str, due: float) -> float:
+async def turn(port: int, key: str, due: float) -> float:
     """The time from `due` to the first token of a new conversation. Raises if the answer is not whole."""
     link = await asyncio.open_connection("127.0.0.1", port)
     with closing(link[1]):

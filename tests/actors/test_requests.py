@@ -180,6 +180,7 @@ def test_no_request_is_sent_or_handled_by_a_string():
     )
     assert {path for path, text in sources() if not path.startswith("actors/ipc/") and raw.search(text)} == {
         "actors/bank/process.py",  # Wraps its declared handlers in a check of the sender.
+        "actors/broker/partitions.py",  # Wraps declared handlers in their routes.
         "actors/clients/cell.py",  # Frames of messages, which are bytes both ways.
         "actors/nodes/agent.py",  # The relay of `ipc/peers.py`.
         "aip/client/local.py",  # `Platform.ask`, for earlier programs.

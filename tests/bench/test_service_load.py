@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from bench_rows import service_load
+from bench_rows import partitions, service_load
 from bench_rows.stage import stage
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -17,3 +17,11 @@ def test_all_of_a_crowd_are_answered_and_so_are_urgent_requests(crowd):
     assert rate.note.endswith(" ms"), rate.note
     assert [one for one in rows if one.plain()["met"] is False] == []
     assert f"{crowd:,} people at once: failed" in [one.row for one in rows]
+
+
+@pytest.mark.nightly
+def test_the_ceiling_is_computed_for_the_partitions_and_the_next_processes():
+    with stage(settings=partitions.settings(8)) as platform:
+        total, broker, *others = partitions.rows(platform, 8, turns=400)
+    assert broker.value > 1e3 / total.value
+    assert [one.value > 0 for one in others] == [True, True]

@@ -104,14 +104,14 @@ def test_an_input_that_ends_its_process_makes_no_message_of_another_partition_fa
     async def story(world: World) -> None:
         taken: set[str] = set()
 
-        def floor(pool: str) -> Callable[[], None] | None:
+        def pool_lock(pool: str) -> Callable[[], None] | None:
             return None if pool in taken else taken.add(pool) or (lambda: taken.remove(pool))
 
         worlds = [world, *(copy.copy(world) for _ in range(3))]
         for one in worlds:
             one.messages = Messages()
             one.delivery = Delivery(
-                one.messages, lambda *_: None, one.send, clock=one.now, rng=one.rng, floor=floor
+                one.messages, lambda *_: None, one.send, clock=one.now, rng=one.rng, pool_lock=pool_lock
             )
         world.accept("bad")
         for number in range(200):

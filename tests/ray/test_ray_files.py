@@ -399,5 +399,5 @@ def test_an_agent_in_a_sandbox_takes_and_returns_files(office, tmp_path):
 @pytest.mark.nightly
 def test_a_file_at_the_limit_goes_through_the_gateway(office):
     file = File("large.gif", base64.b64decode(GIF).ljust(25 * 2**20, b"\0"))
-    assert "large.gif is not shown" in say(office.ada, "See", file)["text"]
+    assert "data:image/png;base64," in say(office.ada, "See", file)["text"]
     assert office.ada.chat.download(file.link) == file
