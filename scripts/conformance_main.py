@@ -1,17 +1,18 @@
 """`scripts/conformance SUITE [--json]`: conformance suites by the authors of protocols, against a platform of its own.
 
-    mcp    `@modelcontextprotocol/conformance`, at `/mcp` of a gateway with two replicas: by its own port, and by `--serve-port`;
-           and at AIP's client, with servers of the suite
-    a2a    the TCK of A2A 1.0, at `/a2a/TYPE` of such a gateway
-    anp    the client of ANP's own SDK, at `/anp` of such a gateway
-    tuf    the suite of The Update Framework, at the client of `aip upgrade --from`, which needs no platform
-    x402   the client of x402's own SDK, which buys from such a gateway
-    openai OpenAI's SDKs for Python and Node, at `/openai/v1` of such a gateway
-    ag-ui  `@ag-ui/client`, at `/ag-ui` of such a gateway
-    agentdojo  AgentDojo's prompt injections, at the guard of a platform in this process
-    guard  programs of crewAI, LangChain and Vercel's AI SDK, under `aip guard`
-    documents  public sample files and skills, at the readers of `knowledge` and `skills`
-    deepagents  LangChain's suite for sandboxes, at the `WorkspaceBackend` of a platform in one process
+\b
+mcp         `@modelcontextprotocol/conformance`, at `/mcp` of a gateway with two replicas, by its own port and by
+            `--serve-port`; and at AIP's client, with servers of the suite
+a2a         the TCK of A2A 1.0, at `/a2a/TYPE` of such a gateway
+anp         the client of ANP's own SDK, at `/anp` of such a gateway
+tuf         the suite of The Update Framework, at the client of `aip upgrade --from`, which needs no platform
+x402        the client of x402's own SDK, which buys from such a gateway
+openai      OpenAI's SDKs for Python and Node, at `/openai/v1` of such a gateway
+ag-ui       `@ag-ui/client`, at `/ag-ui` of such a gateway
+agentdojo   AgentDojo's prompt injections, at the guard of a platform in this process
+guard       programs of crewAI, LangChain and Vercel's AI SDK, under `aip guard`
+documents   public sample files and skills, at the readers of `knowledge` and `skills`
+deepagents  LangChain's suite for sandboxes, at the `WorkspaceBackend` of a platform in one process
 
 The agents that a suite calls by name are in tests/conformance. Each row counts scenarios (`outcome.py`). What is not installed is
 not run, which is no success: the exit code is 1 unless every scenario passed or was skipped.
