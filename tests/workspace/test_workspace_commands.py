@@ -235,7 +235,8 @@ def random_command(rng):
             f"mkdir -p {a}",
             f"rm -rf {a}",
             f"mv -T {a} {b}",
-            f"cp -rT {a} {b}",
+            # Not into itself, where `cp` stops at a point that depends on the order of a folder's entries.
+            f'[[ "$(realpath -m {b})/" != "$(realpath -m {a})"/* ]] && cp -rT {a} {b}',
             f"ln -s {rng.choice('abc')} {a}",
             f"chmod 7{rng.randint(0, 7)}0 {a}",
             f": > {a}",
