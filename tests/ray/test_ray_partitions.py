@@ -89,7 +89,7 @@ class Office:
                 answer = {"id": turn["interrupts"][0]["id"], "approve": True, "answer": "Red "}
                 own.chat.resume(turn["conversation"], [answer])
                 events = list(own.chat.events(turn["conversation"], turn["turn"]))
-                assert events[-1]["answer"] == f"Wait. Red held {person}"
+                assert events[-1]["answer"] == f"Wait. Red held {person}", str(events[-1])
 
 
 @pytest.fixture
@@ -156,6 +156,8 @@ def test_moved_conversations_outlast_the_control_node_and_a_backup(office: Offic
     assert len(office.aip.json("messages", "list", "--state", "asking")) == len(PEOPLE)
     lost = lose_control_node(office.home)
     shutil.copytree(lost / "keys", office.home.root / "keys")
+    office.home.platform.mkdir(mode=0o700)
+    shutil.copy(lost / "platform" / "effects.key", office.home.platform)
     office.up(2, "--restore", more=replicas)
     assert [one.name for one in stores.PARTITIONS.at(office.home, "").iterdir()] == ["1"]
     office.aip("backup", tmp_path / "backup")

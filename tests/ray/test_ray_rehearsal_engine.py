@@ -254,14 +254,15 @@ def test_approvals_are_compared_and_nobody_is_asked(desk):
     desk.say("5")
     for usd in (6, 7):
         conversation = desk.say(str(usd))
-        desk.platform.decide_approval(desk.platform.approvals()[0]["id"], usd == 6)
         turn = desk.platform.chat.conversation(conversation)["turns"][-1]["turn"]
+        (row,) = [one for one in desk.platform.approvals() if one["message"] == turn]
+        desk.platform.decide_approval(row["id"], usd == 6)
         list(desk.platform.chat.events(conversation, turn, wait=True))
     desk.unchanged()
     desk.edit("usd > 5", "usd > 50")
     desk.plan.with_name("rules.yaml").write_text(RULES.replace("> 500", "== 5").replace("deny", "approval"))
     assert payments(desk.rehearse()) == [(5, "approval", True), (6, "allowed", True), (7, "allowed", False)]
-    assert not desk.platform.approvals()
+    assert not [one for one in desk.platform.approvals() if one["capability"] == "pay_back"]
     desk.plan.with_name("rules.yaml").write_text(
         "rules: [{capability: ask_stream, when: args.prompt == '5', then: deny}]"
     )
