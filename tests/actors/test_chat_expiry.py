@@ -61,10 +61,12 @@ async def test_the_broker_is_no_larger_after_ten_times_as_many_expired_conversat
         await old.remover.remove_conversations(before_s, "user:ada")
         messages = scene.sender.brokers[-1].store.project("").messages
         files = [path.stat().st_size for path in folder.rglob("*") if path.is_file()]
-        sizes.append((len(messages), len(files), sum(files)))
+        entries, pages = len(list(messages.chats.map.scan(b""))), len(messages.named_pages())
+        assert pages <= entries  # Random ids decide how the entries share pages.
+        sizes.append((len(messages), (entries, len(files) - pages), sum(files)))
     old.kill()
 
     young, aged = sizes[1], sizes[-1]
     assert young[0] == aged[0] == 3
-    assert aged[1] <= young[1] + 2  # Random ids decide how the entries share pages.
+    assert aged[1] == young[1]
     assert aged[2] < young[2] + prompt_bytes / 10
