@@ -403,15 +403,20 @@ class BrokerChat:
     async def _delete(self, who: Who, conversation: str) -> None:
         project, chat = self._find(who, conversation)
         mark, first = chat.key.rpartition("+")[2], self._store.partitions.first
-        if first:  # Before, so that a repetition finds the conversation; and afterwards, for a turn that was still at work.
+        while (
+            first
+        ):  # The conversation goes last, so that a repetition after a crash finds it and its timers.
             await first.erase_of_chat(who.tenant, mark)
             project, chat = self._find(who, conversation)
+            if not (turns := _of_chat(project.messages, mark)):
+                break
+            await project.delivery.erase(turns)  # One of them may have set a timer meanwhile.
         ids = _of_chat(project.messages, mark)
         project.delivery.write(project.messages.chats.delete(chat))
         await project.delivery.erase(ids)
         await project.files.erase_released()
         await project.journal.compact()
-        if first:
+        if first:  # For a timer that was on its way when its turn was cancelled.
             await first.erase_of_chat(who.tenant, mark)
 
     @handles(PartitionClient.erase_of_chat)

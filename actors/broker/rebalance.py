@@ -68,13 +68,15 @@ async def rebalance(home: Home, count: int, holder: str) -> None:
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     record.unlink(missing_ok=True)
     sync_folder(record.parent)
+    gone = root.with_name(f".{root.name}.part")
+    shutil.rmtree(gone, ignore_errors=True)
     for project in sorted({one.name for top in (stores.MESSAGES.at(home), root) for one in _folders(top)}):
         numbers = {*range(count), *(int(one.name) for one in _folders(root / project))}
         async with AsyncExitStack() as stack:
             journals = {one: _open(stack, folder(home, project, one), holder) for one in sorted(numbers)}
             await _move(journals, count)
         for number in numbers.difference(range(count)):
-            _remove_empty(folder(home, project, number))
+            _remove_empty(folder(home, project, number), gone)
     if count == 1:
         shutil.rmtree(root)
     else:
@@ -93,10 +95,8 @@ def _open(stack: AsyncExitStack, path: Path, holder: str) -> _Journal:
     return _Journal(messages, journal)
 
 
-def _remove_empty(path: Path) -> None:
+def _remove_empty(path: Path, gone: Path) -> None:
     """Remove a journal that has nothing. Half of it would count as damaged, so it first gets a name that no start opens."""
-    gone = path.parents[1].with_name(f".{path.parents[1].name}.part")
-    shutil.rmtree(gone, ignore_errors=True)
     path.rename(gone)
     sync_folder(path.parent)
     shutil.rmtree(gone)

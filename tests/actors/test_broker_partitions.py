@@ -242,6 +242,34 @@ async def test_the_timers_of_a_conversation_keep_it_and_go_with_it(scene: Scene)
     old.kill()
 
 
+async def test_a_timer_that_a_turn_sets_during_the_deletion_goes_before_the_conversation(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broker, bob = await divide(scene, 3), of(scene, "user:bob")
+    turn = await bob.talk("Hello", "Yes")
+    peers, left = scene.sender.partitions[2].peers, []
+    request = peers.request_with_retry
+
+    async def meanwhile(name: str, method: str, *more: Any, **options: Any) -> bytes:
+        if method != "erase_of_chat":
+            return await request(name, method, *more, **options)
+        is_first = not left
+        if not holders(scene, "user:bob"):  # A crash now would leave what is still there.
+            left.append(len(await broker.messages(state="scheduled")))
+        answer = await request(name, method, *more, **options)
+        if is_first and not left:
+            left.append("set")
+            Model.script.append([("remind", {})])
+            await bob.talk("Remind me", "Sure", turn)
+            assert len(await broker.messages(state="scheduled")) == 1
+        return answer
+
+    monkeypatch.setattr(peers, "request_with_retry", meanwhile)
+    await bob.chat.delete(turn["conversation"])
+    assert left == ["set", 0]
+    assert not on_disk(scene, b"Elm Street")
+
+
 async def test_an_erasure_reaches_each_partition(scene: Scene) -> None:
     broker, bob = await divide(scene, 3), of(scene, "user:bob")
     Model.script.append([("remind", {})])
@@ -369,6 +397,28 @@ async def test_a_move_that_crashes_again_and_again_with_other_numbers_loses_and_
         assert await everything(scene, broker) == before
     assert crashes > 24
     await finish(scene, broker, held)
+
+
+async def test_a_crash_while_the_last_journal_is_removed_leaves_nothing_after_the_next_start(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await divide(scene, 2)
+    await of(scene, "user:cy").talk("Hello", "Yes")
+    await scene.crash()
+    home, sync = scene.sender.made.site.home, rebalance.sync_folder
+
+    def crashing(path: Any) -> None:
+        if any(home.state.glob(".*.part")):
+            raise Crash
+        sync(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(rebalance, "sync_folder", crashing)
+        with pytest.raises(Crash):
+            await rebalance.rebalance(home, 1, "a test")
+    await divide(scene, 1)
+    assert not any(home.state.glob("*partitions*"))
+    assert holders(scene, "user:cy") == [0]
 
 
 async def test_a_start_with_the_same_number_opens_no_journal_of_another_partition(scene: Scene) -> None:
