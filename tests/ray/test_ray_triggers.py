@@ -305,7 +305,7 @@ def test_payables_works_under_the_strict_policy_with_its_rules(running, gateway,
 @pytest.mark.nightly
 def test_cron_goes_off_by_itself(running, gateway, folder):
     before = {one["message"] for one in running.messages()}
-    serve(running, folder, PLAN.replace("0 9 1 1 *", "* * * * *"))
+    serve(running, folder, PLAN.replace('morning: {cron: "0 9 1 1 *"', 'morning: {cron: "* * * * *"'))
     (id,) = until(lambda: {one["message"] for one in running.messages()} - before)
     assert reached(running, id)["answer"][0] == "Good morning."
 
