@@ -403,9 +403,8 @@ class BrokerChat:
     async def _delete(self, who: Who, conversation: str) -> None:
         project, chat = self._find(who, conversation)
         mark, first = chat.key.rpartition("+")[2], self._store.partitions.first
-        while (
-            first
-        ):  # The conversation goes last, so that a repetition after a crash finds it and its timers.
+        # The conversation goes last, so that a repetition after a crash finds it and its timers.
+        while first:
             await first.erase_of_chat(who.tenant, mark)
             project, chat = self._find(who, conversation)
             if not (turns := _of_chat(project.messages, mark)):

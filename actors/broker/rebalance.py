@@ -40,9 +40,8 @@ class _Journal(NamedTuple):
     journal: StateJournal
 
     async def store(self) -> None:
-        self.journal.append(
-            (webhooks.REMOVED, b"")
-        )  # It changes nothing, and gives the snapshot a new index.
+        # This record changes nothing, and gives the snapshot a new index.
+        self.journal.append((webhooks.REMOVED, b""))
         await self.journal.compact()
         await self.journal.durable()
 
