@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from statistics import median
 
 from aip.actors.nodes.ray_logs import ENDED_KEPT_MAX
@@ -110,7 +111,7 @@ class Quarters:
             self._level("memory", "MiB", lambda one: one.memory_mib),
             self._level("open files", "", lambda one: one.open_files),
             self._rate("processor time for each operation", "ms", lambda one: one.cpu_s * 1_000),
-            self._rate("audit log for each operation", "B", lambda one: one.disk_bytes.get(AUDIT, 0)),
+            Figure("audit log for each operation", "B", *map(_audit_rate, (self._second, self._last))),
         ]
 
     def folders(self) -> Iterator[Figure]:
@@ -160,3 +161,12 @@ class Quarters:
             for quarter in (self._second, self._last)
         )
         return Figure(name, unit, second, last)
+
+
+def _audit_rate(quarter: Sequence[Sample]) -> float:
+    """The median from one sample to the next, since the log swells and then shrinks while a segment is compressed."""
+    return median(
+        (now.disk_bytes.get(AUDIT, 0) - then.disk_bytes.get(AUDIT, 0)) / (now.operations - then.operations)
+        for then, now in pairwise(quarter)
+        if now.operations > then.operations
+    )

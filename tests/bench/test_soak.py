@@ -50,6 +50,18 @@ def test_a_platform_whose_audit_log_alone_grows_is_level() -> None:
     assert growing(hour()) == set()
 
 
+@pytest.mark.parametrize("at_s", [1_200, 3_200])
+@pytest.mark.parametrize(("power", "found"), [(1, set()), (2, {"audit log for each operation"})])
+def test_the_compression_of_the_audit_log_neither_is_nor_hides_a_leak(
+    at_s: int, power: int, found: set[str]
+) -> None:
+    def compressed(one: Sample) -> Sample:
+        change = 0.2 if one.at_s == at_s else -0.8 if one.at_s > at_s else 0.0  # For a moment it has both.
+        return with_disk(one, "audit", 9_000 * (one.at_s**power + change * at_s**power))
+
+    assert growing(hour(compressed)) == found
+
+
 def test_growth_in_the_first_quarter_and_a_journal_between_snapshots_are_level() -> None:
     assert growing(hour(lambda one: with_root(one, anonymous_bytes=min(one.operations, 900) * MIB))) == set()
     assert growing(hour(lambda one: with_disk(one, "state/shard", one.at_s % 700 * MIB))) == set()
