@@ -143,13 +143,16 @@ def test_a_kill_order_stops_a_call_that_is_under_way(
 
 
 @pytest.mark.nightly
-def test_calls_wait_while_the_orchestrator_is_restarted(platform: Platform, guard: Guard) -> None:
+def test_calls_are_answered_during_and_after_a_restart_of_the_orchestrator(
+    platform: Platform, guard: Guard
+) -> None:
     client = guard()
     assert "Asia/Tokyo" in client.text("convert_time", **NOON)
     kill9(pids(platform)["orchestrator"])
     until(lambda: not platform.answers())
     assert "Asia/Tokyo" in client.text("convert_time", **NOON)
-    assert platform.answers()
+    until(platform.answers)  # A call to a tool that already runs does not pass the orchestrator.
+    assert "Asia/Tokyo" in client.text("convert_time", **NOON)
 
 
 @pytest.mark.nightly
