@@ -8,9 +8,9 @@ has the difference between the context at its start and at its end: the place of
     has outlived the earlier attempt       leaves it: it has the change, and perhaps later ones of other work
     got a value that cannot be recorded    stops
 
-Calls that run together see each other's changes. If one of them runs again and changes a value that a neighbour's record has set,
-the change may have been made twice, and the work stops too. A record names as its neighbours all calls whose own records may not
-be written yet: calls do not reach the journal in the order in which they end.
+Calls that run together see each other's changes. If one of them runs again and changes a value that a neighbour's record has too,
+the change may be made twice or lost. `repeated_changes.py` judges that, and where it may be so the work stops too. A record names as
+its neighbours all calls whose own records may not be written yet: calls do not reach the journal in the order in which they end.
 
 Containers, data classes and the author's own objects are followed. Of any other object of a library only public data is: the
 state of a client or a connection is not the application's.
@@ -24,7 +24,7 @@ import os
 import pickle
 import sys
 from collections import OrderedDict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
@@ -35,8 +35,10 @@ from typing import Any
 from ..agent import Agent, Context
 from ..errors import InvalidPayload
 from ..runtime.durable.introspection import CODES_MAX, TEXT_MODULES, by_class
+from ..runtime.durable.turn_keys import Progress
 from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
+from .repeated_changes import Place, Repeated, RepeatedChanges
 
 CHANGED_MAX = 16_384  # Objects that a process recognises as changed already.
 RECORDED = "_aip_recorded"  # Marks a method that AIP has wrapped.
@@ -46,13 +48,11 @@ _CONNECTIONS = (
     *("asyncio", "_asyncio", "threading", "_thread"),
     *("aiohttp", "httpx", "httpx2", "requests", "openai", "anthropic"),
 )
-_HINT = (
-    "keep data in the context, and make clients and connections where it is built. "
-    "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its tools"
-)
+_FRESH = "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its tools"
+_DATA = "keep data in the context, and make clients and connections where it is built"
+_IN_TURN = "make that change after the call's waits and inner agents, or let the calls run in turn"
 
-Place = tuple[int, Any]  # The id of a container, and a key in it; WHOLE for all of its items.
-WHOLE = ...
+WHOLE = ...  # The key of a place that has all items of its container.
 
 
 @dataclass(slots=True)
@@ -72,9 +72,10 @@ class Call:
     parent: Call | None
     roots: Sequence[Any]
     before: list[Any]
+    progress: Progress
     seen: set[Place] = field(default_factory=set)
     restored: set[Place] = field(default_factory=set)
-    has_calls: bool = False
+    is_ahead: bool = False  # Of its earlier runs: no record can have its further changes.
 
     def watched_ids(self) -> set[int]:
         """The ids of the objects whose changes its record has."""
@@ -91,60 +92,75 @@ class ContextChanges:
     """The changes of one attempt."""
 
     def __init__(self) -> None:
-        self._open: set[Call] = set()
-        self._unwritten: set[str] = set()  # The names of calls that a crash now could make run again.
+        self._open: dict[Call, None] = {}
+        # The calls that a crash now could make run again, with their last positions once they have ended.
+        self._unwritten: dict[str, Call | int] = {}
+        self._shown: dict[str, str] = {}  # For people, by the names of calls.
         self._number = 0  # Of the latest record.
         self._latest: dict[Place, tuple[int, Any]] = {}  # The number of the record that has set it.
         self._made: dict[Place, Any] = {}  # By the calls that have run in this attempt.
-        self._disputed: dict[str, set[Place]] = {}  # By the name of a call that may have made the change.
+        self._repeated = RepeatedChanges()
+        self._behind = 0  # The most that `Progress.behind` has been; 0 once that is.
+        self._looked: tuple[list[Any], list[Any]] = [], []  # The roots of watched calls, and their snapshots.
 
-    def begin(self, name: str, roots: Sequence[Any], parent: Call | None) -> Call:
-        for outer in parent.lineage() if parent else ():
-            outer.has_calls = True
-            if outer.name in self._disputed:
-                theirs = self._under_way(parent or outer)
-                self._check(outer, [one for one in _differences(outer) if (id(one[1]), one[2]) not in theirs])
+    def begin(
+        self,
+        name: str,
+        roots: Sequence[Any],
+        parent: Call | None,
+        progress: Progress | None = None,
+        what: str = "",
+    ) -> Call:
+        progress, self._shown[name] = progress or Progress(), what or name
+        self._look()
+        self._behind = progress.behind and max(progress.behind, self._behind)
+        self._check()
         memo: dict[int, Any] = {}
-        self._unwritten.add(name)
-        self._open.add(call := Call(name, parent, roots, [_snapshot(one, memo) for one in roots]))
+        call = Call(name, parent, roots, _snapshots(roots, memo), progress)
+        self._unwritten[name], self._open[call] = call, None
+        progress.before_move = functools.partial(self._moves, call)
+        self._watch(memo)
         return call
 
-    def _under_way(self, around: Call) -> set[Place]:
-        """The places that the innermost calls beside `around` may have changed. They have not recorded them yet."""
-        outer = {one for call in self._open for one in call.lineage() if one is not call}
-        beside = self._open.difference(outer, around.lineage())
-        return {(id(owner), key) for call in beside for _, owner, key, _ in _differences(call)}
-
     def drop(self, call: Call) -> None:
-        self._open.discard(call)
+        if call in self._open:
+            memo = self._look()
+            del self._open[call]
+            call.progress.before_move = None
+            self._unwritten[call.name] = call.progress.position + 1
+            self._watch(memo)
 
     def written(self, call: Call) -> None:
-        self._unwritten.discard(call.name)
+        self._unwritten.pop(call.name, None)
 
     def end(self, call: Call) -> dict[str, Any] | None:
         """The record of a call's changes; None if it has made none."""
         self.drop(call)
-        found = list(_differences(call))
+        self._check()
+        found = list(_differences(call.before, _snapshots(call.roots, {}), call.seen))
         if not found:
             self.written(call)  # No record can have a change of it.
             return None
-        self._check(call, found)
         self._number += 1
         own = {(id(owner), key): owner for _, owner, key, _ in found}
         self._made |= {place: one for place, one in own.items() if place not in call.restored}
         for other in self._open:
-            other.seen.update((id(owner), key) for _, owner, key, _ in found)
-        known = _paths(call.before)
+            other.seen.update(own)
+        known, around = _paths(call.before), {one.name for one in call.lineage()}
+        beside = (one for one in self._unwritten.items() if one[0] not in around)
         return {
             "number": self._number,
-            "beside": sorted(self._unwritten.difference(one.name for one in call.lineage())),
+            "beside": {name: one if isinstance(one, int) else one.progress.position for name, one in beside},
             "changes": [_recorded(*one, known) for one in found],
         }
 
-    def restore(self, record: dict[str, Any], roots: Sequence[Any], what: str) -> None:
+    def restore(
+        self, record: dict[str, Any], roots: Sequence[Any], what: str, parent: Call | None = None
+    ) -> None:
         """Make the recorded changes of a call again. Raises `StepsDiverged` for one that cannot be made."""
-        number = record["number"]
+        number, around = record["number"], [one.name for one in parent.lineage()] if parent else []
         self._number = max(self._number, number)
+        self._look()
         planned = [_planned(one, roots, what) for one in record["changes"]]
         for owner, key, change, value in filter(None, planned):
             place = id(owner), key
@@ -152,6 +168,7 @@ class ContextChanges:
                 raise _lost(
                     what, change["shown"], "a later call has changed that before the replay got to it"
                 )
+            self._repeated.recorded(place, record["beside"])
             if self._latest.get(place, (0,))[0] > number:
                 continue
             self._latest[place] = number, owner
@@ -160,19 +177,45 @@ class ContextChanges:
             except (AttributeError, LookupError, TypeError, ValueError) as error:
                 raise _lost(what, change["shown"], f"it does not fit this context: {error}") from None
             _CHANGED.add(change["object"], owner)
-            for name in record["beside"]:
-                self._disputed.setdefault(name, set()).add(place)
+            self._repeated.overwritten(place, around)
             for call in self._open:
                 call.restored.add(place)
+        self._watch({})
+        self._check()
 
-    def _check(self, call: Call, found: list[Any]) -> None:
-        disputed = self._disputed.get(call.name, set()) - call.restored
-        if call.has_calls:  # Else a neighbour may have recorded this call's own change.
-            disputed -= call.seen
-        for path, owner, key, _ in found:
-            if (id(owner), key) in disputed:
-                why = "it was cut off beside another call, and may have made this change twice"
-                raise _lost(call.name.rpartition("/")[2], _shown(path, key), why)
+    # Calls that run again -------------------------------------------------------------------------------------------
+
+    def _watched(self) -> list[Call]:
+        """The calls that may be repeating a change which the record of another has, or which that would overwrite."""
+        if self._behind > 1:
+            return list(self._open)
+        named = [one for one in self._open if one.name in self._repeated.named]
+        for call in () if self._behind else named:
+            call.is_ahead |= call.progress.is_waiting  # All records are replayed, so its step is a new one.
+        return [one for one in named if not one.is_ahead]
+
+    def _watch(self, memo: dict[int, Any]) -> None:
+        roots = list({id(root): root for call in self._watched() for root in call.roots}.values())
+        self._looked = roots, _snapshots(roots, memo)
+
+    def _moves(self, call: Call) -> None:
+        if self._looked[0] and not call.is_ahead:
+            self._watch(self._look())
+
+    def _look(self) -> dict[int, Any]:
+        """Note what the watched calls may have changed since `_watch`. Returns the memo of the new snapshots."""
+        (roots, before), memo = self._looked, dict[int, Any]()
+        if watched := roots and self._watched():
+            # Code that AIP does not follow, such as the reader of a stream, may run while its call waits.
+            running = {one for one in self._open if one.progress.may_run} or watched
+            positions = {one.name: one.progress.position for one in watched if one in running}
+            for path, owner, key, _ in _differences(before, _snapshots(roots, memo)) if positions else ():
+                self._repeated.add((id(owner), key), Repeated(_shown(path, key), owner, dict(positions)))
+        return memo
+
+    def _check(self) -> None:
+        if fault := self._repeated.fault({one.name for one in self._open} if self._behind else ()):
+            raise _lost(self._shown[fault[0]], *fault[1:], _IN_TURN)
 
 
 def is_plain(kind: type) -> bool:
@@ -267,6 +310,10 @@ def _slots(kind: type) -> Sequence[str]:
     return (names,) if isinstance(names, str) else names
 
 
+def _snapshots(roots: Sequence[Any], memo: dict[int, Any]) -> list[Any]:
+    return [_snapshot(one, memo) for one in roots]
+
+
 def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
     form = form_of(type(value))
     if form == "scalar":
@@ -326,11 +373,11 @@ def _is_same(old: Any, new: Any) -> bool:
 _GONE = object()
 
 
-def _differences(call: Call) -> Iterator[tuple[list[Any], Any, Any, Any]]:
-    """Each changed place: the path of its container, the container, the key, and the new value."""
-    memo: dict[int, Any] = {}
-    after = [_snapshot(one, memo) for one in call.roots]
-    waiting = deque(([at], old, new) for at, (old, new) in enumerate(zip(call.before, after, strict=True)))
+def _differences(
+    first: list[Any], last: list[Any], seen: Collection[Place] = ()
+) -> Iterator[tuple[list[Any], Any, Any, Any]]:
+    """Each changed or `seen` place: the path of its container, the container, the key, and the new value."""
+    waiting = deque(([at], old, new) for at, (old, new) in enumerate(zip(first, last, strict=True)))
     visited: set[int] = set()
     while waiting:
         path, old, new = waiting.popleft()
@@ -343,12 +390,12 @@ def _differences(call: Call) -> Iterator[tuple[list[Any], Any, Any, Any]]:
             changed = [key for key in changed if not _is_connection(key, now[key])]
         gone = [key for key in before if key not in now]
         is_whole = form_of(type(owner)) in ("list", "set", "array")
-        if is_whole and (changed or gone or old.mark != new.mark or (id(owner), WHOLE) in call.seen):
+        if is_whole and (changed or gone or old.mark != new.mark or (id(owner), WHOLE) in seen):
             yield path, owner, WHOLE, owner
             continue
-        if call.seen:
-            changed += [key for at, key in call.seen if at == id(owner) and key in now and key not in changed]
-            gone += [key for at, key in call.seen if at == id(owner) and key not in now and key not in gone]
+        if seen:
+            changed += [key for at, key in seen if at == id(owner) and key in now and key not in changed]
+            gone += [key for at, key in seen if at == id(owner) and key not in now and key not in gone]
         yield from (
             (path, owner, key, getattr(now[key], "value", None) if isinstance(now[key], _Node) else now[key])
             for key in changed
@@ -467,8 +514,10 @@ def _shown(path: list[Any], key: Any) -> str:
     return ".".join(names) or "a variable around it"
 
 
-def _lost(what: str, place: str, why: str) -> StepsDiverged:
-    return StepsDiverged(f"the context cannot be restored: {what} has changed {place}, and {why}", hint=_HINT)
+def _lost(what: str, place: str, why: str, cure: str = _DATA) -> StepsDiverged:
+    return StepsDiverged(
+        f"the context cannot be restored: {what} has changed {place}, and {why}", hint=f"{cure}. {_FRESH}"
+    )
 
 
 class _Changed:

@@ -18,7 +18,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
-from ..agent import Context
+from ..agent import Context, turn_of
 from ..errors import AIPError, InvalidPayload
 from ..runtime import codec
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT
@@ -83,16 +83,16 @@ class RecordedCall:
             yield call
             call = call.parent
 
-    def refused(self) -> None:
-        """Let the calls around it count it among theirs, though it does not run."""
-        for outer in filter(None, (one._watched for one in self.lineage())):
-            outer.has_calls = True
+    @property
+    def _outer(self) -> Call | None:
+        return self.parent._watched if self.parent else None
 
     async def action(self) -> list[Any] | None:
         """Run the call, and return its record."""
         if self._is_recorded:
-            outer = self.parent._watched if self.parent else None
-            self._watched = self.changes.begin(self._name, self._roots, outer)
+            branches = turn_of(self._ctx).keys.branches
+            progress = branches.progress() if branches else None
+            self._watched = self.changes.begin(self._name, self._roots, self._outer, progress, self.what)
             self._variables = WatchedVariables(self._code, self._watched) if self._code else None
         token = _RUNNING.set(self)
         try:
@@ -140,7 +140,7 @@ class RecordedCall:
 
     def _restore(self, more: dict[str, Any], count: Callable[[dict[str, int]], None]) -> None:
         if "context" in more:
-            self.changes.restore(more["context"], self._roots, self.what)
+            self.changes.restore(more["context"], self._roots, self.what, self._outer)
         if "sent" in more:
             if "lost" in more["sent"]:
                 raise StepsDiverged(

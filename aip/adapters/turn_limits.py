@@ -518,7 +518,6 @@ class TurnLimits:
                 if not call.results and error.__cause__ is not None:  # Its exception in an earlier attempt.
                     call.replayed(error.__cause__, self._count)
                     raise error.__cause__ from None
-                call.refused()
                 raise NotRun(error) from None
             return call.outcome(recorded, self._count)
 

@@ -211,6 +211,11 @@ def leaves(prompt: str) -> Iterator[tuple[str, str]]:
         yield from leaves(given["prompt"]) if name == "ask" else [(name, given["order"])]
 
 
+def delegations(prompt: str) -> int:
+    calls = itertools.chain.from_iterable(json.loads(prompt))
+    return sum(1 + delegations(given["prompt"]) for name, given in calls if name == "ask")
+
+
 def expected(prompt: str) -> Counter[tuple[str, str]]:
     return Counter(leaves(prompt))
 

@@ -326,7 +326,7 @@ def test_a_record_names_a_neighbour_that_has_ended_and_may_not_be_written(is_wri
     if is_written:
         first.written(pays)
     record: Any = first.end(reads)
-    assert record["beside"] == ([] if is_written else ["pays"])
+    assert record["beside"] == ({} if is_written else {"pays": 1})
     if not is_written:  # Only the record of `reads` has survived the crash.
         second, wallet = ContextChanges(), Wallet("ann")
         second.restore(record, [wallet], "tool reads")

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from crash_kit import CELL, Crash, across
-from nesting_kit import KINDS, Basket, expected, generated, ledger, obedient
+from nesting_kit import KINDS, Basket, delegations, expected, generated, ledger, obedient
 from scripted_server import scripted
 
 import aip
@@ -30,6 +30,7 @@ CRASH_SEEDS = [
     *SEEDS[: len(KINDS)],
     *(pytest.param(one, marks=pytest.mark.nightly) for one in SEEDS[len(KINDS) :]),
 ]
+FEE = 1_000
 KEY = {"idempotency_key": "work"}
 
 
@@ -124,6 +125,36 @@ async def test_approvals_leave_the_ledger_and_the_context_as_without_them(
     check_basket(answer, prompt)
 
 
+def charge_for_delegations(monkeypatch: pytest.MonkeyPatch, top: str, when: str) -> None:
+    """Let each tool that runs an agent add to the total, `before` or `after` that run."""
+
+    async def charging(run: Any, prompt: str, basket: Basket) -> str:
+        is_inner = prompt != top
+        basket.total += FEE * (is_inner and when == "before")
+        answer = await run(prompt, basket)
+        basket.total += FEE * (is_inner and when == "after")
+        return answer
+
+    for kind, run in list(KINDS.items()):
+        monkeypatch.setitem(KINDS, kind, functools.partial(charging, run))
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize("seed", [*CRASH_SEEDS, 41, 50])  # In these two, a replay overtakes such a tool.
+async def test_a_change_by_a_tool_that_runs_again_counts_once_or_stops_the_work(
+    seed: int, when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kind, prompt = generated(seed)
+    charge_for_delegations(monkeypatch, prompt, when)
+    async with shop(tmp_path, "{capability: pay, then: approval}", approver=lambda _: True) as p:
+        try:
+            answer = await p.call("shop/a", "run", kind=kind, prompt=prompt, timeout_s=3_000)
+        except StepsDiverged as stopped:
+            assert when == "before" and "cut off beside another call" in stopped.message  # noqa: PT017, PT018
+            return
+    assert answer["total"] == expected(prompt).total() + FEE * delegations(prompt)
+
+
 @pytest.mark.parametrize("width", [1, 3], ids=["in turn", "together"])
 @pytest.mark.parametrize("seed", CRASH_SEEDS)
 async def test_a_crash_repeats_only_the_calls_that_it_has_cut_off(
@@ -143,7 +174,7 @@ async def test_a_crash_repeats_only_the_calls_that_it_has_cut_off(
                     lambda p=p: p.call("shop/a", "run", kind=kind, prompt=prompt, fields=KEY),
                 )
             except StepsDiverged as stopped:
-                assert width > 1 and "may have made this change twice" in stopped.message, writes  # noqa: PT017, PT018
+                assert width > 1 and "cut off beside another call" in stopped.message, writes  # noqa: PT017, PT018
                 continue
         repeated = Counter(ledger) - expected(prompt)
         assert Counter(ledger) >= expected(prompt), writes

@@ -199,7 +199,7 @@ class Guest:
             case wire.Act(call=number):
                 if (asked := self._actions.get(number)) is not None:
                     if (asking := asked[1].get(_CURRENT)) is not None and asking.code is not None:
-                        asking.code.performs()
+                        asking.code.performs(frame.behind)
                     self._acting[number] = asked[1].run(self._start, self._act(number, asked[0]))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -413,7 +413,9 @@ class Guest:
 
         def frame() -> Awaitable[wire.Answer]:
             return (
-                code.ask(origin, lambda *_: self._frame(number)) if code and origin else self._frame(number)
+                code.ask(origin, lambda *_: self._frame(number), is_part=True)
+                if code and origin
+                else self._frame(number)
             )
 
         async with self._asking:

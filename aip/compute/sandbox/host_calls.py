@@ -462,7 +462,7 @@ class HostCalls:
         done = self._actions.setdefault(call.number, asyncio.get_running_loop().create_future())
 
         async def action() -> Any:
-            await self._send(wire.Act(call.number))
+            await self._send(wire.Act(call.number, self.code.behind))
             acted = await done
             if acted.error is not None:
                 raise self.trusted_error(acted.error)

@@ -25,6 +25,7 @@ class RemoteCode:
 
     def __init__(self, ask_child: Callable[[bool], Awaitable[None]], unwind: Callable[[float], None]) -> None:
         self.places: dict[int, float] = {}  # Of outcomes that are to be sent, by serial.
+        self.behind = 0  # The child learns it from `Act`.
         self._ask_child, self._unwind = ask_child, unwind
         self._answer: asyncio.Future[Sequence[int]] | None = None
         self._settling = asyncio.Lock()  # An answer does not say to which question it belongs.
@@ -33,15 +34,17 @@ class RemoteCode:
     def origin(self, key: str | None = None, action: Any = None) -> Origin:
         return ORIGIN.get() or Origin()
 
-    async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any:
+    async def ask(
+        self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
+    ) -> Any:
         """Results stay packed: their classes are the child's."""
         return await send(origin, action)
 
     def gives(self, origin: Origin, place: float) -> None:
         self.places[origin.serial] = place
 
-    def performs(self) -> None:
-        """The child learns that from `Act`."""
+    def performs(self, behind: int = 0) -> None:
+        self.behind = behind
 
     def cancel(self, place: float) -> None:
         self._unwind(place)

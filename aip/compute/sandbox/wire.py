@@ -130,6 +130,7 @@ class Act(Frame, frozen=True):
     """Perform this effect's action: its intent is durable."""
 
     call: int
+    behind: int = 0  # As `Code.performs` gets it.
 
 
 class Settle(Frame, frozen=True):

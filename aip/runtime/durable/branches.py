@@ -29,7 +29,7 @@ from ..transcripts import typed_values
 from ..transcripts.transcript import BRANCH_DEPTH_MAX, Origin, StateRecords, Values
 from . import introspection
 from .introspection import frames_of, is_authors, module_of
-from .turn_keys import Action, Callers, Send, TurnKeys
+from .turn_keys import Action, Callers, Progress, Send, TurnKeys
 
 if TYPE_CHECKING:  # The loops of models need neither.
     from .state_view import StateView, Stop
@@ -59,6 +59,7 @@ class _Tree:
     tasks: dict[asyncio.Task[Any], _Branch] = field(default_factory=dict)
     others: int = 0  # The author's tasks and timers beside the first task.
     failed: list[tuple[asyncio.Task[Any], tuple[int, ...]]] = field(default_factory=list)
+    progress: Progress = field(default_factory=Progress)
 
 
 @dataclass(slots=True, eq=False)
@@ -91,6 +92,7 @@ class Branches:
         self.timers: dict[_Timer, None] = {}
         self.activity = 0
         self._serial = 0
+        self._behind = 0
         self._top = _Tree(self, 0)
         self._trees = {0: self._top}
         self._agent = agent
@@ -149,6 +151,10 @@ class Branches:
         tree, frames = branch.tree, self._own_frames(sys._getframe(1))
         self._serial += 1
         self.activity += 1
+        if not is_timer:  # Their number depends on the time.
+            tree.progress.moves()
+            tree.progress.asked += 1
+            tree.progress.has_part = False
         lines = _lines(frames)
         if (state := _own_state()) is not None:
             state.asks(lines)
@@ -184,6 +190,12 @@ class Branches:
         branch = self._current()
         return Callers([*lines, *branch.lines], branch.path, branch.born)
 
+    def progress(self) -> Progress:
+        """That of the function of a step, which asks for it as it begins."""
+        progress = self._current().tree.progress
+        progress.behind = self._behind
+        return progress
+
     def refuse(self, key: str, error: AIPError) -> None:
         """Stop the work at the effect with this key, unless it is on record."""
         self._refusals[key] = error
@@ -204,7 +216,8 @@ class Branches:
         if self._state is not None and not origin.parent and self.wait is not None:
             self._state.resumes(self._places.pop(origin.serial, 0))
 
-    def performs(self) -> None:
+    def performs(self, behind: int = 0) -> None:
+        self._behind = behind
         if self._state is not None and self.wait is not None:
             self._state.performs()
 
@@ -263,8 +276,10 @@ class Branches:
     def _own_frames(self, caller: FrameType | None) -> list[FrameType]:
         return [one for one in frames_of(asyncio.current_task(), caller) if is_authors(one, self.package)]
 
-    async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any:
-        """Wait for a step. The result of its `action` keeps its types if `kind` is `step` or `effect`."""
+    async def ask(
+        self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
+    ) -> Any:
+        """Wait for a step, or a part of a stream. The result of its `action` keeps its types if `kind` is `step` or `effect`."""
         branch, tree = self._current(), None
         is_watched = action and origin.values and origin.values.held
         edits = self._edits.by(action) if self._edits and is_watched else contextlib.nullcontext()
@@ -273,11 +288,18 @@ class Branches:
             self._trees[tree.serial] = tree
             action = self._wrapped(tree, action, kind)
         was_in_step, branch.is_in_step = branch.is_in_step, True
+        progress = branch.tree.progress
+        if is_part and progress.has_part:
+            progress.moves()
+        progress.waiting += 1
         try:
             with edits:
                 result = await send(origin, action)
         finally:
             branch.is_in_step = was_in_step
+            progress.moves()
+            progress.waiting -= 1
+            progress.has_part |= is_part
             self.activity += 1
             if tree is not None:
                 self._end(tree)
@@ -347,6 +369,7 @@ class Branches:
 
     def follow(self, branch: _Branch, task: asyncio.Task[Any]) -> None:
         branch.tree.others += branch.is_authors
+        branch.tree.progress.has_tasks |= branch.is_authors
         self.activity += 1
         _enter(branch, task)
         task.add_done_callback(functools.partial(self._ended, branch))

@@ -333,10 +333,11 @@ class Recorder:
                 if asked.has_code and self.state.notes and not self._has_settled:
                     await self._code.settle()  # The other branches may still replay changes of state.
                     self._has_settled = True
-                if self.has_records and asked.is_of_framework:
+                was_cut_off = slot.record is not None and not slot.place
+                if self.has_records and (asked.is_of_framework or (was_cut_off and _is_in_framework(slot))):
                     await self._catch_up(slot)
                 if asked.has_code:
-                    self._code.performs()
+                    self._code.performs(self._records[""].functions_behind)
                 try:
                     result = await make(begun.target, begun.key)
                 except Exception as error:
@@ -354,20 +355,20 @@ class Recorder:
                 raise
 
     async def _catch_up(self, slot: Slot) -> None:
-        """Let a framework's tool run only once those in other lanes have replayed their changes to its context."""
+        """Let a function go on only once those in other lanes have replayed and repeated their changes to its context."""
 
         def is_behind(one: Slot) -> bool:
             if not one.has_code or one.begun is None or one.state in ("replayed", "parked", "ready"):
                 return False
             records = self._records.get(self._inner_name(one))
-            return records is not None and (bool(records.due) or records.is_behind_below)
+            return records is not None and records.is_behind
 
-        def is_awaited(one: Slot) -> bool:
+        def is_awaited() -> bool:
             # A thread may not have asked yet for the step that has those records within it.
-            return is_behind(one) or (one is slot and not slot.place and self._records[""].is_behind_below)
+            return not slot.place and self._records[""].is_behind_below
 
         if not is_behind(slot):  # Else it has to run, for the steps within it to be replayed.
-            await self._sequencer.outlast_replays(is_awaited)
+            await self._sequencer.outlast_replays(is_behind, is_awaited)
 
     def _inner_name(self, slot: Slot) -> str:
         """The lane of a step's function. A node runs again with the answer to its interrupt, and gets its earlier steps."""
@@ -440,6 +441,9 @@ class Recorder:
                     raise sleeping
                 else:
                     await sequencer.park(slot, sleeping, due_s - self._clock())
+                if slot.timer == "wake" and self.has_records and _is_in_framework(slot):
+                    sequencer.move(slot, "running")
+                    await self._catch_up(slot)
             if slot.place:
                 slot.given = slot.place
                 lane.events.append(Event(slot.asked, place=slot.place, is_setback=slot.timer == "timeout"))
@@ -482,7 +486,7 @@ class Recorder:
             self._lane(asked), identity, Event(identity), has_code=asked.has_code, is_older=self.is_older
         )
         if asked.has_code:
-            self._parents[asked.origin.serial] = slot
+            self._parents[asked.origin.serial], slot.is_of_framework = slot, asked.is_of_framework
         self._sequencer.enter(slot)
         try:
             yield slot
@@ -560,6 +564,7 @@ class Recorder:
                 check()
                 await self._replay(slot, asked, found, found.ended)
                 return found.begun, found.ended
+            lane.records.is_cut_off = False
             self._divergence.admit(slot, asked)
             await self._unless_cancelled(slot, asked)
             self._renew(slot, asked)
@@ -780,6 +785,10 @@ class Recorder:
         if not self._is_for_code(slot, error):
             await self._sequencer.park(slot, error)
         raise error
+
+
+def _is_in_framework(slot: Slot) -> bool:
+    return slot.lane.parent is not None and slot.lane.parent.is_of_framework
 
 
 def _has_unwound(error: Exception, record: Step | None) -> bool:

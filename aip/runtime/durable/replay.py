@@ -66,6 +66,8 @@ class Records:
     timers: dict[str, float] = field(default_factory=dict)
     is_strict: bool = False  # Values that differ from the recorded ones may mean another act.
     below: list[Records] = field(default_factory=list)  # The lanes of its steps that have not ended.
+    # It is a function's, which has yet to get back to the step at which it was cut off.
+    is_cut_off: bool = False
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
     _acts: dict[int, Step] = field(default_factory=dict)
     _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)  # Used by rule 3.
@@ -81,8 +83,17 @@ class Records:
 
     @property
     def is_behind_below(self) -> bool:
-        """Whether the replay has yet to pass an event within a step that has not ended, at any depth."""
-        return any(one.due or one.is_behind_below for one in self.below)
+        return any(one.is_behind for one in self.below)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether an earlier attempt has come further in this lane, or within one of its steps that have not ended."""
+        return bool(self.due) or self.is_cut_off or self.is_behind_below
+
+    @property
+    def functions_behind(self) -> int:
+        """The innermost of the functions below that are behind."""
+        return sum(one.functions_behind or one.is_behind for one in self.below)
 
     def add(self, step: Step) -> None:
         self._families[step.begun.family][step.begun.number] = step
@@ -295,6 +306,10 @@ def _order(step: Step) -> float:
     return step.begun.number if step.begun.lane is None else step.begun_place
 
 
+def _is_open(step: Step) -> bool:
+    return not step.place and not step.is_replayed
+
+
 def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
     """The records for the next attempt, which has this version of the code."""
     former: dict[str, list[Step]] = {}
@@ -316,8 +331,9 @@ def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
                 continue
         else:
             lanes[begun.lane].add(step)
-            if step.inner and not step.place and not step.is_replayed:
-                lanes[begun.lane].below.append(lanes[f"#{begun.number}"])
+            if step.inner and _is_open(step):
+                lanes[begun.lane].below.append(inner := lanes[f"#{begun.number}"])
+                inner.is_cut_off = any(_is_open(one) and not one.is_dropped for one in step.inner)
         if step.place:
             events.append((step.place, begun.lane or "", begun.branch))
         if step.may_have_acted:

@@ -42,6 +42,9 @@ if TYPE_CHECKING:
 PATIENCE_S = 10.0  # The wait for a branch that is busy outside of steps, and may never end.
 # After so long a person is asked, though other branches still make steps. These go on in the next attempt.
 PARKED_S_MAX = 60.0
+CATCH_UP_S_MAX = (
+    60.0  # The wait for a function that runs again, and is busy on its way to where it was cut off.
+)
 LOOK_S = 0.02
 QUICK_LOOKS = 8  # A replay without threads needs only iterations of the loop.
 MARGIN_S = 1.0
@@ -120,6 +123,7 @@ class Slot:
     # For a step whose record is a cancellation: the seconds after which that came.
     cancelled_s: float | None = None
     has_code: bool = False
+    is_of_framework: bool = False
     is_older: bool = False  # As `Recorder.is_older`.
     is_cut_off: bool = False  # The end of the attempt has cancelled a step within it.
     inner: Lane | None = None
@@ -278,11 +282,17 @@ class Sequencer:
             await asyncio.sleep(LOOK_S)
         self.move(slot, "running")
 
-    async def outlast_replays(self, is_behind: Callable[[Slot], bool]) -> None:
-        """Wait while the function of another step has records before it, and gets on with them."""
+    async def outlast_replays(
+        self, is_behind: Callable[[Slot], bool], is_awaited: Callable[[], bool]
+    ) -> None:
+        """Wait while the function of another step has records before it and gets on with them, or `is_awaited` to begin."""
         looks = 0
-        while not self.is_over and not self._has_given_up and any(map(is_behind, self._slots())):
-            self._has_given_up = self._loop.time() - self._active_s >= self._limit_s(PATIENCE_S)
+        while not self.is_over and not self._has_given_up:
+            behind = list(filter(is_behind, self._slots()))
+            if not behind and not is_awaited():
+                return
+            most_s = CATCH_UP_S_MAX if any(one.state == "running" for one in behind) else 0
+            self._has_given_up = self._loop.time() - self._active_s >= self._limit_s(max(most_s, PATIENCE_S))
             await (self._code.settle() if (looks := looks + 1) <= QUICK_LOOKS else asyncio.sleep(LOOK_S))
 
     def _is_alone(self, slot: Slot) -> bool:

@@ -108,6 +108,35 @@ class _Effects:
     unsettled: Unsettled = field(default_factory=Unsettled)
 
 
+@dataclass(slots=True)
+class Progress:
+    """How far the function of a step has come, by its own steps."""
+
+    behind: int = 0  # The functions that had yet to get back to where they were cut off, when this one began.
+    asked: int = 0
+    waiting: int = 0  # Its steps that have not returned.
+    has_part: bool = False  # Of its latest step, a stream.
+    has_tasks: bool = False  # The author's, which may run while it waits.
+    before_move: Callable[[], None] | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.waiting > 0
+
+    @property
+    def may_run(self) -> bool:
+        return self.has_tasks or not self.waiting
+
+    @property
+    def position(self) -> int:
+        """The same for the same code in each attempt: odd while it waits for its latest step, and even after that."""
+        return 2 * self.asked - (self.is_waiting and not self.has_part)
+
+    def moves(self) -> None:
+        if self.before_move is not None:
+            self.before_move()
+
+
 class Code(Protocol):
     """The agent's code as the recorder sees it: `Branches`, or a sandbox that has them."""
 
@@ -115,13 +144,15 @@ class Code(Protocol):
     has_begun: bool  # False while a sandbox starts.
 
     def origin(self, key: str | None = None, action: Any = None) -> Origin: ...
-    async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any: ...
+    async def ask(
+        self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
+    ) -> Any: ...
     async def settle(self, inspects: bool = False) -> set[int]: ...
     def gives(self, origin: Origin, place: float) -> None:
         """The outcome of this step has that place in the records."""
 
-    def performs(self) -> None:
-        """The function of a step is about to run."""
+    def performs(self, behind: int = 0) -> None:
+        """The function of a step is about to run. `behind` is as in `Progress`."""
 
     def cancel(self, place: float) -> None:
         """Raise `CancelledError` in the capability, whose steps go on."""
@@ -133,6 +164,7 @@ class Local(Protocol):
     """`Branches`, as an agent's context uses them."""
 
     def callers(self, lines: Sequence[tuple[FrameType, int]]) -> Callers: ...
+    def progress(self) -> Progress: ...
     def refuse(self, key: str, error: AIPError) -> None: ...
     def checkpoint(
         self, state: Any, save: Callable[[Any], Awaitable[None]], step: Callable[[Action], Awaitable[Any]]

@@ -279,7 +279,9 @@ class DurableTurn:
                 raise self._unapproved(needed) from None
 
         async with aclosing(self._recorder.stream(asked, make, lambda: self._check(asked))) as parts:
-            while (part := await self._code.ask(asked.origin, lambda *_: anext(parts, None))) is not None:
+            while (
+                part := await self._code.ask(asked.origin, lambda *_: anext(parts, None), is_part=True)
+            ) is not None:
                 yield codec.decode(part)
 
     async def effect(
