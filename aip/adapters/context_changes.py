@@ -9,8 +9,8 @@ has the difference between the context at its start and at its end: the place of
     got a value that cannot be recorded    stops
 
 Calls that run together see each other's changes. If one of them runs again and changes a value that a neighbour's record has too,
-the change may be made twice or lost. `repeated_changes.py` judges that, and where it may be so the work stops too. A record names as
-its neighbours all calls whose own records may not be written yet: calls do not reach the journal in the order in which they end.
+the change may be made twice or lost, and the work stops (`repeated_changes.py`). A record names as its neighbours all calls whose
+own records may not be written yet: calls do not reach the journal in the order in which they end.
 
 Containers, data classes and the author's own objects are followed. Of any other object of a library only public data is: the
 state of a client or a connection is not the application's.
@@ -24,7 +24,7 @@ import os
 import pickle
 import sys
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
@@ -89,9 +89,9 @@ class Call:
 
 
 class ContextChanges:
-    """The changes of one attempt."""
+    """The changes of one attempt. `behind` gives `Code.behind`."""
 
-    def __init__(self) -> None:
+    def __init__(self, behind: Callable[[], int] = lambda: 0) -> None:
         self._open: dict[Call, None] = {}
         # The calls that a crash now could make run again, with their last positions once they have ended.
         self._unwritten: dict[str, Call | int] = {}
@@ -100,7 +100,8 @@ class ContextChanges:
         self._latest: dict[Place, tuple[int, Any]] = {}  # The number of the record that has set it.
         self._made: dict[Place, Any] = {}  # By the calls that have run in this attempt.
         self._repeated = RepeatedChanges()
-        self._behind = 0  # The most that `Progress.behind` has been; 0 once that is.
+        self._behind_now = behind
+        self._behind = 0  # The most that it has been, until it is 0.
         self._looked: tuple[list[Any], list[Any]] = [], []  # The roots of watched calls, and their snapshots.
 
     def begin(
@@ -113,7 +114,6 @@ class ContextChanges:
     ) -> Call:
         progress, self._shown[name] = progress or Progress(), what or name
         self._look()
-        self._behind = progress.behind and max(progress.behind, self._behind)
         self._check()
         memo: dict[int, Any] = {}
         call = Call(name, parent, roots, _snapshots(roots, memo), progress)
@@ -211,6 +211,7 @@ class ContextChanges:
             positions = {one.name: one.progress.position for one in watched if one in running}
             for path, owner, key, _ in _differences(before, _snapshots(roots, memo)) if positions else ():
                 self._repeated.add((id(owner), key), Repeated(_shown(path, key), owner, dict(positions)))
+        self._behind = (behind := self._behind_now()) and max(behind, self._behind)
         return memo
 
     def _check(self) -> None:

@@ -1,7 +1,7 @@
 """Decides whether a call that runs again has left a value of the context as its first run did (`context_changes.py`). Pure.
 
-A tool that waits for an approval within it, or that a crash has cut off, runs again from its beginning, and repeats its own changes.
-The record of another call may have the same value. That record says how far each of its neighbours had come (`Progress.position`).
+A tool that has a wait within it, or that a crash has cut off, runs again from its beginning, and repeats its own changes. The
+record of another call may have the same value. That record says how far each of its neighbours had come (`Progress.position`).
 
     the repeated change was first made      the replay is right if it restores the record
     before the other call ended             after that change, which the recorded value includes

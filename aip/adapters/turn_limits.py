@@ -232,7 +232,8 @@ class TurnLimits:
         assert self.keys.task is not None
         self.loop = TurnLoop(self.keys.task.get_loop())
         self._budget = dict(budget or {})
-        self._changes = ContextChanges()
+        branches = self.keys.branches
+        self._changes = ContextChanges(lambda: branches.behind if branches else 0)
         self._other_views: dict[str, Views] = {}
         self._admitted: defaultdict[str, list[Scope]] = defaultdict(list)  # By the digest of a call.
         self._handed: dict[str, tuple[str, str, RecordedCall | None]] = {}  # Admitted calls, by their ids.

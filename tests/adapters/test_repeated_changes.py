@@ -99,6 +99,17 @@ async def test_a_tool_goes_on_only_when_its_neighbour_is_back_at_its_wait(busy_s
     assert await total_after(slow, quick, add_ten_later) == 111
 
 
+async def test_a_tool_with_tasks_of_its_own_is_not_blamed_while_it_waits() -> None:
+    async def waits(till: Till) -> None:
+        await asyncio.gather(till.ctx.sleep("2h"), till.ctx.sleep("3h"))
+
+    async def adds(till: Till) -> None:
+        await till.ctx.sleep("1h")
+        till.total += 1
+
+    assert await total_after(waits, adds, add_ten_later) == 11
+
+
 async def test_a_change_before_a_wait_stops_the_work_if_a_neighbour_has_recorded_it() -> None:
     async def early(till: Till) -> None:
         till.total += 1

@@ -199,7 +199,8 @@ class Guest:
             case wire.Act(call=number):
                 if (asked := self._actions.get(number)) is not None:
                     if (asking := asked[1].get(_CURRENT)) is not None and asking.code is not None:
-                        asking.code.performs(frame.behind)
+                        asking.code.behind = frame.behind
+                        asking.code.performs()
                     self._acting[number] = asked[1].run(self._start, self._act(number, asked[0]))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -401,6 +402,8 @@ class Guest:
             raise
         finally:
             self._answers.pop(number, None)
+        if answer.behind is not None and turn and turn.keys.code:
+            turn.keys.code.behind = answer.behind
         if answer.place and origin and turn and turn.keys.code:
             turn.keys.code.gives(origin, answer.place)
         if answer.error is not None:

@@ -354,7 +354,7 @@ class HostCalls:
             if failed.code in (ApprovalNeeded.code, InputNeeded.code, Sleeping.code):
                 self._asking[failed.code] = failed
         place = self.code.places.pop(call.origin.serial, 0) if call.origin else 0
-        await self._send(wire.Answer(call.number, value, failed, place=place))
+        await self._send(wire.Answer(call.number, value, failed, place=place, behind=self.code.behind))
 
     async def _do(self, call: wire.HostCall) -> Any:
         if self._argument_bytes > HOST_CALL_BYTES_MAX:

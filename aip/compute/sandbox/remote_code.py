@@ -25,7 +25,7 @@ class RemoteCode:
 
     def __init__(self, ask_child: Callable[[bool], Awaitable[None]], unwind: Callable[[float], None]) -> None:
         self.places: dict[int, float] = {}  # Of outcomes that are to be sent, by serial.
-        self.behind = 0  # The child learns it from `Act`.
+        self.behind = 0  # The child learns it from `Act` and `Answer`.
         self._ask_child, self._unwind = ask_child, unwind
         self._answer: asyncio.Future[Sequence[int]] | None = None
         self._settling = asyncio.Lock()  # An answer does not say to which question it belongs.
@@ -43,8 +43,8 @@ class RemoteCode:
     def gives(self, origin: Origin, place: float) -> None:
         self.places[origin.serial] = place
 
-    def performs(self, behind: int = 0) -> None:
-        self.behind = behind
+    def performs(self) -> None:
+        """The child learns that from `Act`."""
 
     def cancel(self, place: float) -> None:
         self._unwind(place)

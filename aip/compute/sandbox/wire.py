@@ -130,7 +130,7 @@ class Act(Frame, frozen=True):
     """Perform this effect's action: its intent is durable."""
 
     call: int
-    behind: int = 0  # As `Code.performs` gets it.
+    behind: int = 0  # `Code.behind`.
 
 
 class Settle(Frame, frozen=True):
@@ -153,6 +153,7 @@ class Answer(Frame, frozen=True):
     error: ErrorRecord | None = None
     last: bool = True
     place: float = 0  # Of a step's outcome in the records.
+    behind: int | None = None  # `Code.behind`, with the last answer.
 
 
 class Loaded(Frame, frozen=True):

@@ -90,9 +90,8 @@ class Branches:
         self.package = type(agent).__module__.partition(".")[0]
         self.wait = wait
         self.timers: dict[_Timer, None] = {}
-        self.activity = 0
+        self.activity = self.behind = 0
         self._serial = 0
-        self._behind = 0
         self._top = _Tree(self, 0)
         self._trees = {0: self._top}
         self._agent = agent
@@ -191,10 +190,8 @@ class Branches:
         return Callers([*lines, *branch.lines], branch.path, branch.born)
 
     def progress(self) -> Progress:
-        """That of the function of a step, which asks for it as it begins."""
-        progress = self._current().tree.progress
-        progress.behind = self._behind
-        return progress
+        """That of the function within which the calling code runs."""
+        return self._current().tree.progress
 
     def refuse(self, key: str, error: AIPError) -> None:
         """Stop the work at the effect with this key, unless it is on record."""
@@ -216,8 +213,7 @@ class Branches:
         if self._state is not None and not origin.parent and self.wait is not None:
             self._state.resumes(self._places.pop(origin.serial, 0))
 
-    def performs(self, behind: int = 0) -> None:
-        self._behind = behind
+    def performs(self) -> None:
         if self._state is not None and self.wait is not None:
             self._state.performs()
 

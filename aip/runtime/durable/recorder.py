@@ -337,7 +337,7 @@ class Recorder:
                 if self.has_records and (asked.is_of_framework or (was_cut_off and _is_in_framework(slot))):
                     await self._catch_up(slot)
                 if asked.has_code:
-                    self._code.performs(self._records[""].functions_behind)
+                    self._code.performs()
                 try:
                     result = await make(begun.target, begun.key)
                 except Exception as error:
@@ -369,6 +369,7 @@ class Recorder:
 
         if not is_behind(slot):  # Else it has to run, for the steps within it to be replayed.
             await self._sequencer.outlast_replays(is_behind, is_awaited)
+        self._code.behind = self._records[""].functions_behind
 
     def _inner_name(self, slot: Slot) -> str:
         """The lane of a step's function. A node runs again with the answer to its interrupt, and gets its earlier steps."""

@@ -42,9 +42,8 @@ if TYPE_CHECKING:
 PATIENCE_S = 10.0  # The wait for a branch that is busy outside of steps, and may never end.
 # After so long a person is asked, though other branches still make steps. These go on in the next attempt.
 PARKED_S_MAX = 60.0
-CATCH_UP_S_MAX = (
-    60.0  # The wait for a function that runs again, and is busy on its way to where it was cut off.
-)
+# The wait for a function that runs again, and is busy on its way to where it was cut off.
+CATCH_UP_S_MAX = 60.0
 LOOK_S = 0.02
 QUICK_LOOKS = 8  # A replay without threads needs only iterations of the loop.
 MARGIN_S = 1.0

@@ -112,7 +112,6 @@ class _Effects:
 class Progress:
     """How far the function of a step has come, by its own steps."""
 
-    behind: int = 0  # The functions that had yet to get back to where they were cut off, when this one began.
     asked: int = 0
     waiting: int = 0  # Its steps that have not returned.
     has_part: bool = False  # Of its latest step, a stream.
@@ -142,6 +141,7 @@ class Code(Protocol):
 
     is_remote: bool
     has_begun: bool  # False while a sandbox starts.
+    behind: int  # Set by the recorder: the functions that have yet to get back to where they were cut off.
 
     def origin(self, key: str | None = None, action: Any = None) -> Origin: ...
     async def ask(
@@ -151,8 +151,8 @@ class Code(Protocol):
     def gives(self, origin: Origin, place: float) -> None:
         """The outcome of this step has that place in the records."""
 
-    def performs(self, behind: int = 0) -> None:
-        """The function of a step is about to run. `behind` is as in `Progress`."""
+    def performs(self) -> None:
+        """The function of a step is about to run."""
 
     def cancel(self, place: float) -> None:
         """Raise `CancelledError` in the capability, whose steps go on."""
@@ -162,6 +162,8 @@ class Code(Protocol):
 
 class Local(Protocol):
     """`Branches`, as an agent's context uses them."""
+
+    behind: int
 
     def callers(self, lines: Sequence[tuple[FrameType, int]]) -> Callers: ...
     def progress(self) -> Progress: ...

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import hashlib
 import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -279,9 +280,8 @@ class DurableTurn:
                 raise self._unapproved(needed) from None
 
         async with aclosing(self._recorder.stream(asked, make, lambda: self._check(asked))) as parts:
-            while (
-                part := await self._code.ask(asked.origin, lambda *_: anext(parts, None), is_part=True)
-            ) is not None:
+            following = functools.partial(self._code.ask, asked.origin, lambda *_: anext(parts, None))
+            while (part := await following(is_part=True)) is not None:
                 yield codec.decode(part)
 
     async def effect(
