@@ -130,6 +130,7 @@ class Recorder:
         self._first_runs: dict[tuple[object, ...], int] = {}  # The step of each node of a graph.
         self._keys = StepKeys()
         self._sequencer = Sequencer(turn)
+        self._catching_up = asyncio.Lock()
         self._is_effect = False
         self._has_succeeded = False
         self._had_time = False  # At an earlier step of an agent's loop.
@@ -368,7 +369,9 @@ class Recorder:
             return not slot.place and self._records[""].is_behind_below
 
         if not is_behind(slot):  # Else it has to run, for the steps within it to be replayed.
-            await self._sequencer.outlast_replays(is_behind, is_awaited)
+            # Calls keep their order. One with a place in the records may be what the others wait for.
+            async with contextlib.nullcontext() if slot.place else self._catching_up:
+                await self._sequencer.outlast_replays(is_behind, is_awaited)
         self._code.behind = self._records[""].functions_behind
 
     def _inner_name(self, slot: Slot) -> str:
