@@ -65,7 +65,7 @@ async def add_ten(till: Till) -> None:
 
 
 async def add_ten_later(till: Till) -> None:
-    await asyncio.sleep(1)  # Until its neighbours wait.
+    await asyncio.sleep(0.1)  # Until its neighbours wait.
     till.total += 10
 
 
@@ -80,13 +80,17 @@ async def test_a_tool_that_changes_nothing_may_end_while_a_neighbour_changes_the
         till.total += 1
         till.one.set()
         await till.other.wait()
-        await asyncio.sleep(1)
+        await asyncio.sleep(0.1)
 
     assert await total_after(reads, adds, add_ten_later) == 11
 
 
-@pytest.mark.parametrize("busy_s", [0, 3 * sequencer.PATIENCE_S])
-async def test_a_tool_goes_on_only_when_its_neighbour_is_back_at_its_wait(busy_s: float) -> None:
+@pytest.mark.parametrize("busy_s", [0, 1])
+async def test_a_tool_goes_on_only_when_its_neighbour_is_back_at_its_wait(
+    busy_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sequencer, "PATIENCE_S", 0.25)
+
     async def slow(till: Till) -> None:
         await asyncio.sleep(0 if till.is_first else busy_s)
         await till.ctx.sleep("1h")
