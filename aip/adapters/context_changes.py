@@ -11,57 +11,30 @@ has the difference between the context at its start and at its end: the place of
 Calls that run together see each other's changes. If one of them runs again and changes a value that a neighbour's record has too,
 the change may be made twice or lost, and the work stops (`repeated_changes.py`). A record names as its neighbours all calls whose
 own records may not be written yet: calls do not reach the journal in the order in which they end.
-
-Containers, data classes and the author's own objects are followed. Of any other object of a library only public data is: the
-state of a client or a connection is not the application's.
 """
 
 from __future__ import annotations
 
 import functools
-import itertools
 import os
-import pickle
 import sys
-from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import suppress
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from enum import Enum
-from pathlib import Path
-from types import CellType, FunctionType, ModuleType, SimpleNamespace
+from types import CellType, SimpleNamespace
 from typing import Any
 
-from ..agent import Agent, Context
 from ..errors import InvalidPayload
-from ..runtime.durable.introspection import CODES_MAX, TEXT_MODULES, by_class
 from ..runtime.durable.turn_keys import Progress
 from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
-from .repeated_changes import Place, Repeated, RepeatedChanges
+from .context_snapshots import GONE, WHOLE, Place, differences, form_of, is_authors, paths_in, snapshots
+from .repeated_changes import Repeated, RepeatedChanges
 
 CHANGED_MAX = 16_384  # Objects that a process recognises as changed already.
-RECORDED = "_aip_recorded"  # Marks a method that AIP has wrapped.
-_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
-_ARRAYS = ("numpy", "pandas", "polars", "array", "_io")  # Changed in place, and compared by their pickles.
-_CONNECTIONS = (
-    *("asyncio", "_asyncio", "threading", "_thread"),
-    *("aiohttp", "httpx", "httpx2", "requests", "openai", "anthropic"),
-)
 _FRESH = "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its tools"
 _DATA = "keep data in the context, and make clients and connections where it is built"
 _IN_TURN = "make that change after the call's waits and inner agents, or let the calls run in turn"
-
-WHOLE = ...  # The key of a place that has all items of its container.
-
-
-@dataclass(slots=True)
-class _Node:
-    """A value as it was at one moment. `items` has its parts, `mark` what else can change in place."""
-
-    value: Any
-    items: dict[Any, Any] | None = None
-    mark: Any = None
 
 
 @dataclass(slots=True, eq=False)
@@ -79,7 +52,7 @@ class Call:
 
     def watched_ids(self) -> set[int]:
         """The ids of the objects whose changes its record has."""
-        return set(_paths(self.before))
+        return set(paths_in(self.before))
 
     def lineage(self) -> Iterator[Call]:
         call: Call | None = self
@@ -116,7 +89,7 @@ class ContextChanges:
         self._look()
         self._check()
         memo: dict[int, Any] = {}
-        call = Call(name, parent, roots, _snapshots(roots, memo), progress)
+        call = Call(name, parent, roots, snapshots(roots, memo), progress)
         self._unwritten[name], self._open[call] = call, None
         progress.before_move = functools.partial(self._moves, call)
         self._watch(memo)
@@ -137,7 +110,7 @@ class ContextChanges:
         """The record of a call's changes; None if it has made none."""
         self.drop(call)
         self._check()
-        found = list(_differences(call.before, _snapshots(call.roots, {}), call.seen))
+        found = list(differences(call.before, snapshots(call.roots, {}), call.seen))
         if not found:
             self.written(call)  # No record can have a change of it.
             return None
@@ -146,7 +119,7 @@ class ContextChanges:
         self._made |= {place: one for place, one in own.items() if place not in call.restored}
         for other in self._open:
             other.seen.update(own)
-        known, around = _paths(call.before), {one.name for one in call.lineage()}
+        known, around = paths_in(call.before), {one.name for one in call.lineage()}
         beside = (one for one in self._unwritten.items() if one[0] not in around)
         return {
             "number": self._number,
@@ -196,7 +169,7 @@ class ContextChanges:
 
     def _watch(self, memo: dict[int, Any]) -> None:
         roots = list({id(root): root for call in self._watched() for root in call.roots}.values())
-        self._looked = roots, _snapshots(roots, memo)
+        self._looked = roots, snapshots(roots, memo)
 
     def _moves(self, call: Call) -> None:
         if self._looked[0] and not call.is_ahead:
@@ -209,7 +182,7 @@ class ContextChanges:
             # Code that AIP does not follow, such as the reader of a stream, may run while its call waits.
             running = {one for one in self._open if one.progress.may_run} or watched
             positions = {one.name: one.progress.position for one in watched if one in running}
-            for path, owner, key, _ in _differences(before, _snapshots(roots, memo)) if positions else ():
+            for path, owner, key, _ in differences(before, snapshots(roots, memo)) if positions else ():
                 self._repeated.add((id(owner), key), Repeated(_shown(path, key), owner, dict(positions)))
         self._behind = (behind := self._behind_now()) and max(behind, self._behind)
         return memo
@@ -230,207 +203,6 @@ def is_plain(kind: type) -> bool:
 
 
 _SLOTTED = (("langgraph.types", "Send"), ("langgraph.store.base", "Item"))
-
-
-def is_authors(module: str) -> bool:
-    """Whether a module is neither of AIP, nor of Python, nor of an installed package."""
-    top = (module or "").partition(".")[0]
-    file = getattr(sys.modules.get(module), "__file__", None) or ""
-    if top == "aip" or top in sys.stdlib_module_names or "-packages/" in file:
-        return False
-    return not _is_installed(top, next(iter(getattr(sys.modules.get(top), "__path__", ())), ""))
-
-
-@functools.lru_cache(CODES_MAX)
-def _is_installed(package: str, folder: str) -> bool:
-    """Whether pip has put a package there, as with `--target`."""
-    records = Path(folder).parent.glob("*.dist-info/RECORD") if folder else ()
-    return any(f"\n{package}/" in f"\n{one.read_text(errors='replace')}" for one in records)
-
-
-# Snapshots --------------------------------------------------------------------------------------------------------------
-
-
-@by_class
-def form_of(kind: type) -> str:
-    top = kind.__module__.partition(".")[0]
-    if kind in _SCALARS or issubclass(kind, Enum | str | int | frozenset) or top in TEXT_MODULES:
-        return "scalar"
-    for base, form in (
-        (dict, "map"),
-        (list | deque | tuple, "list"),
-        (set | bytearray, "set"),
-        (CellType, "cell"),
-    ):
-        if issubclass(kind, base):
-            return form
-    if top in _ARRAYS or kind is itertools.count or top == "sqlite3":
-        return "array"
-    if issubclass(kind, type | ModuleType | FunctionType | Agent | Context):
-        return "opaque"
-    if kind is SimpleNamespace or is_authors(kind.__module__):
-        return "object"
-    if top in _FRAMEWORKS or top in sys.stdlib_module_names or top == "aip":
-        return "opaque"
-    return "data" if hasattr(kind, "model_fields") or typed_values.field_names(kind) else "library"
-
-
-_FRAMEWORKS = ("agents", "pydantic_ai", "langchain_core", "langgraph", "openai", "anthropic")
-
-
-def attributes_of(value: Any) -> dict[str, Any]:
-    slots = (name for one in type(value).__mro__ for name in _slots(one) if not name.startswith("__"))
-    found: dict[str, Any] = {}
-    for name in slots:
-        with suppress(AttributeError):  # Not `getattr`, which runs `__getattr__` for a missing one.
-            found[name] = object.__getattribute__(value, name)
-    for more in ("__dict__", "__pydantic_extra__", "__pydantic_private__"):
-        with suppress(AttributeError):
-            found |= object.__getattribute__(value, more) or {}
-    return found
-
-
-@by_class
-def _of_frameworks(kind: type) -> frozenset[str]:
-    """The attributes that a framework's model of pydantic keeps for itself, such as the caches of a tool."""
-    bases = (one for one in kind.__mro__ if one.__module__.partition(".")[0] in _FRAMEWORKS)
-    models = [one for one in bases if hasattr(one, "model_fields")]
-    return frozenset(
-        name
-        for one in models
-        for name in (*vars(one), *one.model_fields, *getattr(one, "__private_attributes__", ()))
-    )
-
-
-def _is_wrapped(value: Any) -> bool:
-    return isinstance(value, FunctionType) and hasattr(value, RECORDED)
-
-
-def _slots(kind: type) -> Sequence[str]:
-    names = vars(kind).get("__slots__", ())
-    return (names,) if isinstance(names, str) else names
-
-
-def _snapshots(roots: Sequence[Any], memo: dict[int, Any]) -> list[Any]:
-    return [_snapshot(one, memo) for one in roots]
-
-
-def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
-    form = form_of(type(value))
-    if form == "scalar":
-        return value
-    if id(value) in memo:
-        return memo[id(value)]
-    node = memo[id(value)] = _Node(value)
-    items: Any = None
-    match form:
-        case "map":
-            items = list(value.items())
-        case "list":
-            items = list(enumerate(list(value)))
-        case "cell":
-            items = [("cell_contents", value.cell_contents)] if value != CellType() else []
-        case "set":
-            node.mark = value.copy()
-        case "array":
-            node.mark = mark_of(value)
-        case "object":
-            inherited = _of_frameworks(type(value))
-            own = attributes_of(value).items()
-            items = [(name, one) for name, one in own if name not in inherited and not _is_wrapped(one)]
-        case "data" | "library":
-            public = ((name, one) for name, one in attributes_of(value).items() if not name.startswith("_"))
-            items = [(name, one) for name, one in public if form_of(type(one)) not in ("library", "opaque")]
-    if items is not None:
-        node.items = {key: _snapshot(one, memo) for key, one in items}
-    return node
-
-
-def mark_of(value: Any) -> Any:
-    """A value that changes with the content of an array, a counter, or a database that is only in memory."""
-    if type(value) is itertools.count:
-        return repr(value)
-    if type(value).__module__ == "sqlite3":
-        import sqlite3
-
-        connection = getattr(value, "connection", value)
-        try:
-            cursor = sqlite3.Cursor(connection)  # Without the author's `row_factory`.
-            return None if cursor.execute("PRAGMA database_list").fetchone()[2] else connection.total_changes
-        except (sqlite3.Error, TypeError):  # It is closed, of another thread, or a row.
-            return None
-    try:
-        return hash(pickle.dumps(value))
-    except (pickle.PickleError, TypeError, AttributeError):
-        return None
-
-
-def _is_same(old: Any, new: Any) -> bool:
-    if isinstance(old, _Node) or isinstance(new, _Node):
-        return type(old) is type(new) and old.value is new.value
-    return old is new or (type(old) is type(new) and bool(old == new))
-
-
-_GONE = object()
-
-
-def _differences(
-    first: list[Any], last: list[Any], seen: Collection[Place] = ()
-) -> Iterator[tuple[list[Any], Any, Any, Any]]:
-    """Each changed or `seen` place: the path of its container, the container, the key, and the new value."""
-    waiting = deque(([at], old, new) for at, (old, new) in enumerate(zip(first, last, strict=True)))
-    visited: set[int] = set()
-    while waiting:
-        path, old, new = waiting.popleft()
-        if not isinstance(new, _Node) or id(owner := new.value) in visited:
-            continue
-        visited.add(id(owner))
-        before, now = old.items or {}, new.items or {}
-        changed = [key for key in now if key not in before or not _is_same(before[key], now[key])]
-        if form_of(type(owner)) == "object":
-            changed = [key for key in changed if not _is_connection(key, now[key])]
-        gone = [key for key in before if key not in now]
-        is_whole = form_of(type(owner)) in ("list", "set", "array")
-        if is_whole and (changed or gone or old.mark != new.mark or (id(owner), WHOLE) in seen):
-            yield path, owner, WHOLE, owner
-            continue
-        if seen:
-            changed += [key for at, key in seen if at == id(owner) and key in now and key not in changed]
-            gone += [key for at, key in seen if at == id(owner) and key not in now and key not in gone]
-        yield from (
-            (path, owner, key, getattr(now[key], "value", None) if isinstance(now[key], _Node) else now[key])
-            for key in changed
-        )
-        yield from ((path, owner, key, _GONE) for key in gone)
-        replaced = set(changed)
-        waiting += (
-            ([*path, key], before[key], one)
-            for key, one in now.items()
-            if key not in replaced and isinstance(one, _Node) and _is_same(before.get(key), one)
-        )
-
-
-def _is_connection(name: str, held: Any) -> bool:
-    """Whether a private attribute has a client or a lock, which its object makes when it needs one."""
-    if not name.startswith("_") or not isinstance(held, _Node):
-        return False
-    kind = type(held.value)
-    is_data = hasattr(kind, "model_fields") or kind.__name__.endswith(("Queue", "Response"))
-    return kind.__module__.partition(".")[0] in _CONNECTIONS and not is_data
-
-
-def _paths(roots: list[Any]) -> dict[int, list[Any]]:
-    """The path of each object in a snapshot, by its id."""
-    found: dict[int, list[Any]] = {}
-    waiting = deque(([at], one) for at, one in enumerate(roots))
-    while waiting:
-        path, node = waiting.popleft()
-        if isinstance(node, _Node) and id(node.value) not in found:
-            found[id(node.value)] = path
-            waiting += (
-                ([*path, key], one) for key, one in (node.items or {}).items() if isinstance(one, _Node)
-            )
-    return found
 
 
 # Records ----------------------------------------------------------------------------------------------------------------
@@ -461,7 +233,7 @@ def _recorded(
     try:
         change["path"] = tree_of(path)
         change |= {} if key is WHOLE else {"key": tree_of([key])}
-        if value is _GONE:
+        if value is GONE:
             change["gone"] = True
         elif key is not WHOLE and id(value) in known:  # It stays one object under two names.
             change["same"] = tree_of(known[id(value)])

@@ -21,7 +21,8 @@ from typing import Any
 from ..agent import Context, turn_of
 from ..runtime.transcripts.transcript import REHEARSAL, StepsDiverged
 from ..runtime.turns.repeated_tools import KEY, unlisted
-from .context_changes import Call, attributes_of, form_of, mark_of
+from .context_changes import Call
+from .context_snapshots import attributes_of, form_of, mark_of
 from .reach import reach_of
 
 WATCHED_MAX = 4_096  # Values within one variable, the outermost first.

@@ -31,7 +31,7 @@ from ..model_input.model_tools import digest
 from ..runtime.durable.asked import NODE, READ_IN_STEPS
 from ..runtime.durable.recorder import StepsDiverged
 from . import langgraph_by_hand as by_hand
-from .context_changes import is_authors
+from .context_snapshots import is_authors
 from .langgraph_rewind import FRESH, rewound
 from .langgraph_run import GRAPH, GraphRun, graph_run
 from .recorded_call import SEND

@@ -11,7 +11,8 @@ from types import ModuleType
 from typing import Any
 
 from ..model_input.model_tools import digest
-from .context_changes import RECORDED, is_recordable
+from .context_changes import is_recordable
+from .context_snapshots import RECORDED
 from .recorded_call import AGAIN, TYPED
 from .shared_values import closure_of
 from .turn_limits import TurnLimits, governed_turn, timeless_digest

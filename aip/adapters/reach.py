@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from ..agent import Agent
 from ..runtime.durable.introspection import CODES_MAX, by_class
 from ..runtime.durable.source import function_of
-from .context_changes import attributes_of, form_of, is_authors
+from .context_snapshots import attributes_of, form_of, is_authors
 from .shared_values import parts_with_code
 
 REACHED_MAX = 2_048  # Objects of one search, the nearest first.

@@ -19,7 +19,7 @@ from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-Place = tuple[int, Any]  # The id of a container, and a key in it.
+from .context_snapshots import Place
 
 
 @dataclass(slots=True)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from ..agent import Agent
 from ..runtime.durable.introspection import by_class
-from .context_changes import is_authors
+from .context_snapshots import is_authors
 
 HELD_MAX = 4_096  # Items of one list or map among which tools are looked for.
 FRAMEWORKS = ("agents", "pydantic_ai", "langchain", "langchain_core", "langgraph")

@@ -27,7 +27,8 @@ from vendor_kit import running
 
 import aip
 from aip.adapters import langgraph, openai_agents
-from aip.adapters.context_changes import ContextChanges, is_authors
+from aip.adapters.context_changes import ContextChanges
+from aip.adapters.context_snapshots import is_authors
 from aip.adapters.pydantic_ai import agent_of
 from aip.errors import UsageError
 from aip.runtime.durable.recorder import StepsDiverged

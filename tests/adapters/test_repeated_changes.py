@@ -181,9 +181,9 @@ def test_a_record_without_positions_still_names_its_neighbours(is_repeated: bool
 async def test_the_replay_of_one_inner_agent_takes_no_snapshot_for_each_record(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    snapshots = context_changes._snapshots
+    snapshots = context_changes.snapshots
     monkeypatch.setattr(
-        context_changes, "_snapshots", lambda *given: TAKEN.extend(map(id, given[0])) or snapshots(*given)
+        context_changes, "snapshots", lambda *given: TAKEN.extend(map(id, given[0])) or snapshots(*given)
     )
 
     async def taken_in_replay(runs: int) -> int:
