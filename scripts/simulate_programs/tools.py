@@ -13,6 +13,7 @@ import itertools
 import json
 import logging
 import random
+import weakref
 from collections.abc import Awaitable, Callable
 from typing import Any
 from unittest.mock import patch
@@ -81,7 +82,10 @@ def simulate(seed: int, *, verbose: bool = False) -> Result:
         return result_of(seed, build.__name__, driver, asyncio.run(judged()))
 
 
-def _own_tools(world: World) -> list[Tool]:
+def _own_tools(outside: World) -> list[Tool]:
+    # AIP would record the changes of an object in a tool's closure. The oracle is no part of the program.
+    world: World = weakref.proxy(outside)
+
     async def stamp(site: int) -> str:
         """Do an effect."""
         try:
