@@ -1,17 +1,33 @@
-"""Tells exceptions that leave an action's outcome unknown from those that say that it has failed (semantics, E4).
+"""Reads from an exception what may have become of the request behind it (semantics, E4).
 
-    unknown     a time-out, a connection that was lost or cut short, HTTP 502 and 504, gRPC's DEADLINE_EXCEEDED and UNAVAILABLE
-    failed      no connection was made (refused, DNS, TLS certificate, connect time-out), `EffectFailed`, and all others
+    leaves_unknown    the service may have acted: a time-out, a lost connection, an unreadable answer, or one of the codes below
+    was_never_sent    no connection was made: refused, DNS, TLS certificate, a time-out of connecting or of a pool
 
 One unknown outcome anywhere among the causes, contexts, reasons and groups of an exception decides. Classes are known by their
-names, so no library is imported. Database drivers have one class for both cases, and are told apart by their messages.
+names, so no library is imported. The words of a message can add a doubt, and never remove one.
+
+    HTTP         408, 499, and 5xx except 501, 505 and 511
+    gRPC         CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, DATA_LOSS
+    AWS          as HTTP, except throttling; also any other error after botocore has repeated the request
+    Stripe       as HTTP; also `idempotency_key_in_use`
+    Slack        as HTTP; also `internal_error` and `fatal_error`, which come with the status 200
+    SMTP         a bad reply to QUIT, which follows the mail
+    databases    SQLSTATE 08, 40003, 57P01, 57P02, 58, HYT and XX; MySQL's numbers for the same; a driver's error without a code
+
+RFC 9110 lets a client repeat a request after 408, and describes 503 as overload. Both are doubted all the same: Azure Cosmos DB
+answers 408 to a write that may have been made, Envoy answers 503 when its upstream breaks off, and Stripe counts 503 among the
+server errors whose outcome is indeterminate.
+
+A client that repeats requests by itself usually raises only its last error, so what became of the earlier ones is not seen here.
 """
 
 from __future__ import annotations
 
 import errno
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from enum import Enum
+from itertools import chain
 
 from ..errors import (
     AgentFailed,
@@ -25,57 +41,140 @@ from ..errors import (
 )
 
 UNKNOWN = "outcome_unknown"  # The detail by which an error says so in another process.
-ERRORS_MAX = 1_000  # That are looked at. If there are more, the outcome is unknown.
+ERRORS_MAX = (
+    1_000  # The most exceptions of one chain that are read. If there are more, the outcome is unknown.
+)
 
 _REFUSED = re.compile(r"ConnectionRefusedError|gaierror|SSLCertVerificationError")
-# The system's errors beneath these are of connecting too.
+# The system's errors that these classes wrap are failures to connect too.
 _CONNECTING = re.compile(
-    r"Connect(Error|Timeout|TimeoutError)|ConnectionTimeoutError|ClientConnectorError|PoolTimeout|UnsupportedProtocol"
-    r"|(New|Endpoint)ConnectionError|ServerSelectionTimeoutError"
+    r"(SMTP)?Connect(Error|Timeout|TimeoutError)|ConnectionTimeout(Error)?|ClientConnectorError|PoolTimeout"
+    r"|UnsupportedProtocol|(New|Endpoint)ConnectionError|ServerSelectionTimeoutError"
 )
 _LOST = re.compile(
     r".*(Time[dD]?[oO]ut|DeadlineExceeded|Disconnect|Connection(Reset|Aborted|Closed|Lost|DoesNotExist|Failure)).*"
     r"|.+ConnectionError|BrokenPipeError|(SSL)?EOFError|IncompleteRead(Error)?|BadStatusLine|(Remote)?ProtocolError"
-    r"|(ChunkedEncoding|ClientPayload|ServiceResponse|StreamLost|BrokenResource|Network)Error|EndOfStream|CancelledError"
+    r"|(ChunkedEncoding|ClientPayload|ServiceResponse|StreamLost|BrokenResource|Network|SSL|WriteConcern)Error"
+    r"|EndOfStream|CancelledError"
 )
-_VAGUE = re.compile(r"(OS|Operational|Interface|Database|Rpc)Error")
+# These classes stand for an unreadable answer or a server's error. They count unless they carry the status of a refusal.
+_BAD_ANSWER = re.compile(
+    r"(APIResponseValidation|ContentType|ResponseParser|ContentDecoding|Decoding|HTTPClient|Rpc|Server)Error"
+    r"|InternalServerError|(ServiceUnavailable|BadGateway)(Error)?|InvalidResponse"
+)
+_VAGUE = re.compile(r"(OS|Operational|Interface|Database)Error")
 _SAYS_LOST = re.compile(
     r"timed out|time-?out|deadline.exceeded|lost connection|gone away|closed the connection|broken pipe|unexpected eof"
-    r"|eof detected|terminating connection|link failure|could not receive data|statuscode\.unavailable"
+    r"|eof detected|terminating connection|link failure|could not receive data"
     r"|connection (was |is |has been )?(reset|lost|closed|aborted|dropped|broken)",
-    re.IGNORECASE,
-)
-_SAYS_REFUSED = re.compile(
-    r"connection refused|connect call failed|(failed to|could not|can't) connect|name or service not known",
     re.IGNORECASE,
 )
 _SYSTEM = ("builtins", "asyncio", "ssl", "anyio")
 _ERRNOS = (errno.ENETRESET, errno.ENETDOWN, errno.EHOSTUNREACH)  # These also end a connection that was made.
 
+_HTTP_UNKNOWN = {408, 499, *range(500, 600)} - {501, 505, 511}
+_GRPC_UNKNOWN = ("CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS")
+_AWS_THROTTLED = re.compile(
+    r".*Throttl.*|SlowDown|(Request|Bandwidth)LimitExceeded|(TooManyRequests|ProvisionedThroughputExceeded)Exception"
+)
+_SQLSTATE = re.compile(r"[0-9A-Z]{5}")
+_SQLSTATE_UNKNOWN = ("08", "40003", "57P01", "57P02", "58", "HYT", "XX")
+_SQLSTATE_NOT_CONNECTED = ("08001", "08004", "57P03")
+_MYSQL_DRIVERS = ("pymysql", "MySQLdb", "mysql", "asyncmy", "mariadb")
+# A shutdown, the network, an error during COMMIT, a killed connection, and the errors of the client library.
+_MYSQL_UNKNOWN = {1053, *range(1158, 1162), 1180, 1927, *range(2000, 3000)}
+_MYSQL_NOT_CONNECTED = (2002, 2003, 2005)
+# These have no connection of their own to lose: they work on a file, or wrap the error of a driver.
+_WITHOUT_CONNECTION = ("sqlite3", "duckdb", "_duckdb", "sqlalchemy", "django", "peewee")
+
 
 def leaves_unknown(error: BaseException, handled: BaseException | None = None) -> bool:
     """Whether an action that raised this may have had its effect. `handled` is the exception being handled when it began."""
-    waiting, seen = [(error, False)], {id(handled)} - {id(error)}
-    while waiting and len(seen) < ERRORS_MAX:
-        one, is_connecting = waiting.pop()
-        if id(one) in seen:
-            continue
-        seen.add(id(one))
-        if isinstance(one, AIPError):
-            if _is_cut_off(one):
-                return True
-            if not _is_authors(one):
-                continue
-        elif _is(one, _CONNECTING):
-            is_connecting = True
-        elif _is(one, _REFUSED):
-            is_connecting = False  # Its context is an earlier try.
-        elif not (is_connecting and _library(one) in _SYSTEM) and _is_lost(one) and not _never_connected(one):
+    for count, (link, is_of_connecting) in enumerate(_links(error, handled), 1):
+        if count > ERRORS_MAX:
             return True
-        waiting += [
-            (other, is_connecting) for other in (one.__context__, *_wrapped(one)) if other is not None
-        ]
-    return bool(waiting)
+        if isinstance(link, AIPError):
+            if _is_cut_off(link):
+                return True
+        elif not is_of_connecting and _is_unknown(link) and not _wraps_failure_to_connect(link):
+            return True
+    return False
+
+
+def was_never_sent(error: BaseException, handled: BaseException | None = None) -> bool:
+    """Whether an exception is a failure to connect, or only wraps such failures. `handled` is as in `leaves_unknown`."""
+    return not leaves_unknown(error, handled) and all(
+        is_of_connecting or (_is_followed(link) and _wraps_failure_to_connect(link))
+        for link, is_of_connecting in _links(error, handled)
+    )
+
+
+# The chain of an exception ----------------------------------------------------------------------------------------------
+
+
+def _links(error: BaseException, handled: BaseException | None) -> Iterator[tuple[BaseException, bool]]:
+    """Yield an exception and all those behind it, each with whether it is part of a failure to connect."""
+    waiting, seen = [(error, False)], {id(handled)} - {id(error)}
+    while waiting:
+        link, is_wrapped_by_connecting = waiting.pop()
+        if id(link) in seen:
+            continue
+        seen.add(id(link))
+        is_of_connecting = _failed_to_connect(link) or (
+            is_wrapped_by_connecting and _library(link) in _SYSTEM
+        )
+        yield link, is_of_connecting
+        if not _is_followed(link):
+            continue
+        if (context := link.__context__) is not None:
+            # Any other context is an earlier try, which may have got further. A time-out works by cancelling.
+            is_own = _translates_context(link) or type(context).__name__ == "CancelledError"
+            waiting.append((context, is_of_connecting and is_own and not _is(link, _REFUSED)))
+        waiting += [(inner, is_of_connecting) for inner in _wrapped(link)]
+
+
+def _wrapped(error: BaseException) -> list[BaseException]:
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    named = [_attribute(error, name) for name in ("reason", "orig", "inner_exception")]
+    return [
+        inner
+        for inner in (error.__cause__, *named, *error.args, *members)
+        if isinstance(inner, BaseException)
+    ]
+
+
+def _translates_context(error: BaseException) -> bool:
+    """Whether the `except` block that caught an exception's context has raised it, as redis and botocore do without `from`."""
+    caught, raised = error.__context__ and error.__context__.__traceback__, error.__traceback__
+    while raised is not None and raised.tb_next is not None:
+        raised = raised.tb_next
+    return caught is not None and raised is not None and caught.tb_frame is raised.tb_frame
+
+
+def _wraps_failure_to_connect(error: BaseException) -> bool:
+    for _ in range(ERRORS_MAX):
+        if _failed_to_connect(error):
+            return True
+        if wrapped := _wrapped(error):
+            error = wrapped[0]
+        elif error.__context__ is not None and _is_connection_error(error) and _translates_context(error):
+            error = error.__context__
+        else:
+            break
+    return False
+
+
+def _is_followed(error: BaseException) -> bool:
+    """Whether the exceptions behind this one count. Of AIP's errors, that holds for those that an author may raise."""
+    if not isinstance(error, AIPError):
+        return True
+    own = next(kind for kind in type(error).__mro__ if kind.__module__.startswith("aip."))
+    return own in (AIPError, AgentFailed) or (
+        own.__module__ == UserError.__module__ and issubclass(own, UserError)
+    )
+
+
+# One exception ----------------------------------------------------------------------------------------------------------
 
 
 def _is_cut_off(error: AIPError) -> bool:
@@ -84,41 +183,103 @@ def _is_cut_off(error: AIPError) -> bool:
     return error.details.get(UNKNOWN) is True
 
 
-def _is_authors(error: AIPError) -> bool:
-    """Whether an agent's author may have raised it for another exception. AIP's own errors mean what they say."""
-    own = next(kind for kind in type(error).__mro__ if kind.__module__.startswith("aip."))
-    return own in (AIPError, AgentFailed) or (
-        own.__module__ == UserError.__module__ and issubclass(own, UserError)
+def _failed_to_connect(error: BaseException) -> bool:
+    if _is(error, _REFUSED) or (_is(error, _CONNECTING) and _grpc_code(error) is None):
+        return True
+    library = _library(error)
+    return (
+        _sqlstate(error) in _SQLSTATE_NOT_CONNECTED
+        or _mysql_number(error) in _MYSQL_NOT_CONNECTED
+        or (library == "psycopg" and _attribute(error, "pgconn") is not None)  # Only `connect` sets it.
+        or (library == "sqlalchemy" and type(error).__name__ == "TimeoutError")  # Its pool has no connection.
     )
 
 
-def _is_lost(error: BaseException) -> bool:
-    if _is(error, _LOST) or (isinstance(error, OSError) and error.errno in _ERRNOS):
+def _is_connection_error(error: BaseException) -> bool:
+    """Whether this is a library's one class for a connection that was not made and for one that was lost."""
+    return type(error).__name__ in ("ConnectionError", "SSLError") and _library(error) not in _SYSTEM
+
+
+def _is_unknown(error: BaseException) -> bool:
+    if (number := _mysql_number(error)) is not None:
+        return number in _MYSQL_UNKNOWN
+    if (sqlstate := _sqlstate(error)) is not None:
+        return sqlstate.startswith(_SQLSTATE_UNKNOWN)
+    if _is(error, _LOST) or _is_connection_error(error):
         return True
-    if type(error).__name__ == "ConnectionError" and _library(error) != "builtins":  # Of requests, or redis.
+    classes = [kind.__name__ for kind in type(error).__mro__]
+    if "SMTPException" in classes:
+        # Each refusal of a mail has a subclass. The class itself is raised for the reply to QUIT, and for an unreadable reply.
+        return classes[0] == "SMTPResponseException"
+    if (code := _grpc_code(error)) is not None:
+        return code in _GRPC_UNKNOWN
+    if (status := _http_status(error)) is not None:
+        return _is_unknown_answer(error, status)
+    if _library(error) in _WITHOUT_CONNECTION:
+        return False
+    # The classes of PEP 249. The other subclasses of its `DatabaseError` say what was wrong with a statement.
+    if "Error" in classes and (
+        {"OperationalError", "InterfaceError"} & {*classes} or classes[0] == "DatabaseError"
+    ):
         return True
-    for holder in (error, _attribute(error, "response")):
-        for name in ("status_code", "http_status", "status"):
-            if isinstance(status := _attribute(holder, name), int):
-                return status in (502, 504)
-    return _is(error, _VAGUE) and not _attribute(error, "filename") and _says(error, _SAYS_LOST)
+    if _is(error, _BAD_ANSWER) or (_library(error), classes[0]) == ("urllib3", "ResponseError"):
+        return True  # urllib3 has used up its retries of some status, and does not keep it.
+    if isinstance(error, OSError) and (error.errno in _ERRNOS or error.filename):
+        return not error.filename
+    return _is(error, _VAGUE) and _says_lost(error)
 
 
-def _never_connected(error: BaseException) -> bool:
-    """Whether an error only wraps the failure to connect."""
-    for _ in range(ERRORS_MAX):
-        if _is(error, _REFUSED) or _is(error, _CONNECTING):
-            return True
-        if (inner := next(_wrapped(error), None)) is None:
-            break
-        error = inner
-    return _says(error, _SAYS_REFUSED)
+def _is_unknown_answer(error: BaseException, status: int) -> bool:
+    response, library = _attribute(error, "response"), _library(error)
+    if (metadata := _item(response, "ResponseMetadata")) is not None:  # Of botocore.
+        code = str(_item(_item(response, "Error"), "Code"))
+        if _AWS_THROTTLED.fullmatch(code):
+            return False
+        if _item(metadata, "RetryAttempts") or code == "TransactionInProgressException":
+            return True  # This answer may refuse the repetition of a request that has succeeded.
+    if library == "stripe" and (status < 300 or _attribute(error, "code") == "idempotency_key_in_use"):
+        return True
+    if _item(_attribute(response, "data"), "error") in ("internal_error", "fatal_error"):  # Of Slack.
+        return True
+    return status in _HTTP_UNKNOWN or (status < 300 and _is(error, _BAD_ANSWER))
 
 
-def _wrapped(error: BaseException) -> Iterator[BaseException]:
-    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    held = (error.__cause__, _attribute(error, "reason"), _attribute(error, "orig"), *error.args, *members)
-    return (one for one in held if isinstance(one, BaseException))
+def _http_status(error: BaseException) -> int | None:
+    response = _attribute(error, "response")
+    candidates = (
+        _attribute(holder, name)
+        for holder in (error, response, _attribute(error, "resp"))
+        for name in ("status_code", "http_status", "status", "code")
+    )
+    for status in chain([_item(_item(response, "ResponseMetadata"), "HTTPStatusCode")], candidates):
+        if isinstance(status, str) and re.fullmatch(r"[0-9]{3}", status):
+            return int(status)
+        if isinstance(status, int) and 100 <= status < 600:
+            return status
+    return None
+
+
+def _grpc_code(error: BaseException) -> str | None:
+    """The name of a status code: grpcio has a method `code`, grpclib an attribute `status`, and Connect an attribute `code`."""
+    code = _attribute(error, "status") or _attribute(error, "code")
+    if callable(code) and any(kind.__name__ == "RpcError" for kind in type(error).__mro__):
+        code = code()
+    is_grpc = isinstance(code, Enum) and "DEADLINE_EXCEEDED" in type(code).__members__
+    return str(_attribute(code, "name")).replace("CANCELED", "CANCELLED") if is_grpc else None
+
+
+def _sqlstate(error: BaseException) -> str | None:
+    first = error.args[0] if error.args else None
+    in_arguments = {"pyodbc": first, "pg8000": _item(first, "C")}.get(_library(error))
+    code = _attribute(error, "sqlstate") or _attribute(error, "pgcode") or in_arguments
+    return code if isinstance(code, str) and _SQLSTATE.fullmatch(code) else None
+
+
+def _mysql_number(error: BaseException) -> int | None:
+    if _library(error) not in _MYSQL_DRIVERS:
+        return None
+    number = _attribute(error, "errno") or (error.args[0] if error.args else None)
+    return number if isinstance(number, int) and number > 0 else None
 
 
 def _is(error: BaseException, names: re.Pattern[str]) -> bool:
@@ -129,6 +290,10 @@ def _library(error: BaseException) -> str:
     return type(error).__module__.partition(".")[0]
 
 
+def _item(holder: object, key: str) -> object:
+    return holder.get(key) if isinstance(holder, Mapping) else None
+
+
 def _attribute(holder: object, name: str) -> object:
     try:
         return getattr(holder, name, None)
@@ -136,8 +301,8 @@ def _attribute(holder: object, name: str) -> object:
         return None
 
 
-def _says(error: BaseException, words: re.Pattern[str]) -> bool:
+def _says_lost(error: BaseException) -> bool:
     try:
-        return bool(words.search(str(error)))
+        return bool(_SAYS_LOST.search(str(error)))
     except Exception:  # noqa: BLE001 - nor does a broken __str__
         return False

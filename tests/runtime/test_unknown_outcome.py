@@ -17,7 +17,7 @@ import pytest
 from aip.errors import AgentFailed, DeadlineExceeded, Denied
 from aip.governance.effects.connector import EffectFailed
 from aip.runtime.agent_error import agent_error
-from aip.runtime.unknown_outcome import leaves_unknown
+from aip.runtime.unknown_outcome import leaves_unknown, was_never_sent
 
 ANSWERS = {
     "silent": None,
@@ -98,6 +98,7 @@ def test_only_a_certain_refusal_is_a_failure(
     with provider(how) as url, pytest.raises(Exception) as raised:
         post(url, 0.1 if how == "silent" else 30.0)
     assert leaves_unknown(raised.value) == (how not in ("declined", "refused"))
+    assert was_never_sent(raised.value) == (how == "refused")
 
 
 def during(earlier: BaseException, error: BaseException) -> BaseException:
