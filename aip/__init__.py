@@ -12,7 +12,7 @@ from .settings import VERSION
 if TYPE_CHECKING:
     from .agent import Agent, AgentRef, Context, Principal, Reservation, agent_of, capability
     from .client import AsyncPlatform, Platform, connect
-    from .errors import AgentFailed, AIPError
+    from .errors import AgentFailed, AIPError, EffectFailed, EffectInDoubt
     from .file import File
     from .message import Message
     from .models import LLMAgent
@@ -29,6 +29,8 @@ __all__ = [
     "Approval",
     "AsyncPlatform",
     "Context",
+    "EffectFailed",
+    "EffectInDoubt",
     "File",
     "LLMAgent",
     "Message",
@@ -46,6 +48,8 @@ _MODULES = {
     "AgentFailed": "errors",
     "Approval": "runtime.terms",
     "AsyncPlatform": "client",
+    "EffectFailed": "errors",
+    "EffectInDoubt": "errors",
     "File": "file",
     "LLMAgent": "models",
     "Message": "message",

@@ -14,6 +14,7 @@ same details: no program has to parse their texts.
     ├─ AgentFailed          the agent's own code raised; carries the type, the arguments and the user's own file:line
     ├─ InputNeeded          an agent asks its caller, who calls again with the answers; InputDeclined: there is none
     ├─ Sleeping             durable work waits for a time, when its caller calls again
+    ├─ EffectFailed         an effect has certainly changed nothing
     ├─ EffectInDoubt        an effect was started and its outcome is not known
     └─ Corrupt              stored state is damaged; AIP does not guess
 
@@ -281,6 +282,17 @@ class Sleeping(AIPError):
 
     code = "work.sleeping"
     default_hint = "the work continues by itself; call again with the same idempotency key for its outcome"
+
+
+class EffectFailed(AIPError):
+    """An effect has failed and changed nothing, so it may be tried again under the same key.
+
+    Raise it in an effect that has not acted. After any other exception, the effect stays in the sums of rules, and has used its
+    approval.
+    """
+
+    code = "effect.failed"
+    retryable = True
 
 
 class EffectInDoubt(AIPError):

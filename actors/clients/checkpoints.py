@@ -25,6 +25,7 @@ class ShardCheckpoints:
         shard = ShardClient(peers)
         self._soon = soon
         self._save, self._release, self._doubt = shard.save, shard.release, shard.doubt
+        self._count_tries = shard.count_tries
         self._begin, self._end = (shard.begin_soon, shard.end_soon) if soon else (shard.begin, shard.end)
         self._activations = Batcher(shard.activate, lambda one: len(one[0]))
         self._begins = Batcher(self._begin_all, lambda one: len(one[0]) + len(one[2]))
@@ -56,6 +57,9 @@ class ShardCheckpoints:
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         await self.end(agent, key, result)
+
+    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+        return await self._count_tries(agent, incarnation, key, at_least)
 
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
         return await self._doubt(doubt, is_audited)

@@ -69,6 +69,10 @@ class ShardClient(Client):
     async def end_soon(self, outcomes: list[Outcome], /) -> None: ...
 
     @idempotent
+    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+        """As `Checkpoints.count_tries`."""
+
+    @idempotent
     async def doubt(self, doubt: Doubt, is_audited: bool) -> str:
         """As `Doubts.doubt_effect`."""
 

@@ -110,7 +110,8 @@ class CallRecall:
         self._id = digest(
             envelope.tenant, unversioned(envelope.recipient), envelope.capability, key, self._person
         )
-        self._reservation, self._attempt = digest(self._id, envelope.payload), os.urandom(8).hex()
+        repeat = [call.callee.repeat] if call.callee.repeat else []
+        self._reservation, self._attempt = digest(self._id, envelope.payload, *repeat), os.urandom(8).hex()
         self._is_clean_up = CANCEL in dict(envelope.labels)  # It only ends work.
         self._only_logs = all(one.mode == "log" for one in rules)
         self._sums: dict[str, Sum] = {}  # These four by the name of a rule.
@@ -123,6 +124,10 @@ class CallRecall:
     @property
     def has_rules(self) -> bool:
         return bool(self._rules)
+
+    @property
+    def has_sums(self) -> bool:
+        return bool(self._query.sums)
 
     def verdict(self, rule: Rule) -> Verdict | None:
         """None for a rule that the policy has got since `fetch`."""

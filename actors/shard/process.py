@@ -182,6 +182,15 @@ class CheckpointShard(Process):
             self._keep(*pending.values())
             pending.clear()
 
+    @handles(ShardClient.count_tries)
+    async def _count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+        count, record = self._table.decide_count(agent, incarnation, key, at_least)
+        _only(agent, self._table.holder(agent))
+        self._keep(record)
+        if at_least:
+            await self._journal.durable()
+        return count
+
     @handles(ShardClient.forget)
     async def _forget(self, runs: Sequence[str] = (), conversations: Sequence[str] = ()) -> Forgotten:
         _only("forgotten agents", OrchestratorClient.process)

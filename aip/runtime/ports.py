@@ -71,6 +71,8 @@ class Checkpoints(Protocol):
         self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
     ) -> EffectGrant: ...
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None: ...
+    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+        """Return the count under `key`, after raising it durably to `at_least` (`turns/tries.py`)."""
 
 
 class RunningTurn(Protocol):

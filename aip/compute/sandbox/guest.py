@@ -30,7 +30,7 @@ from typing import Any, Literal, TextIO
 
 from ...agent import Agent, Capability, Context, Principal, manifest, unknown_capability
 from ...agent.files import answer_with_files, load_files
-from ...errors import AgentFailed, AIPError, Cancelled, ErrorRecord, UsageError, from_record, to_record
+from ...errors import AgentFailed, AIPError, Cancelled, ErrorRecord, UsageError, UserError, from_record, to_record
 from ...runtime import codec
 from ...runtime.agent_error import agent_error, log_exception
 from ...runtime.delivery.calls import receipt_check
@@ -309,9 +309,14 @@ class Guest:
     async def _invoke(
         self, turn: GuestTurn, agent: Agent, spec: Capability, given: Any, streaming: bool
     ) -> Any:
-        arguments = spec.bind(given)
-        for name in spec.file_parameters:
-            await load_files(turn, arguments.get(name))
+        try:
+            arguments = spec.bind(given)
+            for name in spec.file_parameters:
+                await load_files(turn, arguments.get(name))
+        except UserError as error:
+            if spec.terms.effect:  # The parent has begun the effect, but its method has not run.
+                error.details[UNKNOWN] = False
+            raise
         if spec.context_parameter is not None:
             arguments[spec.context_parameter] = turn.context
         method = getattr(agent, spec.method)

@@ -54,6 +54,7 @@ from ...errors import (
     AIPError,
     ApprovalNeeded,
     Cancelled,
+    EffectFailed,
     EffectInDoubt,
     ErrorRecord,
     InputNeeded,
@@ -544,8 +545,8 @@ class HostCalls:
 def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
     """The error with which the child ended a turn, as far as it can be trusted.
 
-    The child's own errors can only be `AgentFailed`, a `UserError` or `StepsDiverged`. Errors of the platform, such as a
-    kill, a budget or a fence, it can pass on (`given`) but not invent: callers act on them.
+    The child's own errors can only be `AgentFailed`, a `UserError`, `EffectFailed` or `StepsDiverged`. Errors of the
+    platform, such as a kill, a budget or a fence, it can pass on (`given`) but not invent: callers act on them.
     """
     try:
         small = len(codec.encode(record.details)) <= ERROR_BYTES_MAX
@@ -559,7 +560,7 @@ def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
     kind = error.details.get("type")
     if isinstance(error, AgentFailed) and isinstance(kind, str) and "." not in kind:
         error.details["type"] = f"sandboxed.{kind}"  # Types without a module are the platform's own.
-    if isinstance(error, AgentFailed | UserError | StepsDiverged) or code in given:
+    if isinstance(error, AgentFailed | UserError | EffectFailed | StepsDiverged) or code in given:
         return error
     return AgentFailed(record.message, hint=hint, type="sandboxed.claim", claimed=code, **unknown)
 

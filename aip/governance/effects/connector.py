@@ -59,13 +59,6 @@ class ConnectorBusy(Refused):
     default_hint = "ask for fewer effects at once, or raise rate_per_s or concurrency of the connector"
 
 
-class EffectFailed(AIPError):
-    """The effect failed and changed nothing, so it may be tried again under the same key."""
-
-    code = "effect.failed"
-    retryable = True
-
-
 class ConnectorConfig(BaseModel):
     """The part of the configuration that all connectors share."""
 

@@ -370,6 +370,7 @@ class TurnKeys:
                 raise StepsDiverged(
                     f"an earlier attempt has done effect {name!r} with these values, at another place of its order",
                     hint="give each effect its own key=, or mark the capability durable=True",
+                    outcome_unknown=False,
                 )
             result = action()
             return marked(result) if inspect.isawaitable(result) else {**mark, VALUE: result}
@@ -406,7 +407,7 @@ def _unsure(name: str, callers: Callers) -> AIPError:
 
 
 async def _not_done() -> None:
-    raise UsageError("it was cut off before it had happened", is_not_done=True)
+    raise UsageError("it was cut off before it had happened", is_not_done=True, outcome_unknown=False)
 
 
 class StepKeys:

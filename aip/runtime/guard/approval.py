@@ -151,8 +151,13 @@ def used(labels: Iterable[tuple[str, str]], *digests: str) -> dict[str, Any]:
     """The details of an audit entry that tie an action to its approvals."""
     known = dict(labels)
     found = [one for one in dict.fromkeys(digests) if f"{one}=" in known.get(APPROVED, "")]
-    work = known.get("attempt", "").rpartition(".")[0] or known.get("message", "")
-    return {"approvals": [audit_name(work, one) for one in found]} if found else {}
+    return {"approvals": [audit_name(work_of(known.items()), one) for one in found]} if found else {}
+
+
+def work_of(labels: Iterable[tuple[str, str]]) -> str:
+    """The message, or the item of a task, whose attempts carry the same approvals."""
+    known = dict(labels)
+    return known.get("attempt", "").rpartition(".")[0] or known.get("message", "")
 
 
 def asked(error: ErrorRecord, run: str | None = None) -> Asked | None:
@@ -188,10 +193,12 @@ def demand(
     mark: str = "",
     note: str = "",
     show: Callable[[], Any] | None = None,
+    repeat: str = "",
 ) -> str:
     """The digest under which this call is approved; "" if it needs no approval. Raises `ApprovalNeeded`.
 
     A corrected call brings its digest as `mark`, and a `note` for the approver. `show` gives their form of the arguments.
+    `repeat` names a further try of an effect that has raised, which no earlier approval covers.
     """
     if approval.when and holds is not None:
         from .arguments import plain_values  # As JSON, a decimal would be a text.
@@ -206,6 +213,9 @@ def demand(
     arguments = codec.as_json(arguments)
     text = json.dumps(arguments, ensure_ascii=False)
     mark = mark or call_digest(envelope, text, approval.approvers, *([excluded] if excluded else []))
+    if repeat:
+        mark = hashlib.sha256(_encode((mark, repeat))).hexdigest()[:DIGEST_CHARS]
+        note += " (An earlier try raised an exception, and may have had its effect: check that first)"
     if not set(given(claimed(envelope), mark)).isdisjoint(approval.approvers):
         return mark
     if show is not None:

@@ -102,10 +102,15 @@ class Callee(NamedTuple):
     only_admits: bool = False  # As in `Function`.
     recall: Recall | None = None  # For rules that remember.
     only_delegates: bool = False  # As in `Function`.
+    repeat: str = ""  # It names a further try of an effect that has raised, which counts again.
 
 
 class Recall(Protocol):
     """One attempt of a call, for the rules that remember (`actors/guard/recall.py`). The methods are called in this order."""
+
+    @property
+    def has_sums(self) -> bool:
+        """Whether a rule keeps a sum of this call."""
 
     async def refused(self, *, asks: bool) -> None:
         """The call is denied, or it `asks` for an approval."""

@@ -297,6 +297,17 @@ class CheckpointTable:
             return None
         return EffectRecord(agent, key, "failed" if result is None else "done", result)
 
+    def decide_count(
+        self, agent: str, incarnation: int, key: str, at_least: int
+    ) -> tuple[int, EffectRecord | None]:
+        """As `Checkpoints.count_tries`. A count is stored like the result of an effect, and is kept for as long."""
+        known = self._check(agent, incarnation)
+        _, stored = known.effects.get(key) or self.archive.find(agent, key) or ("", None)
+        count = msgspec.msgpack.decode(stored, type=int) if stored else 0
+        if at_least <= count:
+            return count, None
+        return at_least, EffectRecord(agent, key, "done", _encoder.encode(at_least))
+
     def decide_day(self, now: float) -> DayRecord | None:
         return DayRecord(now) if self.archive.is_new_day(now) else None
 
@@ -833,6 +844,11 @@ class MemoryCheckpoints:
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         self._apply(self.table.decide_end(agent, key, result))
+
+    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+        count, record = self.table.decide_count(agent, incarnation, key, at_least)
+        self._apply(record)
+        return count
 
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
         id, record = self.table.decide_doubt(doubt)

@@ -14,7 +14,7 @@ from typing import Any, cast
 import msgspec
 
 from ...agent import Context, Principal, turn_of
-from ...errors import AIPError, EffectInDoubt, Fenced, InvalidPayload, Sleeping, Upgraded, UsageError
+from ...errors import AIPError, EffectFailed, EffectInDoubt, Fenced, InvalidPayload, Sleeping, Upgraded, UsageError
 from ...ids import base_type, check_address, is_channel, plain_type, type_name
 from .. import codec
 from ..agent_error import sendable
@@ -341,6 +341,8 @@ class Actions:
             if not (is_read or isinstance(error, EffectInDoubt)):
                 with suppress(AIPError):
                     await note("")
+            if isinstance(error, EffectFailed):
+                own_effect.speak_only_for(connector, error)
             raise
 
     async def effect(

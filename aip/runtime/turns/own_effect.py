@@ -2,14 +2,17 @@
 
 the action                                          its record      its work gets
 returns                                             done            the result
-raises, and has certainly failed                    none            that exception; the same key may start again
-raises otherwise (`unknown_outcome.py`), is cut
+raises `EffectFailed`, or has sent no request       none            that exception; the same key may start again
+loses its answer (`unknown_outcome.py`), is cut
 off, or has a result that cannot be recorded        begun           `EffectInDoubt` (`doubt.py`), or its cancellation
+raises any other exception                          none            that exception; the try stays in the sums of rules, and the
+                                                                    next one needs its own approval (`tries.py`)
 """
 
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import json
 import sys
@@ -19,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...errors import AIPError, EffectInDoubt, Fenced
+from ...errors import AIPError, BudgetExceeded, EffectFailed, EffectInDoubt, Fenced
 from ...ids import project_of
 from .. import codec
 from ..agent_error import agent_error
@@ -30,13 +33,16 @@ from ..guard.credential import person_of
 from ..state.doubt import SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, WHY_CHARS_MAX, Doubt, doubt_id, report
 from ..terms import PLAIN, Terms
 from ..transcripts.transcript import StepsDiverged
-from ..unknown_outcome import leaves_unknown
+from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
+from ..waits import WAITS
 from .rules import judge_effect
-from .turn import CURRENT, CellTurn, person_detail
+from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
 if TYPE_CHECKING:
     from ...agent import Capability
 
+MAY_HAVE_ACTED = "may_have_acted"  # This detail is in the audit entry of an effect that has raised.
+FAILED_EFFECT = "failed_effect"  # This detail of an error names the effect that has certainly failed.
 _GIVEN, _RESULT = b"given", b"result"  # The record of an effect with arguments: their digest, and its result.
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -50,7 +56,24 @@ async def perform(
     timeout_s: float | None,
     arguments: bytes = b"",
 ) -> Any:
-    """`arguments` is the digest of those that `ctx.effect` has got for the function."""
+    """Perform the function of `ctx.effect`. `arguments` is the digest of those that it has got for the function."""
+    once = functools.partial(_perform, turn, name, action, key, idempotent, timeout_s, arguments)
+    if turn.review is None or idempotent:  # An idempotent function does its work once, however often it runs.
+        return await once(None)
+    message = _as_message(turn, name, key)
+    return await turn.review.run_effect(message, f"{name}:{key or turn.idempotency_key}", once)
+
+
+async def _perform(
+    turn: CellTurn,
+    name: str,
+    action: Callable[[], Any],
+    key: str | None,
+    idempotent: bool,
+    timeout_s: float | None,
+    arguments: bytes,
+    note_raised: NoteRaised | None,
+) -> Any:
     turn.check_on_record()
     cell, incarnation = turn.cell, turn.activation.incarnation
     await cell.services.know_budget(turn.envelope.budget)
@@ -88,7 +111,7 @@ async def perform(
                 _finish(turn, end(result, kind, **more))
             raise
         cell.audit.note(kind, turn.agent, about | more)
-        if result is None:
+        if result is None and MAY_HAVE_ACTED not in more:
             turn.keys.effects_begun -= 1
             with suppress(AIPError):  # Then it counts as done, which is the safe side.
                 await cell.services.note_effect(turn.envelope, turn.agent, key, "")
@@ -113,6 +136,18 @@ async def perform(
         # The order came while the intent was being written. Nothing was done, and that is what the record says.
         await end(None, "effect.refused", code=refusal.code)
         raise refusal
+
+    async def end_raised(why: str) -> None:
+        try:
+            if note_raised is not None:
+                await note_raised()
+        except asyncio.CancelledError:
+            if asyncio.current_task() is caller:
+                _finish(turn, end_raised(why))
+            raise
+        await end(None, "effect.failed", error=why, **{MAY_HAVE_ACTED: True})
+
+    handled = sys.exception()
     try:
         result = await _act(turn, action, timeout_s)
     except GeneratorExit:
@@ -126,7 +161,11 @@ async def perform(
             raise unknown.error from unknown.error.__cause__
         raise doubt from unknown.error
     except BaseException as error:
-        await end(None, "effect.failed", error=_reason(error))
+        if _has_not_acted(error, handled):
+            speak_only_for(name, error)
+            await end(None, "effect.failed", error=_reason(error))
+        else:
+            await end_raised(_reason(error))
         raise
     try:
         data = codec.encode(result, cell.limits)
@@ -137,6 +176,25 @@ async def perform(
     except Exception as error:
         raise await in_doubt(f"it has run, and its result could not be recorded: {_reason(error)}") from error
     return result
+
+
+def _has_not_acted(error: BaseException, handled: BaseException | None) -> bool:
+    """Whether an action that has raised this error has certainly changed nothing.
+
+    An action that waits for a person or a time counts as not begun: it runs again from its first line after the wait.
+    """
+    if isinstance(error, AIPError):
+        if isinstance(error, WAITS) and not isinstance(error, BudgetExceeded):
+            return True
+        if isinstance(error, EffectFailed) or error.details.get(UNKNOWN) is False:
+            return FAILED_EFFECT not in error.details
+    return was_never_sent(error, handled)
+
+
+def speak_only_for(name: str, error: BaseException) -> None:
+    """Name the effect that an error has ended. An effect around that one may have acted before it passes the error on."""
+    if isinstance(error, AIPError) and not isinstance(error, WAITS):
+        error.details.setdefault(FAILED_EFFECT, name)
 
 
 def _recorded(name: str, result: Any, arguments: bytes) -> Any:
@@ -235,6 +293,7 @@ async def _act(turn: CellTurn, action: Callable[[], Any], timeout_s: float | Non
     def check() -> None:
         # There may have been a wait for the thread: an order that came meanwhile still comes in time (K1).
         if (refusal := turn.cell.guard.fence.effect(turn.envelope, turn.cell.clock())) is not None:
+            refusal.details[UNKNOWN] = False
             raise refusal
 
     def blocking() -> Any:
@@ -275,7 +334,8 @@ async def of_capability(
             ) from broken
 
     timeout_s = None if spec is None else spec.timeout_s
+    note_raised = turn.review.note_raised if turn.review else None
     done = await turn.keys.effect(
-        name, action, lambda key: perform(turn, name, action, key, False, timeout_s)
+        name, action, lambda key: _perform(turn, name, action, key, False, timeout_s, b"", note_raised)
     )
     return turn.reply(done)

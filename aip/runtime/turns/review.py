@@ -11,22 +11,24 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...agent.files import bytes_as_links, files_in
-from ...errors import AIPError, ApprovalNeeded, BulkheadFull, InvalidPayload, Refused, to_record
+from ...errors import AgentFailed, AIPError, ApprovalNeeded, BulkheadFull, EffectInDoubt, InvalidPayload, Refused, to_record
 from ...file import FILES_MAX, File, is_link, links_in
 from .. import codec
 from ..agent_error import sendable
-from ..envelope import Kind
+from ..envelope import Envelope, Kind
 from ..guard import approval
 from ..guard.checks import Recall
 from ..guard.correction import Correction, check_schema, corrections
 from ..guard.question import SCHEMA_BYTES_MAX
 from ..terms import Approval, Function, Terms
+from ..unknown_outcome import was_never_sent
 from ..waits import WAITS
-from .rules import judge_call, recall_call
+from .rules import acts_once, judge_call, recall_call
+from .tries import Tries
+from .turn import CellTurn, NoteRaised, PartTurn
 
 if TYPE_CHECKING:
     from ...agent import Capability
-    from .turn import CellTurn
 
 JUDGEMENTS_MAX = 20  # Of one attempt. Each further one follows a race with another call for the same sum.
 
@@ -44,31 +46,102 @@ class Review:
         self._recall: Recall | None = None
         self._refusal = ""  # Of the correction.
         by_policy = self._label and approval.digest_of(self._sent)
-        self._used = [by_policy] if approval.given(self._label, by_policy) else []
+        self._by_policy = [by_policy] if approval.given(self._label, by_policy) else []
+        self._used = [*self._by_policy]
+        self._tries: Tries | None = None  # Those of the effect or the tool that this review admits.
+        self._raised_keys: set[str] = set()  # The effects within this call that have raised in this attempt.
         # The policy's own approval is given before the turn, for the bytes that were sent.
         self._can_correct = not self._used and (function is None or function.schema is not None)
 
     async def run(self, handle: Callable[[], Awaitable[bytes]]) -> bytes:
         """Handle the call if it may start. The turn's envelope then has the arguments that were approved."""
+        turn, judge = self._turn, self._turn.cell.guard.judge
+        may_be_approved = bool(self._label or self._terms.approval)
+        may_be_counted = judge is not None and judge.remembers()
+        if (self._terms.effect and (may_be_approved or may_be_counted)) or (self._is_tool and may_be_approved):
+            self._tries = Tries(turn, self._sent, "", self._by_policy)
+            await self._tries.read()
         try:
             await self._admit_and_count()
         except ApprovalNeeded:
             await self._keep_files()
             raise
+        turn.review = self
         try:
             answer = await handle()
         except Exception as error:
-            await self._record(to_record(error).code)
-            if self._recall is not None:
-                is_effect = self._terms.effect or self._terms.acts_once
-                has_acted = not is_effect or self._terms.durable or self._turn.keys.effects_begun > 0
-                waits = isinstance(self._turn.stopped or error, WAITS)
-                await self._recall.failed(waits=waits, has_acted=has_acted)
+            if self._is_tool and self._used and _is_tools_own(error):
+                await self.note_raised()
+            is_effect = self._terms.effect or self._terms.acts_once
+            await self._failed(error, not is_effect or self._terms.durable or turn.keys.effects_begun > 0)
             raise
+        finally:
+            turn.review = None
         await self._record("succeeded")
         if self._recall is not None:
             await self._recall.succeeded(None if self._sent.kind == Kind.STREAM else answer)
         return answer
+
+    async def run_effect(
+        self, effect: Envelope, key: str, perform: Callable[[NoteRaised | None], Awaitable[Any]]
+    ) -> Any:
+        """Perform an effect within this call. If an earlier try of it has raised, the call is reviewed again first.
+
+        `perform` gets the function by which it reports that its action has raised.
+        """
+        of_effect = approval.digest_of(effect) if self._label else ""
+        by_policy = [*self._by_policy, *([of_effect] if approval.given(self._label, of_effect) else [])]
+        if not (by_policy or self._is_guarded):
+            return await perform(None)
+        # A further try of the whole call was admitted anew, and so begins a new count for the effects within it.
+        outer = self._tries.repeat if self._tries else ""
+        tries = Tries(self._turn, self._sent, f"{key} {outer}", by_policy)
+        await tries.read()
+        has_raised = False
+
+        async def note_raised() -> None:
+            nonlocal has_raised
+            has_raised = True
+            self._raised_keys.add(key)
+            await tries.add()
+
+        if not tries.any_raised:
+            return await perform(note_raised)
+        again = Review(PartTurn(self._turn, self._sent), self._spec, self._terms)
+        again._tries = tries
+        if not tries.repeat or not (acts_once(self._turn, self._terms) or key in self._raised_keys):
+            again._recall = self._recall  # This attempt was counted already, and the effect has not used that.
+            await again._admit(recalls=False)
+            again._recall = None
+        else:
+            await again._admit_and_count()
+        try:
+            result = await perform(note_raised)
+        except Exception as error:
+            await again._failed(error, has_raised or isinstance(error, EffectInDoubt))
+            raise
+        await again._record("succeeded")
+        return result
+
+    async def note_raised(self) -> None:
+        """Record that the call's own action has raised, if a further try would need an approval or count in a sum."""
+        if self._tries is not None and self._is_guarded:
+            await self._tries.add()
+
+    @property
+    def _is_guarded(self) -> bool:
+        return bool(self._used) or (self._recall is not None and self._recall.has_sums)
+
+    @property
+    def _is_tool(self) -> bool:
+        """Whether the call runs a framework's tool that may act by itself."""
+        function = self._function
+        return function is not None and not (function.only_admits or function.only_delegates)
+
+    async def _failed(self, error: Exception, has_acted: bool) -> None:
+        await self._record(to_record(error).code)
+        if self._recall is not None:
+            await self._recall.failed(waits=isinstance(self._turn.stopped or error, WAITS), has_acted=has_acted)
 
     async def _admit_and_count(self) -> None:
         """A call counts for the sums of rules once nothing else can stop it."""
@@ -108,23 +181,24 @@ class Review:
         arguments = self._spec.bind(given)
         return files_in([arguments.get(name) for name in self._spec.file_parameters])
 
-    async def _admit(self) -> None:
+    async def _admit(self, recalls: bool = True) -> None:
+        """Raise what keeps the call from starting. Without `recalls`, rules use the verdicts that this review has."""
         turn, function = self._turn, self._function
         found = [one for one in corrections(self._label) if one.call == self._call]
         if found:
             correction = self._correction = found[-1]
             try:
                 self._apply(correction)
-                return await self._check()
+                return await self._check(recalls)
             except ApprovalNeeded:
                 raise
             except (InvalidPayload, Refused) as error:
                 turn.envelope, self._refusal, self._used = self._sent, error.message[:400], []
-            await self._check()
+            await self._check(recalls)
             # Also if nothing demands an approval any more: this person did not want the original call.
             self._demand(Approval(*correction.approvers, exclude_requester=bool(correction.excluded)))
         else:
-            await self._check()
+            await self._check(recalls)
         if function and function.correction:
             raise InvalidPayload(f"{self._sent.capability} would run with the correction of another call")
         return None
@@ -154,18 +228,29 @@ class Review:
     def _validated(self, given: Any) -> Any:
         return given if self._spec is None else self._spec.with_defaults(given)
 
-    async def _check(self) -> None:
+    async def _check(self, recalls: bool) -> None:
         if self._turn.has_rules():
             call = self._turn, self._spec, self._terms, self._function
-            self._recall = await recall_call(*call)
+            if recalls:
+                self._recall = await recall_call(*call, self._repeat)
             judge_call(*call, self._demand, self._recall)
         if self._terms.approval is not None:
             self._demand(self._terms.approval)
+        for digest, repeat in self._tries.policy_repeats().items() if self._tries else ():
+            # The policy has accepted its earlier approval, so the same persons are asked here.
+            approvers = approval.given(self._label, digest)
+            for approver in [name for name in approvers if name.startswith("user:")] or approvers:
+                self._demand(Approval(approver), repeat=repeat)
         if (last := self._correction) and not self._refusal:  # Its new values may need no approval.
             own = last.mark(last.approvers, last.excluded)
             self._used = [*(one for one in self._used if one != own), last.digest]
 
-    def _demand(self, needed: Approval, rule: str = "") -> None:
+    @property
+    def _repeat(self) -> str:
+        return self._tries.repeat if self._tries else ""
+
+    def _demand(self, needed: Approval, rule: str = "", repeat: str = "") -> None:
+        repeat = repeat or self._repeat
         envelope, services, last = self._turn.envelope, self._turn.cell.services, self._correction
         excluded = services.acting_for(envelope) if needed.exclude_requester else ""
         mark = last.mark(needed.approvers, excluded, bool(self._refusal)) if last else ""
@@ -175,7 +260,7 @@ class Review:
         show = None if self._spec else lambda: bytes_as_links(arguments)[0]
         try:
             if used := approval.demand(
-                needed, envelope, arguments, services.holds, excluded, mark, note, show
+                needed, envelope, arguments, services.holds, excluded, mark, note, show, repeat
             ):
                 self._used.append(used)
         except ApprovalNeeded as error:
@@ -183,7 +268,7 @@ class Review:
             doc = sendable((self._spec or self._terms).doc[: approval.DESCRIPTION_CHARS_MAX])
             error.details["approval"] |= {"rule": rule, "is_unlabelled": not labels, "description": doc}
             error.details["approval"] |= {"condition": needed.when or self._own_condition(needed, arguments)}
-            error.details["approval"] |= self._offer() if self._can_correct else {}
+            error.details["approval"] |= self._offer() if self._can_correct and not repeat else {}
             raise
 
     def _own_condition(self, needed: Approval, arguments: Any) -> str:
@@ -222,3 +307,8 @@ class Review:
                 await self._turn.cell.audit.record(
                     "approval.used", sent.recipient, detail | approval.used(sent.labels, *self._used)
                 )
+
+
+def _is_tools_own(error: Exception) -> bool:
+    """Whether a tool's own code has raised this error, and may have acted before it. A sandbox reports it as `AgentFailed`."""
+    return type(error) is AgentFailed if isinstance(error, AIPError) else not was_never_sent(error)

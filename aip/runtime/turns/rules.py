@@ -35,21 +35,26 @@ def judge_call(
 
 
 async def recall_call(
-    turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None
+    turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None, repeat: str = ""
 ) -> Recall | None:
     """What the rules on the turn's own message remember; None if they need nothing."""
     if (judge := turn.cell.guard.judge) is None or not judge.remembers():
         return None
     session = sessions_of(turn.as_call(turn.agent, "")).own[0]
-    return await judge.recall(turn.envelope, _callee(turn, spec, terms, function), session)
+    callee = _callee(turn, spec, terms, function)._replace(repeat=repeat)
+    return await judge.recall(turn.envelope, callee, session)
+
+
+def acts_once(turn: CellTurn, terms: Terms) -> bool:
+    """Whether a further attempt at the turn's call continues its reservation, instead of counting again."""
+    return terms.effect or terms.acts_once or (terms.durable and turn.cell.steps is not None)
 
 
 def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Function | None) -> Callee:
     arguments = partial(_arguments, turn.envelope, spec)
-    acts_once = terms.effect or terms.acts_once or (terms.durable and turn.cell.steps is not None)
     only_admits = bool(function and function.only_admits)
     # Durable work repeats an admission only if it has not got past it (`repeated_tools.py`).
-    acts_once |= only_admits and turn.recording is not None
+    is_continued = acts_once(turn, terms) or (only_admits and turn.recording is not None)
     return Callee(
         arguments,
         spec is not None,
@@ -57,7 +62,7 @@ def _callee(turn: CellTurn, spec: Capability | None, terms: Terms, function: Fun
         terms.effect,
         function is not None,
         is_call=True,
-        acts_once=acts_once,
+        acts_once=is_continued,
         only_admits=only_admits,
         only_delegates=bool(function and function.only_delegates),
     )

@@ -63,6 +63,8 @@ TURNS.append(CURRENT)
 DIVERGED = "aip.diverged"  # The label of a call that is not on record, while a recorded act is missing (W2).
 _NONE: frozenset[str] = frozenset()
 
+NoteRaised = Callable[[], Awaitable[None]]  # Records that an effect has raised, and may have acted.
+
 
 class Fallback(Protocol):
     """The rest of a call that has failed. It raises the error if no other agent stands in."""
@@ -76,6 +78,15 @@ class Extension(Protocol):
 
     def fallback(self, turn: CellTurn, failed: Envelope, timeout_s: float | None) -> Fallback | None: ...
     def references(self, envelope: Envelope) -> References | None: ...
+
+
+class EffectReview(Protocol):
+    """The review of a call as the effects within that call use it (`review.py`)."""
+
+    async def run_effect(
+        self, effect: Envelope, key: str, perform: Callable[[NoteRaised | None], Awaitable[Any]]
+    ) -> Any: ...
+    async def note_raised(self) -> None: ...
 
 
 class CellPort(Protocol):
@@ -132,6 +143,7 @@ class CellTurn:
         "questions",
         "recorder",
         "restored",
+        "review",
         "runs_unrecorded",
         "started",
         "stopped",
@@ -158,6 +170,7 @@ class CellTurn:
         self._keys: TurnKeys | None = None
         self._ungoverned: frozenset[str] = _NONE  # As far as it is reported.
         self.recorder: Recorder | Player | None = None  # Of a durable capability, while it runs.
+        self.review: EffectReview | None = None  # It is set while a call runs that was reviewed.
 
     @property
     def context(self) -> Context:
@@ -514,6 +527,7 @@ class PartTurn(CellTurn):
         self.whole: CellTurn = whole
         self.restored = whole.restored
         self.parts = whole.parts
+        self.review = whole.review
         self._keys = whole.keys
 
     @property

@@ -265,6 +265,9 @@ class RecordedEffects:
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         raise AssertionError("an effect of a replay has begun")
 
+    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+        return await self._inner.count_tries(agent, incarnation, key, at_least)
+
 
 @contextlib.contextmanager
 def importable(folder: Path) -> Iterator[None]:

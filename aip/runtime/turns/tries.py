@@ -1,0 +1,78 @@
+"""Counts the tries of an effect that have raised an exception, so that each further try is admitted anew (semantics E10).
+
+An exception does not prove that nothing has happened. A try that raises therefore stays in the sums of rules, and has used its
+approvals. The count is part of the next try's reservation and of the digests of its approvals, so neither is found again.
+
+The counts are in the agent's ledger of effects, and are kept only for calls that rest on an approval or a sum.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+
+import msgspec
+
+from ...errors import Fenced
+from ..envelope import Envelope
+from ..guard import approval
+from .turn import CellTurn
+
+
+PREFIX = "aip.raised:"
+
+
+class Tries:
+    """The raised tries of one action within one call.
+
+    An approval that the policy demands covers all equal calls of its work, whatever their idempotency keys are. So its tries
+    are counted apart, under its digest.
+    """
+
+    def __init__(self, turn: CellTurn, call: Envelope, action: str, policy_digests: Iterable[str]) -> None:
+        self._turn = turn
+        self._key = _key(call.tenant, call.capability, call.idempotency_key or call.id, call.payload, action)
+        work = approval.work_of(call.labels)
+        self._policy_keys = {
+            digest: _key(call.run, work, digest, action.partition(":")[0]) for digest in policy_digests
+        }
+        self._counts = dict.fromkeys((self._key, *self._policy_keys.values()), 0)
+
+    @property
+    def any_raised(self) -> bool:
+        return any(self._counts.values())
+
+    @property
+    def repeat(self) -> str:
+        """The name of the next try within its call, or "" for the first."""
+        return self._name(self._key)
+
+    def policy_repeats(self) -> dict[str, str]:
+        """The name of the next try, by the digest of each approval of the policy that a raised try has used."""
+        return {digest: self._name(key) for digest, key in self._policy_keys.items() if self._counts[key]}
+
+    def _name(self, key: str) -> str:
+        return f"{key}#{self._counts[key]}" if self._counts[key] else ""
+
+    async def read(self) -> None:
+        for key in self._counts:
+            self._counts[key] = await self._count(key, 0)
+
+    async def add(self) -> None:
+        """Record durably that the current try has raised."""
+        for key, count in self._counts.items():
+            await self._count(key, count + 1)
+
+    async def _count(self, key: str, at_least: int) -> int:
+        turn = self._turn
+        try:
+            return await turn.cell.checkpoints.count_tries(
+                turn.agent, turn.activation.incarnation, key, at_least
+            )
+        except Fenced as error:
+            turn.cell.fence_out(turn.activation, error)
+            raise
+
+
+def _key(*parts: object) -> str:
+    return PREFIX + hashlib.sha256(msgspec.msgpack.encode(parts)).hexdigest()[:32]
