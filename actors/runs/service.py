@@ -245,6 +245,9 @@ class NoCheckpoints:
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         raise _stateless(agent)
 
+    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+        raise _stateless(agent)
+
 
 def _stateless(agent: str) -> UsageError:
     return UsageError(f"{agent} passes calls on, and has neither a state nor effects")

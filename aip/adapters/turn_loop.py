@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from ..errors import UsageError
-from ..runtime.turns.frameworks import TURNS
+from ..runtime.current_turn import TURNS
 
 LOOK_S = 0.25
 BLOCKED_S = 2.0  # Code of the turn that keeps the loop for so long is taken to wait for the calling thread.

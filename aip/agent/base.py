@@ -19,6 +19,7 @@ from ..runtime.terms import PLAIN, Terms
 from .context import Context
 from .contract import Capability, Mark
 from .folders import folders_of, workspace_of
+from .method_calls import guarded
 
 if TYPE_CHECKING:
     pass
@@ -72,6 +73,10 @@ class Agent:
                     raise UsageError(f"{cls.__name__} has two capabilities named {spec.name!r}")
                 found[spec.name] = spec
         cls.capabilities = found
+        for spec in found.values():  # An override without the mark has the terms of the capability too.
+            method = inspect.getattr_static(cls, spec.method, None) if spec.terms.is_guarded else None
+            if not hasattr(method, "__aip_function__") and (wrapped := guarded(method)) is not method:
+                setattr(cls, spec.method, wrapped)
 
     async def on_upgrade(self, state: Any, version: str) -> Any:
         """Migrate a checkpoint of an older version, and return the new state. Called after `aip upgrade`, before `on_start`.

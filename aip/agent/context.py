@@ -13,9 +13,22 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypedDict,
+    TypeVar,
+    TypeVarTuple,
+    Unpack,
+    overload,
+)
 
 from ..errors import EventTimeout, InvalidPayload, UsageError
 from ..ids import event_queue, memory_address, type_name
@@ -34,7 +47,22 @@ if TYPE_CHECKING:
     from ..runtime.durable.turn_keys import TurnKeys
     from ..runtime.guard.question import Question
 
+P = ParamSpec("P")
+Args = TypeVarTuple("Args")
+T = TypeVar("T")
+U = TypeVar("U")
+
 STEP = re.compile(r"[A-Za-z0-9_.:-]{1,100}\Z")  # Part of idempotency keys, which go into headers.
+# The name and the key of the innermost `ctx.effect` whose function the calling code belongs to.
+ENCLOSING_EFFECT: ContextVar[str] = ContextVar("aip_enclosing_effect", default="")
+
+
+class EffectOptions(TypedDict, total=False):
+    """The keyword arguments that `Context.effect` takes for itself."""
+
+    key: str | None
+    idempotent: bool
+    timeout_s: float | None
 
 
 class Turn(Protocol):
@@ -237,7 +265,7 @@ class Context:
         try:
             return await self._turn.call(target, capability, arguments or {}, timeout_s, idempotency_key)
         except BaseException:
-            self._turn.keys.failures += 1
+            self._turn.keys.history.failures += 1
             raise
 
     async def call_own(
@@ -320,6 +348,12 @@ class Context:
         """Iterate over the parts of an answer as they come, otherwise as `call`. Close the iterator to cancel it."""
         return self._turn.stream(target, capability, arguments or {}, timeout_s)
 
+    @overload
+    async def step(
+        self, name: str, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def step(self, name: str, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T: ...
     async def step(self, name: str, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a function once in a piece of durable work: a repeated attempt gets its recorded result (docs/guides/durable.md).
 
@@ -389,9 +423,9 @@ class Context:
         Raises:
             UsageError: The capability is not durable, or the duration is not from 0 to 366 days.
         """
-        keys = self._turn.keys
-        with keys.counting():
-            await self._turn.sleep(keys.numbered("sleep"), seconds_of(duration, "sleep"))
+        keys, duration_s = self._turn.keys, seconds_of(duration, "sleep")
+        with keys.waiting(duration_s):
+            await self._turn.sleep(keys.numbered("sleep"), duration_s)
 
     async def wait_for_event(
         self,
@@ -419,10 +453,10 @@ class Context:
         """
         keys, timeout_s = self._turn.keys, seconds_of(timeout, "wait_for_event")
         event_queue(name)
-        with keys.counting():
+        with keys.waiting():
             found = await self._turn.event(keys.numbered("aip.event"), name, timeout_s)
-        if not found:
-            raise EventTimeout(f"the event {name} has not come within {timeout_s:g} s", event=name)
+            if not found:
+                raise EventTimeout(f"the event {name} has not come within {timeout_s:g} s", event=name)
         if schema is None:
             return found[0]
         from pydantic import TypeAdapter
@@ -464,6 +498,7 @@ class Context:
         from ..formats.json_schema import SchemaUnusable, UntrustedSchema
         from ..runtime.guard.question import Question, form, with_defaults
 
+        self._turn.keys.history.answers += 1
         adapter = None
         if schema is Message:
             from pydantic import TypeAdapter
@@ -566,7 +601,64 @@ class Context:
         )
         await (as_step or turn.checkpoint(marked(turn.instance, state)))
 
+    # A `ParamSpec` cannot stand beside the options, so a call is checked in full if it has options or keyword arguments.
+    @overload
     async def effect(
+        self,
+        name: str,
+        action: Callable[[*Args], Awaitable[T]],
+        *args: *Args,
+        **options: Unpack[EffectOptions],
+    ) -> T: ...
+    @overload
+    async def effect(
+        self, name: str, action: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def effect(
+        self, name: str, action: Callable[[*Args], T], *args: *Args, **options: Unpack[EffectOptions]
+    ) -> T: ...
+    @overload
+    async def effect(self, name: str, action: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def effect(self, name: str, action: Mapping[str, Any], **options: Unpack[EffectOptions]) -> Any: ...
+    # In a call with both, only the positional arguments are checked.
+    @overload
+    async def effect(
+        self, name: str, action: Callable[..., Any], *, key: str | None, **kwargs: Any
+    ) -> Any: ...
+    @overload
+    async def effect(
+        self, name: str, action: Callable[..., Any], *, idempotent: bool, **kwargs: Any
+    ) -> Any: ...
+    @overload
+    async def effect(
+        self, name: str, action: Callable[..., Any], *, timeout_s: float | None, **kwargs: Any
+    ) -> Any: ...
+    @overload
+    async def effect(
+        self,
+        name: str,
+        action: Callable[Concatenate[T, ...], Any],
+        first: T,
+        /,
+        *,
+        key: str | None,
+        **kwargs: Any,
+    ) -> Any: ...
+    @overload
+    async def effect(
+        self,
+        name: str,
+        action: Callable[Concatenate[T, U, ...], Any],
+        first: T,
+        second: U,
+        /,
+        *,
+        key: str | None,
+        **kwargs: Any,
+    ) -> Any: ...
+    async def effect(  # type: ignore[misc]  # A function's own keyword may be named like an option.
         self,
         name: str,
         action: Callable[..., Any] | Mapping[str, Any],
@@ -598,7 +690,7 @@ class Context:
 
         Raises:
             EffectInDoubt: This attempt or an earlier one began the effect, and its outcome is unknown, as after a timeout.
-            EffectFailed: The connector changed nothing, so the same key can be tried again.
+            EffectFailed: The connector or the function changed nothing, so the same key can be tried again.
             Refused: A kill order or the policy forbids the effect, or the plan does not grant the connector.
             InvalidPayload: An argument cannot be recorded.
         """
@@ -619,8 +711,15 @@ class Context:
 
             is_own = action is own  # Else it asks for the outcome of an earlier effect.
 
-            def record(function: Callable[[], Any]) -> Awaitable[Any]:
-                return self._turn.effect(name, function, key, idempotent, timeout_s, given if is_own else b"")
+            async def record(function: Callable[[], Any]) -> Any:
+                outer = ENCLOSING_EFFECT.get()
+                ENCLOSING_EFFECT.set(f"{name}:{key}")
+                try:
+                    return await self._turn.effect(
+                        name, function, key, idempotent, timeout_s, given if is_own else b""
+                    )
+                finally:
+                    ENCLOSING_EFFECT.set(outer)
 
             if self._turn.is_durable:
                 return await record(action)

@@ -9,7 +9,7 @@ from collections.abc import (
     Callable,
     Mapping,
 )
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ..errors import AgentFailed, InvalidPayload, UsageError
@@ -17,6 +17,7 @@ from ..ids import check_capability
 from ..runtime.codec import validated
 from ..runtime.terms import PLAIN, Approval, Terms
 from .context import Context
+from .method_calls import guarded
 
 if TYPE_CHECKING:
     pass
@@ -100,7 +101,7 @@ def capability(
         method.__aip_capability__ = Mark(
             name, dict(cost or {}), timeout_s, resource, prompt, durable, effect, approval
         )
-        return method
+        return guarded(method) if effect or approval else method
 
     return mark(function) if callable(function) else mark
 
@@ -197,6 +198,12 @@ class Capability:
                 name for name in fields if _has_files(TypeAdapter(hints.get(name, Any)))
             )
 
+    def with_any_result(self) -> Capability:
+        """This capability without its return type, for a caller that gets the result as the method has returned it."""
+        if self._takes is None:
+            self._build()
+        return replace(self, _gives=_any_value())
+
     def gives_files(self, result: Any) -> bool:
         """Whether a result that was `promised` may have an `aip.File`."""
         return self._gives_files or type(result).__module__ == "aip.file"
@@ -243,6 +250,13 @@ class Capability:
         if self._gives is None:
             self._build()
         return typing.cast(dict[str, Any], self._gives.json_schema(mode="serialization", by_alias=by_alias))
+
+
+@functools.cache
+def _any_value() -> Any:
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(Any)
 
 
 def _has_files(adapter: Any) -> bool:

@@ -46,7 +46,7 @@ def add_functions(kind: type[Agent], tools: Any) -> None:
         return
     found = {name: spec for name, spec in kind.capabilities.items() if not spec.is_function}
     for tool in tools if isinstance(tools, Collection) else ():
-        if isinstance(tool, str) or any(tool is getattr(one.owner, one.method) for one in found.values()):
+        if isinstance(tool, str) or any(_is_method_of(spec, tool) for spec in found.values()):
             continue
         function = tool.func if isinstance(tool, functools.partial) else tool
         if inspect.isclass(tool) or not callable(tool):
@@ -67,6 +67,12 @@ def add_functions(kind: type[Agent], tools: Any) -> None:
         setattr(kind, FUNCTIONS + name, method)
         found[name] = Capability.of(kind, FUNCTIONS + name, method, method.__aip_capability__)
     kind.capabilities = found
+
+
+def _is_method_of(spec: Capability, tool: Any) -> bool:
+    """Whether a tool is the method of a capability, which its class may have wrapped (`method_calls.py`)."""
+    method = getattr(spec.owner, spec.method)
+    return tool is method or tool is getattr(method, "__wrapped__", None)
 
 
 def _mark_of(thing: Any) -> Mark:
@@ -124,5 +130,6 @@ def _as_method(thing: Any, name: str) -> Any:
     method.__annotations__ = hints
     method.__name__ = method.__qualname__ = name
     method.__doc__, method.__module__ = inspect.getdoc(described) or inspect.getdoc(inner), inner.__module__
+    method.__aip_function__ = outer
     method.__aip_capability__ = replace(_mark_of(thing), name=name)
     return method

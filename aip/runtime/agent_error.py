@@ -32,6 +32,8 @@ CAUSES_MAX = 5  # Errors of a group that a message names, and causes of causes.
 CAUSE_CHARS_MAX = 1_000  # Of each of several errors: the first one leaves room for the others.
 LEAVES_MAX = 10_000  # Of a group that are counted.
 
+# This attribute of an exception, and detail of its error, lets the caller of a method get the exception itself.
+PACKED_ERROR = "aip_packed_error"
 LOGGED_LINES_MAX = 60  # The end of a traceback.
 FAILURES = (
     "aip.failure"  # The logger of tracebacks. They may quote people's data, so only the run's log takes them.
@@ -63,6 +65,8 @@ def agent_error(error: BaseException, code_root: str) -> AIPError:
         location=sendable(_location(first, code_root)),
         traceback=sendable(_traceback(main, code_root)),
     )
+    if PACKED_ERROR in vars(error):
+        failed.details[PACKED_ERROR] = vars(error)[PACKED_ERROR]
     from .unknown_outcome import UNKNOWN, leaves_unknown  # Clients do without it.
 
     if leaves_unknown(error):

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
 APPROVER = re.compile(r"(user|role):[^\s:=]{1,128}\Z")
+METHOD_CALL = "aip.method."  # The idempotency key of a call that was made as a method has this text.
 APPROVERS_MAX = 64  # As for an approval that the policy demands.
 WAIT_S_MAX = 366 * 86_400.0  # Of a sleep or an approval. Records of work that waits are kept for longer.
 
@@ -163,6 +164,11 @@ class Terms:
     doc: str = field(default="", compare=False, repr=False)  # Likewise, for approvers.
     # Its agent makes an effect of the call by itself, as a tool server does.
     acts_once: bool = field(default=False, compare=False, repr=False)
+
+    @property
+    def is_guarded(self) -> bool:
+        """Whether these terms also hold for a call as a method (`aip/agent/method_calls.py`)."""
+        return self.effect or self.approval is not None
 
     def as_json(self) -> dict[str, Any]:
         """As in a manifest, which has only those that are set."""

@@ -344,6 +344,12 @@ class CheckpointShard(Process):
         self.keep(self.table.decide_end(agent, key, result))
         await self._commit.durable()
 
+    async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
+        count, record = self.table.decide_count(agent, incarnation, key, at_least)
+        self.keep(record)
+        await self._commit.durable()
+        return count
+
 
 def states_of(records: dict[int, Record]) -> dict[str, bytes]:
     """The agents' last states by these records: folded, since a record may say only what differs from the one before."""

@@ -51,6 +51,7 @@ class RehearsalPlayer(Player):
         self._past = past
         self.course = Course()
         self.is_older = not recorded.transcript.attempts[0].has_frameworks
+        self.ran_methods_in_place = not recorded.transcript.attempts[0].has_method_calls
         self.cut_off: AIPError | None = None  # Says nothing of the version, though its code may catch it.
         self._version, self._recorded = version, recorded
         self._used: set[Step] = set()

@@ -30,9 +30,20 @@ from typing import Any, Literal, TextIO
 
 from ...agent import Agent, Capability, Context, Principal, manifest, unknown_capability
 from ...agent.files import answer_with_files, load_files
-from ...errors import AgentFailed, AIPError, Cancelled, ErrorRecord, UsageError, UserError, from_record, to_record
+from ...agent.method_calls import admitted
+from ...errors import (
+    AgentFailed,
+    AIPError,
+    Cancelled,
+    ErrorRecord,
+    UsageError,
+    UserError,
+    from_record,
+    to_record,
+)
 from ...runtime import codec
 from ...runtime.agent_error import agent_error, log_exception
+from ...runtime.current_turn import TURNS
 from ...runtime.delivery.calls import receipt_check
 from ...runtime.durable.blocked_io import BLOCKED_HINT, Watch, watch_process
 from ...runtime.durable.branches import Branches, is_authors_capability
@@ -40,12 +51,11 @@ from ...runtime.durable.state_marks import restored
 from ...runtime.durable.turn_keys import Scope, TurnKeys
 from ...runtime.guard.credential import MAY, condition
 from ...runtime.guard.question import Question
-from ...runtime.terms import Approval, Function
+from ...runtime.terms import Approval, Function, Terms
 from ...runtime.transcripts.transcript import Origin
 from ...runtime.transcripts.typed_values import unpack_error
 from ...runtime.turns.agent_type import AgentType
 from ...runtime.turns.context_propagation import OutputStream, catch_programs, contain, inherit
-from ...runtime.turns.frameworks import TURNS
 from ...runtime.unknown_outcome import UNKNOWN, leaves_unknown
 from ...runtime.waits import cancelled
 from . import wire
@@ -319,7 +329,12 @@ class Guest:
             raise
         if spec.context_parameter is not None:
             arguments[spec.context_parameter] = turn.context
-        method = getattr(agent, spec.method)
+        with admitted(turn, spec, getattr(agent, spec.method)) as (spec, method):
+            return await self._run_method(turn, spec, method, arguments, streaming)
+
+    async def _run_method(
+        self, turn: GuestTurn, spec: Capability, method: Any, arguments: dict[str, Any], streaming: bool
+    ) -> Any:
         if spec.kind == "stream":
             return await self._stream(turn, spec.promised, method(**arguments), streaming)
         if spec.kind == "async":
@@ -521,6 +536,8 @@ class GuestTurn:
         self.idempotency_key = about.idempotency_key
         self.keys = keys or TurnKeys(about.idempotency_key)
         self.is_durable, self.is_older = about.is_durable, about.is_older
+        self.ran_methods_in_place = about.ran_methods_in_place
+        self.is_lifecycle = begin.what in ("start", "stop")
         self.refuses_ungoverned, self.repeated_tools = about.refuses_ungoverned, about.repeated_tools
         self.labels: Mapping[str, str] = about.labels
         self.restored = codec.decode(about.restored) if about.restored is not None else None
@@ -541,6 +558,10 @@ class GuestTurn:
 
     def remaining_s(self) -> float:
         return max(0.0, self._until - time.monotonic())
+
+    def objection_to(self, capability: str, terms: Terms, arguments: Mapping[str, Any]) -> str:
+        """As `CellTurn.objection_to`. A sandbox evaluates no conditions, and its code acts only through the guard."""
+        return "" if terms.approval is None else "it may need an approval"
 
     def data_dir(self) -> Path:
         if self._guest.is_playback and os.path.isdir(DATA):

@@ -375,6 +375,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         getattr(turn_of(ctx), "is_older", False),
         getattr(turn_of(ctx), "refuses_ungoverned", False),
         getattr(turn_of(ctx), "repeated_tools", None),
+        getattr(turn_of(ctx), "ran_methods_in_place", False),
     )
 
 

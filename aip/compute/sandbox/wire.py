@@ -73,6 +73,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     is_older: bool = False  # As `Recorder.is_older`.
     refuses_ungoverned: bool = False
     repeated_tools: tuple[str, ...] | None = None
+    ran_methods_in_place: bool = False  # As `Recorder.ran_methods_in_place`.
 
 
 class Begin(Frame, frozen=True):

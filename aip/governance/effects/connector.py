@@ -30,7 +30,8 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from ...errors import AIPError, Denied, InvalidPayload, Refused
+from ...errors import Denied, InvalidPayload, Refused
+from ...errors import EffectFailed as EffectFailed
 from ...runtime.envelope import Envelope
 from ...runtime.token_bucket import TokenBucket
 

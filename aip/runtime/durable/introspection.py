@@ -12,10 +12,11 @@ import functools
 import gc
 import hashlib
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from itertools import islice
-from types import CodeType, FrameType
+from types import CodeType, FrameType, MethodType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...errors import AIPError
@@ -34,6 +35,7 @@ PARSES_MAX = 10
 T = TypeVar("T")
 
 TEXT_MODULES = ("datetime", "decimal", "fractions", "ipaddress", "pathlib", "uuid")
+_CONTAINERS = (list, dict, set, deque)
 _ASYNCIO = ("asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues")
 _JOINS = (*_ASYNCIO, "langgraph._internal._queue")
 _GRAPH_TASK = "langgraph._internal._future"  # Chains the future of a `@task` to its task.
@@ -80,6 +82,13 @@ def frames_of(task: asyncio.Task[Any] | None, frame: FrameType | None) -> Iterat
         frame = None if frame is last else frame.f_back
 
 
+def numbers_of(frame: FrameType) -> dict[str, int]:
+    """The counters among the variables of a frame, and under `len(NAME)` the length of each container."""
+    variables = frame.f_locals.items()
+    lengths = {f"len({name})": len(value) for name, value in variables if type(value) in _CONTAINERS}
+    return {name: value for name, value in variables if type(value) is int} | lengths
+
+
 # Functions --------------------------------------------------------------------------------------------------------------
 
 
@@ -108,6 +117,11 @@ def parts_of(action: Any) -> tuple[Any, list[Any]]:
         return code, [*values, *action.args, action.keywords]
     if not isinstance(getattr(action, "__code__", None), CodeType):
         return action, []
+    if (
+        getattr(action, "__globals__", {}).get("__name__") == "aip.agent.method_calls"
+    ):  # AIP's wrapper is no part of it.
+        inner, owner = action.__wrapped__, getattr(action, "__self__", None)
+        return parts_of(inner if owner is None else MethodType(inner, owner))
     values = [getattr(action, "__self__", None), *(action.__defaults__ or ()), action.__kwdefaults__]
     for cell in action.__closure__ or ():
         with contextlib.suppress(ValueError):  # The variable has no value yet.

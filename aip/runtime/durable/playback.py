@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 
 from ...errors import AIPError, ErrorRecord, InvalidPayload, Refused, from_record
 from .. import codec
+from ..terms import METHOD_CALL
 from ..transcripts.transcript import EMBED
 from ..transcripts.typed_values import TYPED
 from .blocked_io import watching
@@ -67,6 +68,7 @@ class Player:
         self, steps: list[Mapping[str, Any]], is_live: Callable[[Asked], bool], is_older: bool = False
     ) -> None:
         self.is_older = is_older  # As `Recorder.is_older`.
+        self.ran_methods_in_place = not any(METHOD_CALL in (step.get("key") or "") for step in steps)
         self.differences: list[str] = []
         self.blocked: list[
             str

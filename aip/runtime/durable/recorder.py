@@ -140,6 +140,8 @@ class Recorder:
         self._has_cleaned_up = False  # An act has followed that.
         self.has_records = False
         self.is_older = False  # A release that governed only the top agent of a framework has begun the work.
+        # A release that made no step of a guarded method's call has begun the work (`aip/agent/method_calls.py`).
+        self.ran_methods_in_place = False
         self.answer: bytes | None = None  # Of an earlier attempt, whose caller may have missed it.
         self.state = StateRecords(id, [], [], 0)
 
@@ -196,13 +198,23 @@ class Recorder:
         # An outage says nothing against the answers before it, which are paid for.
         drops = is_retry and not (last and last.error and outside_cause(last.error))
         begun = Attempt(
-            clock(), turn.agent, envelope.id, name, None if entries else arguments, drops, True, True, True
+            clock(),
+            turn.agent,
+            envelope.id,
+            name,
+            None if entries else arguments,
+            drops,
+            True,
+            True,
+            True,
+            True,
         )
         before.apply(begun)
         recorder._number, recorder._timers = max(before.steps, default=0), len(before.timers)
         recorder._records = lanes_of(before, turn.agent.partition("/")[0])
         recorder._divergence = Divergence(turn, id, recorder._records)
         recorder._is_effect, recorder.is_older = is_effect, not before.attempts[0].has_frameworks
+        recorder.ran_methods_in_place = not before.attempts[0].has_method_calls
         for step in before.steps.values():
             if step.begun.lane is not None and not step.is_dropped:
                 recorder._keys.reserve(step.begun.capability, step.begun.key)

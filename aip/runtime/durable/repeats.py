@@ -14,6 +14,10 @@ The innermost frame that both share has led from the one to the other. Its sourc
     a retry, and a step has failed or nothing else leads back    gets the first one's result
     a retry, in which only steps can fail, and none has          is performed
     a retry, in which other code can fail                        stops the work
+    a step whose result can end the loop, and no wait            gets the first one's result
+    the same, with a sleep of less than an hour                  stops the work
+    a retry, and a wait has timed out or was cancelled           stops the work: a subscription looks the same
+    a retry that may not end its loop, and a longer sleep        stops the work, likewise
 """
 
 from __future__ import annotations
@@ -24,9 +28,9 @@ import functools
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from types import CodeType, FrameType
-from typing import Literal
+from typing import Literal, NamedTuple
 
-from .introspection import CODES_MAX
+from .introspection import CODES_MAX, numbers_of
 from .source import LOOPS, called, end, in_function, path_to, start, walk
 from .values import Line
 
@@ -48,31 +52,49 @@ _HARMLESS = (*_STEPS, "append", "print", "info", "debug", "progress")
 _RETRYING = re.compile(r"(?i)retry|attempt")  # Such as tenacity's `with attempt:`.
 
 
+class Between(NamedTuple):
+    """Says which of the things that `History` counts have happened between two equal effects."""
+
+    failure: bool
+    pause: bool
+    period: bool
+    answer: bool
+    lapse: bool
+
+
 def judge(
     first: Sequence[Line],
     second: Sequence[Line],
-    has_failed: bool,
+    between: Between,
     numbers: Mapping[FrameType, Mapping[str, int]],
 ) -> tuple[Verdict, FrameType | None]:
-    """The verdict, and the frame that has led to it. `has_failed`: a step between the two effects has.
+    """The verdict, and the frame that has led to it.
 
-    The lines are the callers of each effect, the innermost first. `numbers` are their variables at the first.
+    The lines are the callers of each effect, the innermost first. `numbers` are their `numbers_of` at the first.
     """
     offsets = dict(first)
     shared = [(frame, offsets[frame], offset) for frame, offset in second if frame in offsets]
     if not shared:
-        return "retry" if has_failed else "unknown", None
+        return "retry" if between.failure and not between.lapse else "unknown", None
     frame, before, now = shared[0]
-    counted = frozenset(
-        name for name, one in numbers.get(frame, {}).items() if frame.f_locals.get(name) != one
-    )
-    return _judge(frame.f_code, frame.f_code.co_filename, before, now, has_failed, counted), frame
+    then, today = numbers.get(frame, {}), numbers_of(frame)
+    counted = frozenset(name for name, number in then.items() if today.get(name) != number)
+    verdict = _judge(frame.f_code, frame.f_code.co_filename, before, now, between, counted, frozenset(then))
+    return "unknown" if verdict == "retry" and between.lapse else verdict, frame
 
 
 @functools.lru_cache(CODES_MAX)
 def _judge(
-    code: CodeType, file: str, before: int, now: int, has_failed: bool, counted: frozenset[str] = frozenset()
+    code: CodeType,
+    file: str,
+    before: int,
+    now: int,
+    between: Between,
+    counted: frozenset[str],
+    measured: frozenset[str],
 ) -> Verdict:
+    """`counted` are those of the `measured` numbers that have changed between the two effects."""
+    has_failed = between.failure or between.lapse
     first, second = in_function(path_to(code, before)), in_function(path_to(code, now))
     if not first or not second:
         catches = any(one.opname == "PUSH_EXC_INFO" for one in dis.get_instructions(code))
@@ -113,15 +135,47 @@ def _judge(
                 if has_failed:
                     return "unknown"
             elif has_failed or is_certain:
-                return "retry"
+                always_ends = any(
+                    ending is statement or ending in getattr(statement, "targets", ())
+                    for ending in endings
+                    for statement in success
+                )
+                return "unknown" if between.period and endings and not always_ends else "retry"
             awaited = [called(one) for one in walk([here]) if isinstance(one, ast.Call)]
             if any(map(_may_fail, rest)) or (is_inside and not any(one in _STEPS for one in awaited)):
                 verdicts.add("unknown")
-        elif has_failed and any(_sets(one, tested) for one in walk(handlers)):
-            verdicts.add("unknown")
-    if has_failed and not is_handled and loops and _goes_on_by_result(first, loops[-1]):
-        return "retry"
-    return "unknown" if verdicts else "again"
+        elif has_failed and (flags := {ast.unparse(one) for one in walk(handlers) if _sets(one, tested)}):
+            verdicts.add("unknown" if flags & counted else "retry")  # A count of errors ends a batch too.
+    if not loops:
+        return "unknown" if verdicts else "again"
+    if has_failed and not is_handled and _goes_on_by_result(loops[-1], counted):
+        return "unknown" if between.period else "retry"
+    if has_failed and is_handled and not verdicts:
+        verdicts.add(_by_progress(loops[-1], tested, counted, measured))
+    is_at_once = start(there) <= start(here) and not (between.period or between.answer or between.lapse)
+    if verdicts <= {"again"} and is_at_once and _goes_on_by_result(loops[-1], counted, after=here):
+        verdicts = {"unknown" if between.pause else "retry"}
+    if verdicts <= {"again"}:
+        return "again"
+    # In nested loops, or with several equal effects in a round, AIP cannot know which one is repeated.
+    is_plain = len(loops) == 1 and there is here and not between.period
+    return "retry" if verdicts == {"retry"} and is_plain else "unknown"
+
+
+def _by_progress(
+    loop: ast.AST, tested: set[str], counted: frozenset[str], measured: frozenset[str]
+) -> Verdict:
+    """Judge a round in which a step has failed: it is repeated if the list that its `while` tests is as long as before."""
+    if (
+        not isinstance(loop, ast.While)
+        or not tested
+        or any(isinstance(one, ast.Await) for one in walk([loop.test]))
+    ):
+        return "again"
+    lengths = {f"len({name})" for name in tested} & measured
+    if counted & (lengths | tested):
+        return "unknown" if lengths and not lengths & counted else "again"
+    return "retry" if lengths else "unknown"
 
 
 def _handlers(block: ast.AST) -> list[ast.AST] | None:
@@ -177,21 +231,22 @@ def _may_fail(node: ast.AST) -> bool:
     )
 
 
-def _goes_on_by_result(path: Sequence[ast.AST], loop: ast.AST) -> bool:
-    """Whether a loop may end by the result of a function, which may have handled the failure."""
-    here = path[-1]
-    is_step = isinstance(call := getattr(here, "value", None), ast.Call) and called(call) in _STEPS
-    if is_step and not any(isinstance(one, ast.Await) and one is not here for one in walk([loop])):
-        return False
+def _goes_on_by_result(loop: ast.AST, counted: frozenset[str], after: ast.AST | None = None) -> bool:
+    """Whether a loop may end by the result of a function that may have handled the failure, or of an await `after` a node."""
+
+    def decides(awaited: ast.Await) -> bool:
+        if after is not None:
+            return start(awaited) >= end(after)
+        return not (isinstance(awaited.value, ast.Call) and called(awaited.value) in _STEPS)
+
     statements = [one for one in walk([loop]) if isinstance(one, ast.If | ast.While | ast.Assign)]
-    tested = _tested([loop])
+    tested = _tested([loop]) - counted
     for one in statements:
         parts = list(walk([one] if isinstance(one, ast.Assign) else [one.test]))
-        awaited = [it.value for it in parts if isinstance(it, ast.Await)]
-        if any(not (isinstance(it, ast.Call) and called(it) in _STEPS) for it in awaited) and (
+        if any(decides(part) for part in parts if isinstance(part, ast.Await)) and (
             any(_sets(it, tested) for it in parts)
-            or isinstance(one, ast.While)
-            or (isinstance(one, ast.If) and any(isinstance(it, ast.Break | ast.Return) for it in walk([one])))
+            or one is loop
+            or (isinstance(one, ast.If) and any(_ends(it, set(), [loop]) for it in walk([one])))
         ):
             return True
     return False

@@ -21,17 +21,20 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field, replace
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ...errors import AIPError, EffectInDoubt, UsageError
+from ...errors import AIPError, EffectInDoubt, EventTimeout, UsageError
 
 if TYPE_CHECKING:
     from ..transcripts.transcript import Origin, StepBegun
 
 Action = Callable[[], Any]
 Send = Callable[["Origin", Any], Awaitable[Any]]
+
+PERIOD_S_MIN = 3_600.0  # A sleep of this length is too long to be taken for the pause before a retry.
+GUESSED_RETRIES_MAX = 100  # A loop that goes on for longer waits for the effect that it does not get.
 
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 Perform = Callable[..., Awaitable[Any]]  # Takes the key, and after a doubt another action.
@@ -51,6 +54,20 @@ _SCOPE: ContextVar[tuple[TurnKeys, Callable[[], Scope]] | None] = ContextVar("ai
 
 
 @dataclass(slots=True)
+class History:
+    """Counts what has happened in a turn. The difference of two says what lies between two equal effects."""
+
+    failures: int = 0  # It counts the calls, steps and effects that have raised.
+    pauses: int = 0  # It counts the sleeps that were shorter than `PERIOD_S_MIN`.
+    periods: int = 0  # It counts the other sleeps.
+    answers: int = 0  # It counts the events that have come, and the questions.
+    lapses: int = 0  # It counts the waits that have timed out, or that the code has cancelled.
+
+    def since(self, earlier: History) -> History:
+        return History(*(now - then for now, then in zip(astuple(self), astuple(earlier), strict=True)))
+
+
+@dataclass(slots=True)
 class _Effect:
     """An effect of this turn, under the key that its place gives it."""
 
@@ -58,8 +75,9 @@ class _Effect:
     parts: Any  # Its code and its values.
     state: str = "begun"  # Or done, failed, doubt.
     callers: Callers | None = None  # When it was last asked for.
-    failures: int = 0  # Of the turn, until then.
-    # The counters of its callers then.
+    history: History = field(default_factory=History)  # That of the turn, until then.
+    guessed_retries: int = 0  # Equal effects that have got its result though nothing had raised.
+    # The counters of its callers then, and the lengths of their containers.
     numbers: dict[FrameType, dict[str, int]] = field(default_factory=dict)
     repeated_in: FrameType | None = None  # The frame that has made it the repetition of an equal one.
 
@@ -185,9 +203,9 @@ class TurnKeys:
         "branches",
         "code",
         "effects_begun",
-        "failures",
         "functions",
         "has_begun_tools",
+        "history",
         "made",
         "refusal",
         "task",
@@ -197,7 +215,7 @@ class TurnKeys:
     def __init__(self, idempotency_key: str, task: asyncio.Task[Any] | None = None) -> None:
         self._key = idempotency_key
         self.task = task  # The turn's own.
-        self.failures = 0  # Counts the calls, steps and effects that have raised.
+        self.history = History()
         self.effects_begun = 0  # Less those that have certainly failed.
         self.refusal: AIPError | None = None  # It ends the turn, also if the code catches it.
         self.branches: Local | None = None  # `code`, in the process that runs it.
@@ -256,8 +274,26 @@ class TurnKeys:
         try:
             yield
         except BaseException:
-            self.failures += 1
+            self.history.failures += 1
             raise
+
+    @contextmanager
+    def waiting(self, sleep_s: float | None = None) -> Iterator[None]:
+        """Count the sleep within, or without `sleep_s` the wait for an event, by the way in which it ends."""
+        try:
+            yield
+        except (asyncio.CancelledError, EventTimeout):
+            self.history.lapses += 1
+            raise
+        except BaseException:
+            self.history.failures += 1
+            raise
+        if sleep_s is None:
+            self.history.answers += 1
+        elif sleep_s < PERIOD_S_MIN:
+            self.history.pauses += 1
+        else:
+            self.history.periods += 1
 
     def follow(self, name: Callable[[], str]) -> None:
         """Take the name of the scope from a framework, for the rest of this task and in those that it starts."""
@@ -265,7 +301,7 @@ class TurnKeys:
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
         """Have an effect performed under the key of its place; "" stands for the key of the turn."""
-        from .introspection import fingerprint, parts_of  # Most turns have no effect.
+        from .introspection import fingerprint, numbers_of, parts_of  # Most turns have no effect.
 
         if self.refusal is not None:
             raise self.refusal
@@ -303,15 +339,12 @@ class TurnKeys:
             alike.append(effect)
         elif effect.state == "done":
             _log.warning(
-                "effect %r was done before a failure, and its retry gets that result; "
+                "effect %r was done already, and this is taken for its retry, which gets that result; "
                 "to do it again, give each one its own key=",
                 name,
             )
-        effect.callers, effect.failures = callers, self.failures
-        effect.numbers = {
-            frame: {name: one for name, one in frame.f_locals.items() if type(one) is int}
-            for frame, _ in callers.lines
-        }
+        effect.callers, effect.history = callers, replace(self.history)
+        effect.numbers = {frame: numbers_of(frame) for frame, _ in callers.lines}
         before.unsettled.keys.pop(effect.key, None)
         was_done, effect.state = effect.state == "done", "done" if effect.state == "done" else "begun"
         try:
@@ -342,13 +375,18 @@ class TurnKeys:
 
     def _verdict(self, done: _Effect, callers: Callers) -> tuple[str, FrameType | None]:
         """Whether an effect that equals a finished one is a `retry`, is meant `again`, or that is `unknown`."""
-        from .repeats import judge
+        from .repeats import Between, judge
 
         assert done.callers is not None
-        has_failed = self.failures > done.failures
+        between = self.history.since(done.history)
         if callers.is_beside(done.callers):  # Only durable work knows the tasks between these and the turn's.
-            return "unknown" if has_failed and self.branches is None else "again", None
-        verdict, frame = judge(done.callers.lines, callers.lines, has_failed, done.numbers)
+            return "unknown" if between.failures and self.branches is None else "again", None
+        verdict, frame = judge(
+            done.callers.lines, callers.lines, Between(*map(bool, astuple(between))), done.numbers
+        )
+        done.guessed_retries += verdict == "retry" and not between.failures
+        if verdict == "retry" and done.guessed_retries > GUESSED_RETRIES_MAX:
+            return "unknown", frame
         is_one_of_several = done.repeated_in is not None and all(
             one is not done.repeated_in for one, _ in callers.lines
         )

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from ...errors import AIPError, Cancelled, DeadlineExceeded
@@ -22,7 +23,7 @@ from ..terms import Approval, Function, Terms
 from ..turns.handling import perform
 from ..turns.repeated_tools import check_first_attempt
 from ..turns.review import Review
-from ..turns.turn import CURRENT, CellTurn
+from ..turns.turn import CURRENT, CellTurn, PartTurn
 from .host import Host
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ HELD_LOOK_S = 0.1  # A call that a kill order holds back is looked at as often a
 class OwnTurn(CellTurn):
     """The turn of an own call. With an `action` that runs in place of a capability, in the context of the caller."""
 
-    __slots__ = ("_action", "_caller", "_function", "_has_acted", "_needs")
+    __slots__ = ("_action", "_caller", "_function", "_has_acted", "_inner_effects", "_needs")
 
     def __init__(
         self,
@@ -51,6 +52,7 @@ class OwnTurn(CellTurn):
         self._has_acted = False
         self._needs = needs  # Before the action.
         self._function = function or Function()
+        self._inner_effects: asyncio.Lock | None = None  # It is set once this turn runs an effect capability.
         self.parts = caller.parts  # Settled when the caller's turn ends.
 
     @property
@@ -60,6 +62,21 @@ class OwnTurn(CellTurn):
     @property
     def recording(self) -> Recorder | Player | None:
         return self.recorder or self._caller.recording
+
+    def alone(self) -> AbstractAsyncContextManager[object]:
+        """The effect capabilities of an agent that is not reentrant run one at a time, whoever calls them (O2).
+
+        Those that an effect calls take turns among themselves, while that effect keeps the others out.
+        """
+        if self.activation.reentrant:
+            return nullcontext()
+        self._inner_effects, caller = asyncio.Lock(), self._caller
+        while isinstance(caller := caller.whole if isinstance(caller, PartTurn) else caller, OwnTurn):
+            if caller._inner_effects is not None:
+                return caller._inner_effects
+            caller = caller._caller
+        self.activation.acting = self.activation.acting or asyncio.Lock()
+        return self.activation.acting
 
     async def answered(self, host: Host) -> bytes:
         """The payload of the answer. Meanwhile it is one of the host's turns, which deadlines and kill orders stop."""

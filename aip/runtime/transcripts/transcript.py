@@ -205,6 +205,7 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     has_frameworks: bool = (
         False  # False in attempts from before nodes, handoffs and nested agents were steps.
     )
+    has_method_calls: bool = False  # False in attempts from before guarded methods were steps.
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):

@@ -14,7 +14,16 @@ from typing import Any, cast
 import msgspec
 
 from ...agent import Context, Principal, turn_of
-from ...errors import AIPError, EffectFailed, EffectInDoubt, Fenced, InvalidPayload, Sleeping, Upgraded, UsageError
+from ...errors import (
+    AIPError,
+    EffectFailed,
+    EffectInDoubt,
+    Fenced,
+    InvalidPayload,
+    Sleeping,
+    Upgraded,
+    UsageError,
+)
 from ...ids import base_type, check_address, is_channel, plain_type, type_name
 from .. import codec
 from ..agent_error import sendable

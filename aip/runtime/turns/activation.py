@@ -61,6 +61,7 @@ class Activation:
     started: asyncio.Future[None] | None = None  # Made by the first that waits for the end of STARTING.
     gone: asyncio.Future[None] | None = None  # Made by the first that waits until it is GONE.
     saving: asyncio.Lock | None = None  # Made by the first checkpoint.
+    acting: asyncio.Lock | None = None  # The agent's own calls of its effects take turns by this lock.
     labels: Labels | None = None  # Made by the first turn, if sessions share the agent.
     claimed_by: str = ""  # The cell that has claimed this agent while it was not ready to go.
     turns: dict[RunningTurn, None] = field(default_factory=dict)  # In order of their start.

@@ -154,6 +154,10 @@ class DurableTurn:
         return self._recorder.is_older
 
     @property
+    def ran_methods_in_place(self) -> bool:
+        return self._recorder.ran_methods_in_place
+
+    @property
     def state_records(self) -> StateRecords | None:
         """For a sandbox, with `note_state`."""
         return self._recorder.state if isinstance(self._recorder, Recorder) else None

@@ -7,7 +7,6 @@ If a hook cannot be installed, the import fails: the framework would run past th
 from __future__ import annotations
 
 import importlib
-import os
 import sys
 from collections.abc import Sequence
 from contextvars import ContextVar, copy_context
@@ -16,6 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from ...errors import UsageError
+from ..current_turn import current_turn as current_turn
 
 # By module, the function in `aip.adapters` that gets it. Its own module must import no framework.
 HOOKS = {
@@ -41,16 +41,6 @@ HOOKS = {
     "langgraph.pregel.main": "langgraph_rewind:install",
 }
 
-# Where a process keeps the turn at work: a cell and a sandbox each have a variable.
-TURNS: list[ContextVar[Any]] = []
-
-
-def current_turn() -> Any:
-    """The turn that the calling code works for, with its `context` and `keys`; None outside of turns."""
-    found = next((turn for variable in TURNS if (turn := variable.get()) is not None), None)
-    # A process that a turn has started has its names, or a copy of it without a running loop.
-    return found if hasattr(found, "keys") and found not in _COPIES else None
-
 
 def place_in_framework() -> dict[ContextVar[Any], Any]:
     """AIP's context variables, if a framework works in this turn. By them a thread's calls belong to its node or tool."""
@@ -58,10 +48,6 @@ def place_in_framework() -> dict[ContextVar[Any], Any]:
     if turn is None or turn.keys.adapter is None or turn.keys.adapter.is_older:
         return {}
     return {one: value for one, value in copy_context().items() if one.name.startswith("aip_")}
-
-
-_COPIES: list[Any] = []
-os.register_at_fork(after_in_child=lambda: _COPIES.append(current_turn()))
 
 
 def watch_imports() -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 from ...agent import Agent, Capability, Context, unknown_capability
 from ...agent.files import answer_with_files, load_files
+from ...agent.method_calls import admitted
 from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded
 from .. import codec
 from ..codec import all_parts
@@ -154,6 +155,13 @@ async def _invoke(turn: CellTurn, instance: Agent, spec: Capability, given: Any)
     if spec.context_parameter is not None:
         arguments[spec.context_parameter] = context_of(turn)
     method = getattr(instance, spec.method)
+    if not spec.terms.is_guarded:
+        return await _run_method(turn, spec, method, arguments)
+    with admitted(turn, spec, method) as (spec, method):
+        return await _run_method(turn, spec, method, arguments)
+
+
+async def _run_method(turn: CellTurn, spec: Capability, method: Any, arguments: dict[str, Any]) -> bytes:
     if spec.kind == "stream":
         return await _send_parts(turn, spec.promised, method(**arguments))
     if spec.terms.effect:

@@ -335,7 +335,8 @@ async def of_capability(
 
     timeout_s = None if spec is None else spec.timeout_s
     note_raised = turn.review.note_raised if turn.review else None
-    done = await turn.keys.effect(
-        name, action, lambda key: _perform(turn, name, action, key, False, timeout_s, b"", note_raised)
-    )
+    async with turn.alone():  # Before the intent is recorded, so a crash leaves no waiting effect in doubt.
+        done = await turn.keys.effect(
+            name, action, lambda key: _perform(turn, name, action, key, False, timeout_s, b"", note_raised)
+        )
     return turn.reply(done)

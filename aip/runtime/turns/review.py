@@ -11,7 +11,16 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...agent.files import bytes_as_links, files_in
-from ...errors import AgentFailed, AIPError, ApprovalNeeded, BulkheadFull, EffectInDoubt, InvalidPayload, Refused, to_record
+from ...errors import (
+    AgentFailed,
+    AIPError,
+    ApprovalNeeded,
+    BulkheadFull,
+    EffectInDoubt,
+    InvalidPayload,
+    Refused,
+    to_record,
+)
 from ...file import FILES_MAX, File, is_link, links_in
 from .. import codec
 from ..agent_error import sendable
@@ -58,7 +67,9 @@ class Review:
         turn, judge = self._turn, self._turn.cell.guard.judge
         may_be_approved = bool(self._label or self._terms.approval)
         may_be_counted = judge is not None and judge.remembers()
-        if (self._terms.effect and (may_be_approved or may_be_counted)) or (self._is_tool and may_be_approved):
+        if (self._terms.effect and (may_be_approved or may_be_counted)) or (
+            self._is_tool and may_be_approved
+        ):
             self._tries = Tries(turn, self._sent, "", self._by_policy)
             await self._tries.read()
         try:
@@ -110,7 +121,9 @@ class Review:
         again = Review(PartTurn(self._turn, self._sent), self._spec, self._terms)
         again._tries = tries
         if not tries.repeat or not (acts_once(self._turn, self._terms) or key in self._raised_keys):
-            again._recall = self._recall  # This attempt was counted already, and the effect has not used that.
+            again._recall = (
+                self._recall
+            )  # This attempt was counted already, and the effect has not used that.
             await again._admit(recalls=False)
             again._recall = None
         else:
@@ -141,7 +154,9 @@ class Review:
     async def _failed(self, error: Exception, has_acted: bool) -> None:
         await self._record(to_record(error).code)
         if self._recall is not None:
-            await self._recall.failed(waits=isinstance(self._turn.stopped or error, WAITS), has_acted=has_acted)
+            await self._recall.failed(
+                waits=isinstance(self._turn.stopped or error, WAITS), has_acted=has_acted
+            )
 
     async def _admit_and_count(self) -> None:
         """A call counts for the sums of rules once nothing else can stop it."""

@@ -18,7 +18,6 @@ from ..envelope import Envelope
 from ..guard import approval
 from .turn import CellTurn
 
-
 PREFIX = "aip.raised:"
 
 

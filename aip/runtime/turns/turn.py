@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import hashlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 
 import msgspec
 
-from ...errors import AIPError, InputDeclined, UsageError
+from ...errors import AIPError, ApprovalNeeded, InputDeclined, UsageError
 from ...ids import (
     WELL_KNOWN,
     WORKSPACE,
@@ -29,9 +32,11 @@ from ...ids import (
 )
 from .. import codec
 from ..agent_error import agent_error, sendable
+from ..current_turn import TURNS
 from ..durable.turn_keys import TurnKeys
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Part
 from ..guard import question
+from ..guard.checks import Callee
 from ..guard.conversations import HASH_CHARS, conversation_key, conversation_of
 from ..guard.credential import person_of
 from ..guard.question import Question
@@ -39,7 +44,6 @@ from ..guard.sessions import agent_session
 from ..outages import RESTARTS, outside_cause
 from ..ports import Audit
 from .activation import Activation
-from .frameworks import TURNS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -53,7 +57,7 @@ if TYPE_CHECKING:
     from ..executor import Tasks, Threads
     from ..guard.checks import Guard
     from ..ports import Checkpoints, Clock, Locator
-    from ..terms import Approval, Function
+    from ..terms import Approval, Function, Terms
     from ..transcripts.transcript import Steps
     from .services import TurnServices
 
@@ -319,6 +323,52 @@ class CellTurn:
     def has_rules(self) -> bool:
         judge = self.cell.guard.judge
         return judge is not None and judge.applies(self.envelope)
+
+    def alone(self) -> AbstractAsyncContextManager[object]:
+        """Wait until no other effect capability of the agent runs. The mailbox has seen to that for a message."""
+        return contextlib.nullcontext()
+
+    @property
+    def is_lifecycle(self) -> bool:
+        """Whether this turn runs `on_start` or `on_stop`."""
+        return self.envelope.capability == "aip.lifecycle"
+
+    def objection_to(self, capability: str, terms: Terms, arguments: Mapping[str, Any]) -> str:
+        """Why a guarded capability must not run in place with these arguments, or "". Any thread may ask."""
+        if terms.approval is None and not self.has_rules():
+            return ""
+        ask = functools.partial(self._objection_to, capability, terms, arguments)
+        if self.task is None or asyncio._get_running_loop() is (loop := self.task.get_loop()):
+            return ask()
+        answer: Future[str] = Future()  # The policy's engine belongs to the thread of the loop.
+
+        def ask_on_loop() -> None:
+            try:
+                answer.set_result(ask())
+            except Exception as error:  # noqa: BLE001 - the waiting thread raises it
+                answer.set_exception(error)
+
+        loop.call_soon_threadsafe(ask_on_loop)
+        return answer.result(self.cell.limits.call_timeout_s)
+
+    def _objection_to(self, capability: str, terms: Terms, arguments: Mapping[str, Any]) -> str:
+        from ..guard.arguments import plain_values
+
+        def demand(needed: Approval, rule: str = "") -> None:
+            holds = self.cell.services.holds
+            if not needed.when or holds is None or holds(needed.when, plain_values(arguments)):
+                raise ApprovalNeeded(f"it needs the approval of {', '.join(needed.approvers)}")
+
+        call, judge = self.as_call(self.agent, capability), self.cell.guard.judge
+        try:
+            if judge is not None and judge.applies(call):
+                judge.judge(call, Callee(lambda: arguments, writes=terms.effect, is_call=True, demand=demand))
+            if terms.approval is not None:
+                demand(terms.approval)
+        except AIPError as refusal:
+            self.cell.note_refusal(call, refusal)
+            return refusal.message
+        return ""
 
     def in_thread(self, action: Callable[[], Any]) -> Awaitable[Any]:
         """Run blocking code of the agent."""

@@ -1,0 +1,249 @@
+"""Keeps the terms of a guarded capability when code calls it as a method, as in `await self.refund(900)` (semantics G6).
+
+A capability is *guarded* if it has `effect` or `approval`.
+
+    the call                                           what happens
+    outside of a turn, or within the capability's      The function runs in place. This covers `super()`.
+    own call
+    of an async capability of the turn's agent         It becomes `ctx.call_own`. The result and an exception keep their types.
+    any other, which can neither wait nor be recorded  The function runs in place, unless it needs an approval, or a rule would
+                                                       stop or count it. Then it raises `UsageError`.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import inspect
+import re
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import aclosing, contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from ..errors import AgentFailed, AIPError, EffectInDoubt, InvalidPayload, UsageError
+from ..runtime import codec
+from ..runtime.agent_error import PACKED_ERROR
+from ..runtime.current_turn import current_turn
+from ..runtime.terms import METHOD_CALL, Terms
+from .context import ENCLOSING_EFFECT, Context, turn_of
+
+Capability = Any  # `contract.py` defines the class, and imports this module.
+
+PACKED_ERROR_CHARS_MAX = (
+    8_000  # The details of an error hold no longer text. A larger exception arrives as `AgentFailed`.
+)
+_KEY = re.compile(rf"{re.escape(METHOD_CALL)}[0-9a-f]{{16}}-\d+(~\d+)?\Z")
+
+
+class _Admitted(NamedTuple):
+    """A turn's own call of a guarded capability, with the functions of it that have been entered."""
+
+    turn: Any
+    spec: Capability
+    entered: tuple[Callable[..., Any], ...] = ()
+
+
+_ADMITTED: ContextVar[_Admitted | None] = ContextVar("aip_admitted_call", default=None)
+
+
+def guarded(function: Any) -> Any:
+    """Wrap the function of a guarded capability. Other callables, and functions that are wrapped already, stay as they are."""
+    if not inspect.isfunction(function) or function.__globals__ is globals():
+        return function
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        call = _Call.of(function, args, kwargs)
+        if call is not None and not call.is_admitted and (message := call.as_message()) is not None:
+            return await call.send(message)
+        with _in_place(call):
+            return await function(*args, **kwargs)
+
+    async def call_stream(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        with _in_place(_Call.of(function, args, kwargs)):
+            parts = function(*args, **kwargs)
+        async with aclosing(parts):
+            async for part in parts:
+                yield part
+
+    def call_sync(*args: Any, **kwargs: Any) -> Any:
+        with _in_place(_Call.of(function, args, kwargs)):
+            return function(*args, **kwargs)
+
+    if inspect.isgeneratorfunction(function):  # Its class refuses it.
+        return function
+    if inspect.isasyncgenfunction(function):
+        return functools.wraps(function)(call_stream)
+    return functools.wraps(function)(call_async if inspect.iscoroutinefunction(function) else call_sync)
+
+
+@contextmanager
+def admitted(turn: Any, spec: Capability, method: Any) -> Iterator[tuple[Capability, Any]]:
+    """Let a turn run the guarded capability that its message names. Yields the contract and the method for that."""
+    token = _ADMITTED.set(_Admitted(turn, spec))
+    try:
+        if turn.sender == turn.agent and _KEY.search(turn.idempotency_key):
+            yield spec.with_any_result(), functools.partial(_with_types, method)
+        else:
+            yield spec, method
+    finally:
+        with suppress(ValueError):  # A coroutine that is closed from outside ends in another context.
+            _ADMITTED.reset(token)
+
+
+async def _with_types(method: Any, /, **arguments: Any) -> Any:
+    """Run a method for a caller that expects its own result or exception, and not their form in a message."""
+    from ..runtime.transcripts import typed_values
+
+    try:
+        result = await method(**arguments)
+    except AIPError:
+        raise
+    except Exception as error:
+        vars(error).pop(PACKED_ERROR, None)
+        if len(packed := typed_values.pack_error(error).hex()) <= PACKED_ERROR_CHARS_MAX:
+            vars(error)[PACKED_ERROR] = packed
+        raise
+    try:
+        return typed_values.pack(result)
+    except InvalidPayload as error:
+        raise EffectInDoubt(f"{method.__name__} has run, and its result {error.message}") from None
+
+
+@contextmanager
+def _in_place(call: _Call | None) -> Iterator[None]:
+    if call is None:
+        yield
+        return
+    if not call.is_admitted:
+        call.check()
+    # The overridden methods below this one belong to the same call.
+    outer = _ADMITTED.get()
+    entered = outer.entered if outer and call.is_admitted else ()
+    token = _ADMITTED.set(call.spec and _Admitted(call.turn, call.spec, (*entered, call.function)))
+    try:
+        yield
+    finally:
+        with suppress(ValueError):
+            _ADMITTED.reset(token)
+
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    """A call of a guarded function within a turn. `spec` is None if the function is no capability of the turn's agent."""
+
+    turn: Any
+    function: Callable[..., Any]
+    name: str
+    terms: Terms
+    spec: Capability | None
+    args: tuple[Any, ...]
+    kwargs: Mapping[str, Any]
+
+    @classmethod
+    def of(
+        cls, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> _Call | None:
+        """Describe a call, or return None if nothing guards it."""
+        if (turn := current_turn()) is None:
+            return None
+        is_method = bool(args) and _is_agent(args[0])
+        agent = args[0] if is_method else turn.instance
+        spec = _capability_of(type(agent), function)
+        if spec is not None:
+            name, terms = spec.name, spec.terms
+        elif (mark := getattr(function, "__aip_capability__", None)) is not None:
+            name, terms = mark.name or function.__name__, Terms(effect=mark.effect, approval=mark.approval)
+        else:
+            return None
+        if not terms.is_guarded:  # A subclass has declared it anew, without these terms.
+            return None
+        return cls(turn, function, name, terms, spec if agent is turn.instance else None, args, kwargs)
+
+    @property
+    def is_admitted(self) -> bool:
+        """Whether this is the call that the turn has admitted. A function that calls itself makes a further one."""
+        known = _ADMITTED.get()
+        return (
+            known is not None
+            and known.turn is self.turn
+            and known.spec is self.spec
+            and self.function not in known.entered
+        )
+
+    def _arguments(self, with_defaults: bool) -> dict[str, Any]:
+        """The arguments by name, without the agent and the context. Raises `TypeError` as the call would."""
+        bound = inspect.signature(self.function).bind(*self.args, **self.kwargs)
+        if with_defaults:
+            bound.apply_defaults()
+        context_parameter = self.spec and self.spec.context_parameter
+        return {
+            name: value
+            for name, value in bound.arguments.items()
+            if name != context_parameter and not isinstance(value, Context) and not _is_agent(value)
+        }
+
+    def as_message(self) -> dict[str, Any] | None:
+        """The arguments for `ctx.call_own`, or None if a message could not stand for this call."""
+        spec, turn = self.spec, self.turn
+        if spec is None or spec.kind != "async" or turn.is_lifecycle or self._has_older_steps:
+            return None
+        resolved = getattr(type(turn.instance), spec.method)
+        if not spec.is_function and inspect.unwrap(resolved) is not inspect.unwrap(self.function):
+            return None  # A message would run the method that overrides this one.
+        arguments = self._arguments(with_defaults=False)
+        with suppress(AIPError, ValueError):  # Arrays raise `ValueError` for the truth of a comparison.
+            if spec.bind(codec.decode(codec.encode(arguments))) == arguments and not spec.gives_files(None):
+                return arguments
+        return None
+
+    @property
+    def _has_older_steps(self) -> bool:
+        """Whether a release that ran the method in place has begun this work, and may have recorded the method's steps."""
+        takes_context = self.spec is not None and self.spec.context_parameter is not None
+        return takes_context and getattr(turn_of(self.turn.context), "ran_methods_in_place", False)
+
+    async def send(self, arguments: dict[str, Any]) -> Any:
+        from ..runtime.durable.values import digest
+        from ..runtime.transcripts import typed_values
+
+        given = (value for value in (*self.args, *self.kwargs.values()) if isinstance(value, Context))
+        ctx: Context = next(given, None) or self.turn.context
+        # Work without records skips finished effects and items in a retry, so a number alone could name another call.
+        about = f"{self.name} {ENCLOSING_EFFECT.get()}".encode(errors="replace") + digest(
+            [codec.decode(codec.encode(arguments))], None, 16
+        )
+        key = turn_of(ctx).keys.next_key(METHOD_CALL + hashlib.sha256(about).hexdigest()[:16])
+        try:
+            return typed_values.unpack(await ctx.call_own(self.name, arguments, idempotency_key=key))
+        except AgentFailed as error:
+            if not isinstance(packed := error.details.get(PACKED_ERROR), str):
+                raise
+            raise typed_values.unpack_error(bytes.fromhex(packed)) from error
+
+    def check(self) -> None:
+        """Raise `UsageError` unless this call may run in place, where it can neither wait nor be counted."""
+        if self._has_older_steps:
+            return
+        if why := self.turn.objection_to(self.name, self.terms, self._arguments(with_defaults=True)):
+            raise UsageError(
+                f"{self.name} was called as a plain function, where it can neither wait nor be counted: {why}",
+                hint=f"call it from an async capability of its agent: `await ctx.call_own({self.name!r}, {{...}})`",
+            )
+
+
+def _is_agent(value: object) -> bool:
+    return hasattr(type(value), "agent_card")  # The module of `Agent` imports this one.
+
+
+def _capability_of(kind: type, function: Callable[..., Any]) -> Capability | None:
+    """The capability of an agent class that this function implements, itself or as an overridden method."""
+    inner = inspect.unwrap(function)
+    spec: Capability
+    for spec in getattr(kind, "capabilities", {}).values():
+        for method in filter(None, (vars(base).get(spec.method) for base in kind.__mro__)):
+            wrapped = inspect.unwrap(getattr(method, "__aip_function__", method))
+            if inspect.unwrap(getattr(wrapped, "__func__", wrapped)) is inner:
+                return spec
+    return None
