@@ -5,6 +5,7 @@ The seeds take turns among the families. A program that fails is shrunk, and sho
     branches     concurrency, errors, time-outs, approvals and edits of the code. `generate.py` writes a program, `driver.py` runs
                  and interrupts it, and `world.py` judges each act. An unchanged program must also finish: with its result, or
                  with an error that it has not handled.
+    payments     effects that act and then raise, under approvals and sums, and loops with equal effects (`payments.py`).
     the others   are in `families`. `writer.py` writes a program, `broker.py` runs and interrupts it, and `verdict.py` compares
                  it with its uninterrupted executions. A careful program must finish rightly; a careless one may also stop
                  before a wrong act.
@@ -30,7 +31,7 @@ from aip.simulation.clock import VirtualLoop
 from aip.simulation.invariants import Violation
 from aip.simulation.simulate import Result, end_tasks
 
-from . import families, outside, verdict
+from . import families, outside, payments, verdict
 from .broker import Broker
 from .driver import Driver
 from .generate import Block, edited, generate, smaller, source, walk
@@ -38,7 +39,8 @@ from .loading import loaded
 from .world import World
 from .writer import Writer
 
-FAMILIES = ("branches", *families.FAMILIES)
+FAMILIES = ("branches", *families.FAMILIES, "payments")
+ASKED_AGAIN = "asked for an approval again"
 UPDATED_SHARE = 0.25
 SHRINK_TRIES_MAX = 1_500
 CANCELS = {"group", "race", "wait_for", "timeout", "first_error"}
@@ -51,6 +53,8 @@ def simulate(
     family = family or FAMILIES[seed % len(FAMILIES)]
     if family == "branches":
         program, run = generate(random.Random(f"{seed} program")), partial(_run_branches, seed)
+    elif family == "payments":
+        program, run = payments.generate(random.Random(f"{seed} program")), partial(_run_payments, seed)
     else:
         program, run = families.FAMILIES[family].generate(seed), partial(_run, seed, family, closures_only)
     result, tries = run(program), 0
@@ -112,6 +116,20 @@ def _run_branches(seed: int, program: Block) -> Result:
         driver = Driver(seed, world, [modules.enter_context(loaded(text, w=world)).Desk for text in texts])
         result = result_of(seed, "branches", driver, loop.run_until_complete(judged(driver)))
     result.fates.update(["edited code"] if driver.injected["update"] else [])
+    result.fates.update([ASKED_AGAIN] if driver.asked_again else [])
+    return result
+
+
+def _run_payments(seed: int, program: Block) -> Result:
+    world, text, has_rules = payments.Ledger(seed), payments.source(program), payments.needs_rules(program)
+    world.events.append((0.0, "the program:\n" + text[text.index("    async def work") :]))
+    # The program finds the ledger by a function, so that AIP takes it for no part of the program.
+    with loaded(text, w=lambda: world, **payments.NAMES) as module, _virtual_loop(seed) as loop:
+        driver = payments.Approving(seed, world, [module.Desk], module.Till, has_rules=has_rules)
+        can_run = payments.HAS_RULES or not has_rules
+        code = loop.run_until_complete(payments.judged(driver, program)) if can_run else "no sums"
+    result = result_of(seed, "payments", driver, code)
+    result.fates.update(payments.excuses(program, code))
     return result
 
 

@@ -121,10 +121,15 @@ class Driver:
         self.sent: dict[str, str] = {}
         self.injected: Counter[str] = Counter()
         self.shown: list[set[int]] = []  # The approvals that people have seen together.
+        self.asked_again = 0  # It counts the approvals that were asked for after their effect had raised.
         self._versions, self._others, self._version = versions, (bank_of(world), *others), 0
         self._faults_left = self.rng.choice((0, 1, 2, 4))
-        self._grants: list[approval.Grant] = []
-        self._answers: dict[str, Any] = {}
+        self.grants: list[approval.Grant] = []
+        self.answers: dict[str, Any] = {}
+        self.options: dict[str, Any] = {}  # These are further arguments of each attempt's platform.
+
+    def prepare(self, platform: Any) -> None:
+        """Give the platform of an attempt further state that outlasts it."""
 
     async def settle(self, capability: str, **arguments: Any) -> tuple[str, Any]:
         """The end of the work: `done` with its answer, or the code and the message of its error."""
@@ -152,8 +157,11 @@ class Driver:
     async def _attempt(self, capability: str, arguments: dict[str, Any]) -> tuple[str, Any]:
         loop, shard, before = asyncio.get_running_loop(), Shard(self), asyncio.all_tasks()
         kind = aip.testing.configured(self._versions[self._version], f"desk@{self._version:012}")
-        fields = {"idempotency_key": "work", "labels": ((approval.APPROVED, approval.label(self._grants)),)}
-        async with aip.testing.platform(kind, *self._others, answers=self._answers) as platform:
+        fields = {"idempotency_key": "work", "labels": ((approval.APPROVED, approval.label(self.grants)),)}
+        async with aip.testing.platform(
+            kind, *self._others, answers=self.answers, **self.options
+        ) as platform:
+            self.prepare(platform)
             cell: Any = next(iter(platform.cells.values()))
             cell.steps = cell.checkpoints = shard
             cell.services.send = shard.send
@@ -203,7 +211,7 @@ class Driver:
         due_s = min(one["details"].get("until_s", float("inf")) for one in waits) - time.time()
         asked = [one for one in waits if one["code"] != "work.sleeping"]
         self.shown.append(
-            {_site(one["details"]["approval"]) for one in asked if "approval" in one["details"]}
+            {site_of(one["details"]["approval"]) for one in asked if "approval" in one["details"]}
         )
         takes_s = rng.choice((1, 60, 3_600)) if world.pace == 1 else 0
         if not asked or due_s < takes_s:
@@ -212,22 +220,27 @@ class Driver:
         await asyncio.sleep(takes_s)
         details = rng.choice(asked)["details"]
         if told := details.get("approval"):
-            world.check(
-                "W7", _site(told) not in world.decided, f"the approval of {_site(told)} is asked for again"
-            )
-            world.decided[_site(told)] = rng.random() < 0.85
-            if world.decided[_site(told)]:
-                self._grants.append(approval.Grant(told["digest"], APPROVER))
-            else:
-                self._answers[told["digest"]] = approval.denial("user:ada", "")
+            self.decide_approval(told)
         elif questions := details.get("questions"):
             question = rng.choice(questions)
-            self._answers[question["id"]] = world.token(int(question["text"].rstrip("?")))
+            self.answers[question["id"]] = world.token(int(question["text"].rstrip("?")))
         else:
             while self.begun:
                 (agent, key), booked = self.begun.popitem()
                 await self.checkpoints.end_effect(agent, 0, key, codec.encode(booked[0]) if booked else None)
 
+    def decide_approval(self, asked: dict[str, Any]) -> None:
+        world, site = self.world, site_of(asked)
+        if site in world.decided:  # `Declined` is no `EffectFailed`, so its try has used the approval.
+            world.check("W7", site in world.declined, f"the approval of {site} is asked for again")
+            self.asked_again += 1
+        world.declined.discard(site)
+        world.decided[site] = self.rng.random() < 0.85
+        if world.decided[site]:
+            self.grants.append(approval.Grant(asked["digest"], APPROVER))
+        else:
+            self.answers[asked["digest"]] = approval.denial("user:ada", "")
 
-def _site(asked: dict[str, Any]) -> int:
+
+def site_of(asked: dict[str, Any]) -> int:
     return int(re.findall(r'"site": (\d+)', "".join(asked["pieces"]))[0])

@@ -6,6 +6,9 @@ closures, and the same oracle judges them. A program may stop here only for one 
     read other values    it is careless, and one of its attempts has really read other values than the first
     ambiguous retry      no record tells whether its equal effect is a retry or a repetition
     edited code          an update has added or renamed an operation, at a moment that differs between the two runs
+    ambiguous loop       a subscription and a retry can both be written so
+
+A program is also counted if an approval was asked for again here, after its effect had raised.
 
 The releases 3b230011 and e701232 cannot run these programs: they have no durable capabilities, `ctx.step` or `ctx.sleep`.
 """
@@ -26,11 +29,11 @@ from aip.errors import Cancelled
 from aip.simulation.invariants import Violation
 from aip.simulation.simulate import Result
 
-from . import simulate
+from . import ASKED_AGAIN, simulate
 from .verdict import DIVERGED
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASES = ("84fc0344", "b1c29a8d")
+RELEASES = ("c647e968", "84fc0344", "b1c29a8d")
 FINISHED = {"done", Cancelled.code}
 
 
@@ -84,9 +87,10 @@ def compare(commit: str, seeds: Sequence[int], family: str = "") -> tuple[dict[s
     """The row that `--json` prints, and the results of the seeds that only the release finishes rightly."""
     there = run_on(commit, seeds, family)
     right = [one for one in there if not one.violations and FINISHED & set(one.outcomes)]
-    failed, stopped = list[Result](), Counter[str]()
+    failed, stopped, asked_again = list[Result](), Counter[str](), 0
     for seed in (one.seed for one in right):
         here = simulate(seed, family=family, closures_only=True, shrinks=False)
+        asked_again += here.fates.pop(ASKED_AGAIN, 0)
         if here.violations:
             failed.append(simulate(seed, family=family, closures_only=True))
         elif DIVERGED in here.outcomes:
@@ -103,5 +107,6 @@ def compare(commit: str, seeds: Sequence[int], family: str = "") -> tuple[dict[s
         "first_seed": failed[0].seed if failed else None,
         "right_on_release": len(right),
         "of_these_stopped_here": dict(stopped),
+        "of_these_asked_again_here": asked_again,
         "wrong_on_release": dict(sorted(wrong.items())),
     }, failed

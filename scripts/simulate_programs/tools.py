@@ -23,20 +23,26 @@ from aip.adapters import current_context
 from aip.models.scripted import ScriptedModel, tool_call
 from aip.simulation.simulate import Result
 
-from . import result_of
+from . import payments, result_of
 from .driver import Driver
+from .loading import loaded
 from .world import Declined, World
 
 PACE = 0.02  # Of the world's delays.
 REQUESTS_MAX = 200
 BANK = ["bank.pay", "bank.refund"]
 TOOLS = ("pay", "refund", "refund", "stamp", "trade")
+TILL_CALLS = (("approved", 1), ("counted", 2), ("approved_work", 3), ("counted_work", 4))
+RAISING_EVERY = 4  # One in so many seeds of a framework has effects that act and then raise.
 
 Tool = Callable[[int], Awaitable[str]]
 
 
 def simulate(seed: int, *, verbose: bool = False) -> Result:
-    world, build = World(seed, PACE), FRAMEWORKS[seed % len(FRAMEWORKS)]
+    build = FRAMEWORKS[seed % len(FRAMEWORKS)]
+    if seed // len(FRAMEWORKS) % RAISING_EVERY == RAISING_EVERY - 1:
+        return _simulate_raising(seed, build)
+    world = World(seed, PACE)
     rounds, sites = random.Random(seed).randint(1, 3), itertools.count(2, 2)
     read: dict[int, str] = {}
     together: list[set[int]] = []
@@ -57,7 +63,9 @@ def simulate(seed: int, *, verbose: bool = False) -> Result:
         together.append({site for name, site in calls if name == "refund"})
         return [tool_call(name, site=site) for name, site in calls]
 
-    driver = Driver(seed, world, [build(_own_tools(world))], ScriptedModel("writer", *[think] * REQUESTS_MAX))
+    driver = Driver(
+        seed, world, [build(_own_tools(world), BANK)], ScriptedModel("writer", *[think] * REQUESTS_MAX)
+    )
 
     async def judged() -> str:
         asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # Of the tasks of crashed cells.
@@ -79,6 +87,35 @@ def simulate(seed: int, *, verbose: bool = False) -> Result:
         return code
 
     with patch.object(logging.getLogger("aip.agent"), "disabled", True):
+        return result_of(seed, build.__name__, driver, asyncio.run(judged()))
+
+
+def _simulate_raising(seed: int, build: Callable[[list[Tool], list[str]], Any]) -> Result:
+    """Let a model insist on calls whose effects may act and then raise, under an approval and under a sum."""
+    world, rounds = payments.Ledger(seed, PACE), random.Random(seed).randint(2, 4)
+
+    def think(request: dict[str, Any]) -> Any:
+        rng = world.rng("model")
+        world.interrupt()
+        if sum(bool(message.get("tool_calls")) for message in request["messages"]) >= rounds:
+            return "Done."
+        calls = rng.sample(TILL_CALLS, rng.randint(1, 3))
+        world.note(f"the model calls {calls}")
+        return [tool_call(name, site=site) for name, site in calls]
+
+    async def judged() -> str:
+        asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+        code, outcome = await driver.settle("ask", prompt="Go on.")
+        world.check("live", code == "done", f"ends in {code}: {outcome}")
+        return code
+
+    with (
+        loaded(payments.source(()), w=lambda: world, **payments.NAMES) as module,
+        patch.object(logging.getLogger("aip.agent"), "disabled", True),
+        patch.object(logging.getLogger("aip.failure"), "disabled", True),
+    ):
+        desk, model = build(_own_tools(world), ["till"]), ScriptedModel("writer", *[think] * REQUESTS_MAX)
+        driver = payments.Approving(seed, world, [desk], module.Till, model, has_rules=True)
         return result_of(seed, build.__name__, driver, asyncio.run(judged()))
 
 
@@ -104,9 +141,9 @@ def _own_tools(outside: World) -> list[Tool]:
     return [stamp, trade]
 
 
-def llm_agent(own: list[Tool]) -> Any:
+def llm_agent(own: list[Tool], outside: list[str]) -> Any:
     class Desk(aip.LLMAgent):
-        model, tools = "writer", BANK
+        model, tools = "writer", outside
 
         @aip.capability
         async def stamp(self, site: int) -> str:
@@ -119,21 +156,21 @@ def llm_agent(own: list[Tool]) -> Any:
     return Desk
 
 
-def pydantic_ai(own: list[Tool]) -> Any:
+def pydantic_ai(own: list[Tool], outside: list[str]) -> Any:
     from pydantic_ai import Agent
 
     from aip.adapters.pydantic_ai import agent_of
 
-    return agent_of(Agent(tools=own), tools=BANK)
+    return agent_of(Agent(tools=own), tools=outside)
 
 
-def openai_agents(own: list[Tool]) -> Any:
+def openai_agents(own: list[Tool], outside: list[str]) -> Any:
     from aip.adapters.openai_agents import agent_of, sdk
 
-    return agent_of(sdk().Agent(name="desk", tools=[sdk().function_tool(one) for one in own]), tools=BANK)
+    return agent_of(sdk().Agent(name="desk", tools=[sdk().function_tool(one) for one in own]), tools=outside)
 
 
-def langgraph(own: list[Tool]) -> Any:
+def langgraph(own: list[Tool], outside: list[str]) -> Any:
     from langgraph.graph import START, MessagesState, StateGraph
     from langgraph.prebuilt import ToolNode, tools_condition
 
@@ -157,7 +194,7 @@ def langgraph(own: list[Tool]) -> Any:
             .compile()
         )
 
-    return agent_of(build, tools=BANK)
+    return agent_of(build, tools=outside)
 
 
 FRAMEWORKS = (llm_agent, pydantic_ai, openai_agents, langgraph)

@@ -61,6 +61,7 @@ class World:
         self.events: list[tuple[float, str]] = []
         self.acted: dict[int, str] = {}
         self.decided: dict[int, bool] = {}  # Approvals.
+        self.declined: set[int] = set()  # These sites have raised since their last approval.
         self.booked: dict[Any, list[str]] = {}  # By the task that does an effect.
         self.cut_off: list[int] = []
         self.interrupt: Callable[[], None] = lambda: None
@@ -98,6 +99,7 @@ class World:
         await self._delay(rng)
         if rng.random() < self.declines and site != ADDED:
             self.note(f"{site} declines")
+            self.declined.add(site)
             raise Declined(site, token=self.token(site))
         return self.token(site)
 

@@ -35,6 +35,7 @@ PARSES_MAX = 10
 T = TypeVar("T")
 
 TEXT_MODULES = ("datetime", "decimal", "fractions", "ipaddress", "pathlib", "uuid")
+_WRAPPERS = "aip.agent.method_calls"
 _CONTAINERS = (list, dict, set, deque)
 _ASYNCIO = ("asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues")
 _JOINS = (*_ASYNCIO, "langgraph._internal._queue")
@@ -117,9 +118,8 @@ def parts_of(action: Any) -> tuple[Any, list[Any]]:
         return code, [*values, *action.args, action.keywords]
     if not isinstance(getattr(action, "__code__", None), CodeType):
         return action, []
-    if (
-        getattr(action, "__globals__", {}).get("__name__") == "aip.agent.method_calls"
-    ):  # AIP's wrapper is no part of it.
+    # AIP's wrapper of a guarded capability is no part of the function.
+    if hasattr(action, "__wrapped__") and getattr(action, "__globals__", {}).get("__name__") == _WRAPPERS:
         inner, owner = action.__wrapped__, getattr(action, "__self__", None)
         return parts_of(inner if owner is None else MethodType(inner, owner))
     values = [getattr(action, "__self__", None), *(action.__defaults__ or ()), action.__kwdefaults__]

@@ -1,0 +1,309 @@
+"""Generates programs whose effects act and then raise, and loops that charge, with a count of each site's acts as their oracle.
+
+approval   a site acts at most once for each approval, and a try that has failed uses no approval
+sum        a site acts no more often than the rule on its sum allows
+loop       a subscription charges each month and a retry once, or the work stops where both look the same
+live       the work ends with its answer, or with an error of its own
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import itertools
+import random
+import tempfile
+import time
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import aip
+import aip.testing
+from aip.governance.effects.connector import EffectFailed
+from aip.runtime.guard import approval
+
+from .driver import APPROVER, Driver, site_of
+from .generate import Block, Node
+from .world import Declined, World
+from .writer import inner, lines
+
+ACTS_MAX = 2  # The rule allows this many acts of a counted site.
+MONTHS = 3
+RULES = f"""rules:
+  - {{name: most, capability: [counted, counted_work], total: {{of: args.usd, by: args.site, per: ever}},
+     when: total > {ACTS_MAX}, then: deny}}
+"""
+HAS_RULES = "policy" in inspect.signature(aip.testing.platform).parameters and hasattr(aip.Context, "now")
+
+CAPABILITIES = f"""
+@aip.capability(effect=True, approval=aip.Approval("{APPROVER}"))
+async def approved(self, site: int, usd: int = 1) -> str:
+    return await w().pay(site, "approval")
+
+@aip.capability(effect=True)
+async def counted(self, site: int, usd: int = 1) -> str:
+    return await w().pay(site, "sum")
+
+@aip.capability(durable=True, approval=aip.Approval("{APPROVER}"))
+async def approved_work(self, site: int, ctx: aip.Context, usd: int = 1) -> str:
+    return await insist(ctx, site, "approval")
+
+@aip.capability(durable=True)
+async def counted_work(self, site: int, ctx: aip.Context, usd: int = 1) -> str:
+    return await insist(ctx, site, "sum")
+"""
+HEAD = f"""
+import asyncio
+
+import aip
+from aip.errors import AgentFailed, Denied
+
+ERRORS = (Declined, EffectFailed, AgentFailed, Denied)
+
+
+async def insist(ctx, site, guard):
+    for attempt in range(4):
+        try:
+            return await ctx.effect("pay", lambda: w().pay(site, guard))
+        except (Declined, EffectFailed):
+            if attempt == 3:
+                raise
+
+
+async def is_cancelled(ctx):
+    try:
+        return await ctx.wait_for_event("cancel", timeout="30d")
+    except aip.errors.EventTimeout:
+        return False
+
+
+class Till(aip.Agent):
+{inner(CAPABILITIES)}
+
+class Desk(aip.Agent):
+{inner(CAPABILITIES)}
+    @aip.capability(durable=True)
+    async def work(self, ctx: aip.Context) -> None:
+"""
+
+CALLS = {
+    "same key": 'await ctx.call("till/a", "{name}", {{"site": {site}}}, idempotency_key="order-{site}")',
+    "new key": 'await ctx.call("till/a", "{name}", {{"site": {site}}})',
+    "own call": 'await ctx.call_own("{name}", {{"site": {site}}})',
+    "method": "await self.{name}({site}{ctx})",
+}
+CHARGE = 'await ctx.effect("charge", lambda: w().charge({site}))'
+SHIP = 'await ctx.step("ship", lambda: w().ship({site}, {raises}))'
+# Each loop comes with the number of its charges, and with whether it may stop instead.
+LOOPS = {
+    "plain months": (MONTHS, False, "for month in range(3):\n {charge}\n await ctx.sleep('30d')"),
+    "months until a step": (
+        MONTHS,
+        False,
+        "for month in range(3):\n {charge}\n if await ctx.step('left', lambda: False):\n  break\n await ctx.sleep('30d')",
+    ),
+    "months with a failing mail": (
+        MONTHS,
+        False,
+        "for month in range(3):\n {charge}\n try:\n  {failing}\n except Declined:\n  pass\n await ctx.sleep('30d')",
+    ),
+    "months until an event": (
+        MONTHS,
+        True,
+        "for month in range(3):\n {charge}\n try:\n  await ctx.wait_for_event('cancel', timeout='30d')\n  break\n"
+        " except aip.errors.EventTimeout:\n  pass",
+    ),
+    "months that ask a function": (
+        MONTHS,
+        True,
+        "for month in range(3):\n {charge}\n if await is_cancelled(ctx):\n  break",
+    ),
+    "months that race": (
+        MONTHS,
+        True,
+        "for month in range(3):\n {charge}\n"
+        " tasks = [asyncio.create_task(ctx.wait_for_event('cancel')), asyncio.create_task(ctx.sleep('5d'))]\n"
+        " done, _ = await asyncio.wait(tasks, return_when='FIRST_COMPLETED')\n"
+        " for task in tasks:\n  task.cancel()\n if tasks[0] in done:\n  break",
+    ),
+    "instalments": (
+        MONTHS,
+        False,
+        "left = 3\nwhile left:\n {charge}\n left = await ctx.step('left', lambda: left - 1)",
+    ),
+    "a list of equal items": (
+        MONTHS,
+        False,
+        "todo = [1, 1, 1]\nwhile todo:\n todo.pop()\n try:\n  {charge}\n  {failing}\n except Declined:\n  pass",
+    ),
+    "retry": (
+        1,
+        False,
+        "for attempt in range(4):\n try:\n  {charge}\n  {failing}\n  break\n except Declined:\n  pass",
+    ),
+    "retry by a result": (1, False, "for attempt in range(4):\n {charge}\n if {ship}:\n  break"),
+    "retry while not done": (1, False, "done = False\nwhile not done:\n {charge}\n done = {ship}"),
+    "retry by a flag": (
+        1,
+        False,
+        "for attempt in range(4):\n problem = None\n try:\n  {charge}\n  {failing}\n except Declined as error:\n"
+        "  problem = error\n if problem is None:\n  break",
+    ),
+    "retry by a list": (
+        1,
+        False,
+        "todo = [1]\nwhile todo:\n try:\n  {charge}\n  {failing}\n  todo.pop()\n except Declined:\n  pass",
+    ),
+    "retry by a result, with a pause": (
+        1,
+        True,
+        "for attempt in range(4):\n {charge}\n if {ship}:\n  break\n await ctx.sleep(5)",
+    ),
+    "retry until an event": (
+        1,
+        True,
+        "for attempt in range(3):\n try:\n  {charge}\n  await ctx.wait_for_event('paid', timeout='1h')\n  break\n"
+        " except aip.errors.EventTimeout:\n  pass",
+    ),
+}
+
+
+def generate(rng: random.Random) -> Block:
+    sites = itertools.count(1)
+
+    def node() -> Node:
+        if rng.random() < 0.35:
+            return Node(rng.choice(list(LOOPS)), next(sites))
+        name = rng.choice(("approved", "counted")) + rng.choice(("", "", "_work"))
+        return Node(rng.choice(list(CALLS)), next(sites), variant=rng.getrandbits(2), name=name)
+
+    return tuple(node() for _ in range(rng.randint(1, 3)))
+
+
+def source(program: Block) -> str:
+    return HEAD + inner(inner(*map(_statements, program), "pass")) + "\n"
+
+
+def _statements(node: Node) -> str:
+    site = node.site
+    if node.kind in LOOPS:
+        ship, failing = (SHIP.format(site=site, raises=raises) for raises in (False, True))
+        text = LOOPS[node.kind][2].format(charge=CHARGE.format(site=site), ship=ship, failing=failing)
+        return lines(
+            *("    " * (len(line) - len(line.lstrip())) + line.lstrip() for line in text.splitlines())
+        )
+    call = CALLS[node.kind].format(name=node.name, site=site, ctx=", ctx" if "_work" in node.name else "")
+    if not node.variant:  # The broker retries the work.
+        return lines(call, "await ctx.sleep(5)")
+    pause = "await ctx.sleep(5)" if node.variant == 1 else "pass"
+    return lines(
+        "for attempt in range(4):", inner("try:", inner(call, "break"), "except ERRORS:", inner(pause))
+    )
+
+
+class Ledger(World):
+    """A world whose payments may raise after they have acted."""
+
+    def __init__(self, seed: int, pace: float = 1.0) -> None:
+        super().__init__(seed, pace)
+        self.acts: Counter[int] = Counter()
+        self.approvals: Counter[int] = Counter()
+
+    async def pay(self, site: int, guard: str) -> str:
+        rng = self.rng(site)
+        self.interrupt()
+        await self._delay(rng)
+        if rng.random() < 0.25:
+            self.note(f"{site} fails")
+            raise EffectFailed("declined")
+        receipt = await self.charge(site)
+        most = self.approvals[site] if guard == "approval" else ACTS_MAX
+        self.check(guard, self.acts[site] <= most, f"{site} has acted {self.acts[site]} times, limit {most}")
+        await self._delay(rng)
+        if rng.random() < 0.6:
+            self.note(f"{site} raises")
+            raise Declined(site, token=receipt)
+        return receipt
+
+    async def charge(self, site: int) -> str:
+        self.acts[site] += 1
+        self.note(f"{site} acts")
+        self.booked.get(asyncio.current_task(), []).append(receipt := self.token(site))
+        self.interrupt()
+        return receipt
+
+    async def ship(self, site: int, raises: bool) -> bool:
+        """Fail at the first try."""
+        self.interrupt()
+        self._tries["ship", site] += 1
+        if self._tries["ship", site] == 1 and raises:
+            raise Declined(site, token=self.token(site))
+        return self._tries["ship", site] > 1
+
+
+class Approving(Driver):
+    """A driver that enforces `RULES`, and whose approver decides on every request, also on a further one for a site."""
+
+    world: Ledger
+
+    def __init__(self, seed: int, world: Ledger, versions: Any, *others: Any, has_rules: bool) -> None:
+        super().__init__(seed, world, versions, *others)
+        self._memory: Any = None
+        if has_rules:
+            self.options = {"policy": _rules_file()[1]}
+
+    def prepare(self, platform: Any) -> None:
+        if platform.__dict__.get("policy") is not None:  # Sums outlast a cell.
+            self._memory = self._memory or type(platform.policy.rules.memory)(time.time)
+            platform.policy.rules.memory = self._memory
+
+    def decide_approval(self, asked: dict[str, Any]) -> None:
+        if self.rng.random() < 0.85:
+            self.world.approvals[site_of(asked)] += 1
+            self.grants.append(approval.Grant(asked["digest"], APPROVER))
+        else:
+            self.answers[asked["digest"]] = approval.denial("user:ada", "")
+
+
+@functools.cache
+def _rules_file() -> tuple[tempfile.TemporaryDirectory[str], Path]:
+    """The file, with the folder that lasts as long as this process."""
+    folder = tempfile.TemporaryDirectory(prefix="aip-simulated-rules-")
+    (path := Path(folder.name, "rules.yaml")).write_text(RULES)
+    return folder, path
+
+
+def needs_rules(program: Block) -> bool:
+    return any(node.name.startswith("counted") for node in program)
+
+
+async def judged(driver: Approving, program: Block) -> str:
+    """Run a program to its end, check the ledger, and return the code of that end."""
+    world = driver.world
+    code, outcome = await driver.settle("work")
+    loops = [node for node in program if node.kind in LOOPS]
+    for node in loops:
+        due, made = LOOPS[node.kind][0], world.acts[node.site]
+        is_right = made == due or (made < due and code != "done")
+        world.check("loop", is_right, f"the loop `{node.kind}` has charged {made} times instead of {due}")
+    for node in program:
+        if node.kind == "same key" and "_work" not in node.name:
+            is_used = world.approvals[node.site] <= world.acts[node.site] + 1
+            world.check("approval", is_used, f"a try of {node.site} that has failed has used its approval")
+    is_own = code in ("agent.failed", EffectFailed.code, "refused.denied.approval", "refused.policy")
+    may_stop = (
+        code == "steps.diverged" and "key=" in str(outcome) and any(LOOPS[node.kind][1] for node in loops)
+    )
+    world.check("live", code == "done" or is_own or may_stop, f"ends in {code}: {outcome}")
+    return code
+
+
+def excuses(program: Block, code: str) -> list[str]:
+    """The reason for which a program may stop where a release has finished it."""
+    ambiguous = [node.kind for node in program if node.kind in LOOPS and LOOPS[node.kind][1]]
+    return [f"ambiguous loop: {kind}" for kind in ambiguous[:1] if code == "steps.diverged"]
+
+
+NAMES = {"Declined": Declined, "EffectFailed": EffectFailed}

@@ -1,0 +1,296 @@
+"""G6, O2: the terms of a capability hold for a call as a method, and the effects of one agent run one at a time."""
+
+import asyncio
+import functools
+from dataclasses import dataclass
+
+import msgspec
+import pytest
+
+import aip
+from aip.errors import ApprovalDenied, Denied, Sleeping, UsageError
+from aip.runtime.durable import introspection, recorder
+from aip.testing import ScriptedModel, configured, platform, tool_call
+
+LARGE = aip.Approval("role:operator", when="usd > 50")
+paid: list[int] = []
+
+
+@pytest.fixture(autouse=True)
+def _empty_ledger():
+    paid.clear()
+
+
+@dataclass
+class Receipt:
+    usd: int
+
+
+class NoSuchOrder(Exception):
+    def __init__(self, *, order: int) -> None:
+        self.order = order
+
+
+class Shop(aip.Agent):
+    @aip.capability(effect=True, approval=LARGE)
+    async def refund(self, usd: int):
+        if usd == 13:
+            raise NoSuchOrder(order=usd)
+        paid.append(usd)
+        return Receipt(usd)
+
+    @aip.capability(effect=True, approval=LARGE)
+    def refund_now(self, usd: int) -> None:
+        paid.append(usd)
+
+    @aip.capability(approval=LARGE)
+    async def statements(self, usd: int):
+        yield usd
+
+    @aip.capability(durable=True)
+    async def cancel_orders(self, amounts: list[int], ctx: aip.Context) -> list[int]:
+        receipts = []
+        for usd in amounts:
+            try:
+                receipts.append((await self.refund(usd)).usd)
+            except NoSuchOrder as error:
+                receipts.append(-error.order)
+            await ctx.sleep("1d")
+        return receipts
+
+    @aip.capability
+    async def cancel_order(self, usd: int, how: str, ctx: aip.Context) -> None:
+        if how == "method":
+            await self.refund(usd=usd)
+        elif how == "class":
+            await Shop.refund(self, usd)
+        elif how == "effect":
+            await ctx.effect("refund it", self.refund, usd)
+        elif how == "task":
+            await asyncio.create_task(self.refund(usd))
+        elif how == "blocking":
+            self.refund_now(usd)
+        elif how == "thread":
+            await asyncio.to_thread(self.refund_now, usd)
+        elif how == "stream":
+            paid.extend([part async for part in self.statements(usd)])
+        else:
+            await Shop().refund(usd)
+
+
+WAITING, IN_PLACE = ["method", "class", "effect", "task"], ["blocking", "thread", "stream", "another instance"]
+
+
+@pytest.mark.parametrize("how", WAITING)
+async def test_a_method_call_waits_for_its_approval(how):
+    decisions = iter([False, True])
+    async with platform(Shop, approver=lambda _: next(decisions)) as p:
+        with pytest.raises(ApprovalDenied):
+            await p.call("shop/a", "cancel_order", usd=900, how=how)
+        assert paid == []
+        await p.call("shop/a", "cancel_order", usd=900, how=how)
+    assert (paid, p.approvals[-1].arguments) == ([900], {"usd": 900})
+
+
+@pytest.mark.parametrize("how", IN_PLACE)
+async def test_a_call_that_cannot_wait_is_refused_with_the_cure(how):
+    async with platform(Shop, approver=lambda _: True) as p:
+        with pytest.raises(UsageError, match="needs the approval of role:operator") as refused:
+            await p.call("shop/a", "cancel_order", usd=900, how=how)
+    assert "ctx.call_own" in refused.value.hint
+    assert paid == []
+
+
+@pytest.mark.parametrize("how", WAITING + IN_PLACE)
+async def test_a_call_that_needs_no_approval_runs(how):
+    async with platform(Shop) as p:
+        await p.call("shop/a", "cancel_order", usd=5, how=how)
+    assert paid == [5]
+
+
+async def test_outside_of_a_turn_a_capability_is_a_plain_method():
+    assert await Shop().refund(900) == Receipt(900)
+
+
+async def test_a_replay_pays_nothing_again_and_gets_results_and_exceptions_with_their_types():
+    async with platform(Shop, approver=lambda _: True, skip_time=True) as p:
+        assert await p.call("shop/a", "cancel_orders", amounts=[900, 13, 900, 5]) == [900, -13, 900, 5]
+    assert (paid, len(p.approvals)) == ([900, 900, 5], 2)
+
+
+async def test_a_correction_reaches_the_method():
+    async with platform(Shop, approver=lambda _: {"usd": 60}, skip_time=True) as p:
+        assert await p.call("shop/a", "cancel_orders", amounts=[900]) == [60]
+
+
+@pytest.mark.parametrize(("how", "error"), [("method", Denied), ("thread", UsageError)])
+async def test_rules_judge_a_method_call(how, error, tmp_path):
+    rules = tmp_path / "rules.yaml"
+    rules.write_text("rules: [{name: odd, capability: [refund, refund_now], when: args.usd == 7, then: deny}]")
+    async with platform(Shop, policy=rules) as p:
+        await p.call("shop/a", "cancel_order", usd=5, how=how)
+        with pytest.raises(error, match="rules.odd"):
+            await p.call("shop/a", "cancel_order", usd=7, how=how)
+    assert paid == [5]
+
+
+async def test_an_override_keeps_the_approval_and_its_call_of_super_asks_no_second_time():
+    class Branch(Shop):
+        async def refund(self, usd: int):
+            return await super().refund(usd + 1)
+
+    async with platform(Branch, approver=lambda _: True) as p:
+        await p.call("branch/a", "cancel_order", usd=900, how="method")
+        await p.call("branch/a", "refund", usd=800)
+    assert (paid, len(p.approvals)) == ([901, 801], 2)
+
+
+async def test_a_capability_that_calls_itself_asks_again():
+    class Splitter(aip.Agent):
+        @aip.capability(effect=True, approval=LARGE)
+        async def refund(self, usd: int) -> None:
+            if usd < 50:
+                await self.refund(usd * 100)
+            paid.append(usd)
+
+    async with platform(Splitter, approver=lambda _: False) as p:
+        with pytest.raises(ApprovalDenied):
+            await p.call("splitter/a", "refund", usd=9)
+    assert paid == []
+
+
+async def test_a_decorator_above_the_mark_runs_once():
+    entered = []
+
+    def logged(method):
+        @functools.wraps(method)
+        async def wrapper(*args, **kwargs):
+            entered.append(method.__name__)
+            return await method(*args, **kwargs)
+
+        return wrapper
+
+    class Logged(Shop):
+        @logged
+        @aip.capability(effect=True, approval=LARGE)
+        async def refund(self, usd: int):
+            paid.append(usd)
+
+    async with platform(Logged, approver=lambda _: True) as p:
+        await p.call("logged/a", "cancel_order", usd=900, how="method")
+    assert (paid, entered) == ([900], ["refund"])
+
+
+async def test_a_function_among_the_tools_keeps_its_approval_when_another_tool_calls_it():
+    @aip.capability(effect=True, approval=LARGE)
+    async def refund(usd: int) -> None:
+        paid.append(usd)
+
+    async def cancel_order(usd: int) -> None:
+        await refund(usd)
+
+    class Support(aip.LLMAgent):
+        model, tools = "writer", (refund, cancel_order)
+
+    calls = tool_call("cancel_order", usd=900), tool_call("cancel_order", usd=800), tool_call("refund", usd=800)
+    async with platform(
+        Support, ScriptedModel("writer", *calls, "Done."), approver=lambda asked: asked.arguments["usd"] == 800
+    ) as p:
+        await p.call("support/a", "ask", prompt="Cancel.")
+    assert paid == [800, 800]
+
+
+async def test_a_function_that_is_an_agent_runs_after_one_approval():
+    @aip.capability(effect=True, approval=LARGE)
+    async def refund(usd: int) -> None:
+        paid.append(usd)
+
+    async with platform(refund, approver=lambda _: True) as p:
+        await p.call("refund/a", "refund", usd=900)
+    assert (paid, len(p.approvals)) == ([900], 1)
+
+
+async def test_a_retry_of_work_without_records_gives_no_call_the_result_of_another():
+    class Batch(Shop):
+        is_first = True
+
+        @aip.capability
+        async def settle(self, ctx: aip.Context) -> None:
+            for key in ("first", "second"):
+                await ctx.effect("settle", self.refund, 5, key=key)
+                if Batch.is_first:
+                    Batch.is_first = False
+                    raise RuntimeError("the attempt fails")
+
+    async with platform(Batch) as p:
+        with pytest.raises(aip.AgentFailed):
+            await p.call("batch/a", "settle", fields={"idempotency_key": "day-1"})
+        await p.call("batch/a", "settle", fields={"idempotency_key": "day-1"})
+    assert paid == [5, 5]
+
+
+def test_the_wrapper_leaves_the_fingerprint_of_a_recorded_function_as_it_was():
+    shop = Shop()
+    unwrapped = Shop.refund.__wrapped__.__get__(shop)
+    assert introspection.fingerprint(shop.refund) == introspection.fingerprint(unwrapped)
+
+
+async def test_work_that_an_earlier_release_has_begun_goes_on_with_the_steps_of_its_method(monkeypatch):
+    class Desk(aip.Agent):
+        @aip.capability(durable=True, approval=LARGE)
+        async def refund(self, usd: int, ctx: aip.Context) -> None:
+            await ctx.effect("pay", paid.append, usd)
+            await ctx.sleep("1d")
+
+        @aip.capability(durable=True)
+        async def cancel_order(self, ctx: aip.Context) -> None:
+            await self.refund(900, ctx)
+
+    attempt, fields = recorder.Attempt, {"idempotency_key": "order"}
+    async with platform(Desk) as p:
+        with monkeypatch.context() as older, pytest.raises(Sleeping):
+            older.setattr(
+                recorder, "Attempt", lambda *given: msgspec.structs.replace(attempt(*given), has_method_calls=False)
+            )
+            await p.call("desk/a", "cancel_order", fields=fields)
+        p.skip_time = True
+        await p.call("desk/a", "cancel_order", fields=fields)
+    assert paid == [900]
+
+
+def careful_shop(is_reentrant: bool, *others: str):
+    class Support(aip.LLMAgent):
+        model, reentrant, tools = "writer", is_reentrant, others
+
+        @aip.capability(effect=True)
+        async def refund(self, usd: int) -> str:
+            if paid:
+                return "refunded already"
+            await asyncio.sleep(0.05)
+            paid.append(usd)
+            return "refunded"
+
+        @aip.capability
+        async def cancel_order(self, usd: int) -> str:
+            return await self.refund(usd)
+
+        @aip.capability(effect=True)
+        async def refund_both(self, ctx: aip.Context) -> None:
+            await asyncio.gather(self.refund(1), ctx.call_own("refund", {"usd": 2}))
+
+    return configured(Support, "support")
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        [tool_call("refund", usd=1), tool_call("refund", usd=2)],
+        [tool_call("cancel_order", usd=1), tool_call("cancel_order", usd=2)],
+        [tool_call("refund_both"), tool_call("refund", usd=3)],
+    ],
+)
+@pytest.mark.parametrize("is_reentrant", [False, True])
+async def test_the_effects_of_an_agent_run_one_at_a_time_unless_it_is_reentrant(calls, is_reentrant):
+    async with platform(careful_shop(is_reentrant), ScriptedModel("writer", calls, "Done.")) as p:
+        await p.call("support/a", "ask", prompt="Refund me.")
+    assert (len(paid) > 1) == is_reentrant
