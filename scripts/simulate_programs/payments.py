@@ -177,7 +177,9 @@ def generate(rng: random.Random) -> Block:
         if rng.random() < 0.35:
             return Node(rng.choice(list(LOOPS)), next(sites))
         name = rng.choice(("approved", "counted")) + rng.choice(("", "", "_work"))
-        return Node(rng.choice(list(CALLS)), next(sites), variant=rng.getrandbits(2), name=name)
+        # A capability without `effect` and `approval` is a plain method, which no rule sees.
+        calls = [call for call in CALLS if (call, name) != ("method", "counted_work")]
+        return Node(rng.choice(calls), next(sites), variant=rng.getrandbits(2), name=name)
 
     return tuple(node() for _ in range(rng.randint(1, 3)))
 

@@ -14,7 +14,7 @@ from ray_kit import CommandLine, until
 from test_ray_approvals import People, people  # noqa: F401
 
 from aip.client import Platform
-from aip.errors import AgentLost, Denied, EffectInDoubt, NotFound, Refused, UsageError
+from aip.errors import AgentLost, ApprovalNeeded, Denied, EffectInDoubt, NotFound, Refused, UsageError
 from aip.governance.audit.lookup import about_effects
 from aip.governance.audit.segments import log_path
 from aip.projects import Role
@@ -52,6 +52,18 @@ class Payer(aip.Agent):
         yield await ctx.call_own("refund", {"book": prompt})
         if Path(prompt + ".changed").exists():
             raise StepsDiverged("other steps")
+
+    @aip.capability(effect=True, approval=aip.Approval("role:operator"))
+    async def refund_and_mail(self, book: str) -> str:
+        with open(book, "a") as file:
+            file.write("x")
+        if Path(book).read_text() == "x":
+            raise RuntimeError("the mail is not sent")
+        return "paid"
+
+    @aip.capability(durable=True)
+    async def cancel_order(self, book: str) -> str:
+        return await self.refund_and_mail(book)
 
     @aip.capability
     async def crash(self, ctx: aip.Context, within: bool) -> None:
@@ -120,6 +132,23 @@ def test_a_call_goes_on_as_a_message(running: Platform, book: Path) -> None:
     assert (until(lambda: running.message(message)["answer"]), book.read_text()) == ("paid", "xx")
     with pytest.raises(NotFound):
         running.resolve_effect(id, False)
+
+
+@pytest.mark.parametrize("capability", ["refund_and_mail", "cancel_order"])
+def test_the_retry_of_an_effect_that_has_raised_waits_for_its_own_approval(
+    running: Platform, book: Path, capability: str
+) -> None:
+    """E10, and G6 for the call as a method."""
+    with pytest.raises(ApprovalNeeded) as waiting:
+        running.call("payer/mailing", capability, {"book": str(book)})
+    message = waiting.value.details["message_id"]
+    running.decide_approval(row_of(running, book, "approval")["id"])
+    until(book.exists)
+    again = row_of(running, book, "approval")
+    assert "An earlier try raised an exception" in json.dumps(again)
+    assert book.read_text() == "x"
+    running.decide_approval(again["id"])
+    assert (until(lambda: running.message(message)["answer"]), book.read_text()) == ("paid", "xx")
 
 
 def test_only_an_approver_ends_the_doubt_of_a_turn(people: People, book: Path) -> None:

@@ -104,7 +104,9 @@ async def test_a_further_try_needs_its_own_approval_and_the_approver_reads_why(f
 
 @pytest.mark.parametrize("is_durable", [True, False])
 @pytest.mark.parametrize(("ending", "approvals", "payments"), [("mail", 3, 3), ("declined", 1, 1)])
-async def test_a_retry_loop_asks_once_for_each_try_that_may_have_paid(is_durable, ending, approvals, payments):
+async def test_a_retry_loop_asks_once_for_each_try_that_may_have_paid(
+    is_durable, ending, approvals, payments
+):
     left = iter([ending, ending, "fine"])
 
     class Shop(aip.Agent):
@@ -152,7 +154,9 @@ async def test_a_model_that_varies_its_arguments_stays_within_the_sum_and_nobody
     async with platform(Support, model, policy=daily) as p:
         assert await p.call("support/a", "ask", prompt="Refund me.") == "Sorry."
         assert not p.checkpoints.table.doubts
-        assert [entry[2]["may_have_acted"] for entry in p.audit.entries if entry[0] == "effect.failed"] == [True]
+        assert [entry[2]["may_have_acted"] for entry in p.audit.entries if entry[0] == "effect.failed"] == [
+            True
+        ]
     assert paid == [400]
 
 
@@ -163,7 +167,10 @@ async def test_an_approval_of_the_policy_is_used_for_equal_calls_under_other_key
     needed = {"kinds": ["call"], "types": ["*"], "capabilities": ["refund"], "approvers": ["user:ada"]}
     data["aip"]["config"]["approvals"] = [{**needed, "question": "Refund?", "expires": "1h", "scope": "once"}]
     (bundle / "data.json").write_text(json.dumps(data))
-    model, decisions = ScriptedModel("writer", *[tool_call("refund", usd=400)] * 2, "Sorry."), iter([True, False])
+    model, decisions = (
+        ScriptedModel("writer", *[tool_call("refund", usd=400)] * 2, "Sorry."),
+        iter([True, False]),
+    )
     async with platform(Support, model, policy=bundle, approver=lambda _: next(decisions)) as p:
         assert await p.call("support/a", "ask", prompt="Refund me.") == "Sorry."
     assert paid == [400]

@@ -78,7 +78,10 @@ class Shop(aip.Agent):
             await Shop().refund(usd)
 
 
-WAITING, IN_PLACE = ["method", "class", "effect", "task"], ["blocking", "thread", "stream", "another instance"]
+WAITING, IN_PLACE = (
+    ["method", "class", "effect", "task"],
+    ["blocking", "thread", "stream", "another instance"],
+)
 
 
 @pytest.mark.parametrize("how", WAITING)
@@ -126,7 +129,9 @@ async def test_a_correction_reaches_the_method():
 @pytest.mark.parametrize(("how", "error"), [("method", Denied), ("thread", UsageError)])
 async def test_rules_judge_a_method_call(how, error, tmp_path):
     rules = tmp_path / "rules.yaml"
-    rules.write_text("rules: [{name: odd, capability: [refund, refund_now], when: args.usd == 7, then: deny}]")
+    rules.write_text(
+        "rules: [{name: odd, capability: [refund, refund_now], when: args.usd == 7, then: deny}]"
+    )
     async with platform(Shop, policy=rules) as p:
         await p.call("shop/a", "cancel_order", usd=5, how=how)
         with pytest.raises(error, match="rules.odd"):
@@ -192,9 +197,15 @@ async def test_a_function_among_the_tools_keeps_its_approval_when_another_tool_c
     class Support(aip.LLMAgent):
         model, tools = "writer", (refund, cancel_order)
 
-    calls = tool_call("cancel_order", usd=900), tool_call("cancel_order", usd=800), tool_call("refund", usd=800)
+    calls = (
+        tool_call("cancel_order", usd=900),
+        tool_call("cancel_order", usd=800),
+        tool_call("refund", usd=800),
+    )
     async with platform(
-        Support, ScriptedModel("writer", *calls, "Done."), approver=lambda asked: asked.arguments["usd"] == 800
+        Support,
+        ScriptedModel("writer", *calls, "Done."),
+        approver=lambda asked: asked.arguments["usd"] == 800,
     ) as p:
         await p.call("support/a", "ask", prompt="Cancel.")
     assert paid == [800, 800]
@@ -250,7 +261,9 @@ async def test_work_that_an_earlier_release_has_begun_goes_on_with_the_steps_of_
     async with platform(Desk) as p:
         with monkeypatch.context() as older, pytest.raises(Sleeping):
             older.setattr(
-                recorder, "Attempt", lambda *given: msgspec.structs.replace(attempt(*given), has_method_calls=False)
+                recorder,
+                "Attempt",
+                lambda *given: msgspec.structs.replace(attempt(*given), has_method_calls=False),
             )
             await p.call("desk/a", "cancel_order", fields=fields)
         p.skip_time = True

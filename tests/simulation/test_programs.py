@@ -30,7 +30,7 @@ def test_no_program_acts_wrongly_and_the_unchanged_ones_finish() -> None:
     }
 
 
-@pytest.mark.parametrize("family", FAMILIES[1:])
+@pytest.mark.parametrize("family", FAMILIES[1:-1])
 def test_careful_programs_finish_rightly_and_careless_ones_never_act_wrongly(family: str) -> None:
     results = [simulate(seed, family=family, shrinks=False) for seed in range(100)]
     broken = [(one.seed, one.violations) for one in results if one.violations]

@@ -1,0 +1,85 @@
+"""E10 and G6 in a sandbox: effects that raise, and capabilities that are called as methods."""
+
+import asyncio
+import random
+
+import pytest
+import pytest_asyncio
+from sandbox_kit import here, needs_container
+
+import aip.testing
+from aip.actors.sandboxed import Sandboxed
+from aip.compute.sandbox import Demand, inspect_sandboxed
+
+ENTRY = "tills:Till"
+AGENTS = """
+from dataclasses import dataclass
+
+import aip
+
+
+@dataclass
+class Receipt:
+    usd: int
+
+
+class Till(aip.Agent):
+    @aip.capability(effect=True, approval=aip.Approval("role:operator"))
+    async def refund(self, usd: int, ctx: aip.Context, ending: str = "fine") -> Receipt:
+        if ending == "declined":
+            raise aip.EffectFailed("the card is declined")
+        await ctx.effect("bank", {"usd": usd})
+        if ending == "mail":
+            raise KeyError("no address")
+        return Receipt(usd)
+
+    @aip.capability(durable=True)
+    async def cancel_order(self, ctx: aip.Context) -> list[int | str]:
+        try:
+            await self.refund(1, ctx, "mail")
+        except KeyError as error:
+            return [error.args[0], (await self.refund(2, ctx)).usd]
+"""
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+paid: list[int] = []
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def p(tmp_path_factory):
+    needs_container()
+    folder = tmp_path_factory.mktemp("tills")
+    folder.chmod(0o755)
+    (folder / "tills.py").write_text(AGENTS)
+    manifests = await asyncio.to_thread(
+        inspect_sandboxed, folder, [ENTRY], here(), Demand(), random.Random(1)
+    )
+    till = aip.testing.configured(
+        Sandboxed, "till", entry=ENTRY, code_root=str(folder), manifest=manifests[ENTRY]
+    )
+    effects = {"bank": lambda request: paid.append(request["usd"])}
+    async with aip.testing.platform(till, effects=effects, approver=lambda _: True) as running:
+        yield running
+
+
+async def test_a_method_call_is_approved_and_keeps_its_types(p):
+    paid.clear()
+    p.approvals.clear()
+    assert await p.call("till/a", "cancel_order") == ["no address", 2]
+    assert (paid, [asked.arguments["usd"] for asked in p.approvals]) == ([1, 2], [1, 2])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "approvals"),
+    [
+        ({"usd": 5, "ending": "mail"}, "agent.failed", 2),
+        ({"usd": 5, "ending": "declined"}, "effect.failed", 1),
+        ({"usd": "five"}, "payload.invalid", 1),
+    ],
+)
+async def test_only_a_try_that_may_have_acted_uses_its_approval(p, arguments, code, approvals):
+    p.approvals.clear()
+    for _ in range(2):
+        with pytest.raises(aip.AIPError) as raised:
+            await p.call("till/a", "refund", fields={"idempotency_key": code}, **arguments)
+        assert raised.value.code == code
+    assert len({asked.digest for asked in p.approvals}) == approvals
