@@ -13,7 +13,7 @@ import pytest
 import aip
 from aip.actors.guard import recall
 from aip.agent import turn_of
-from aip.errors import AgentFailed, ApprovalDenied, ApprovalNeeded, Denied, EffectInDoubt, PlatformUnavailable
+from aip.errors import ApprovalDenied, ApprovalNeeded, Denied, EffectInDoubt, PlatformUnavailable
 from aip.governance.policy import rule_memory
 from aip.governance.policy.decision import BundleRejected
 from aip.runtime.guard.credential import Claims
@@ -40,7 +40,7 @@ class Desk(aip.LLMAgent):
     async def refund(self, usd: float, customer: str = "ada", fails: str = "") -> float:
         await asyncio.sleep(0)
         if fails:
-            raise TimeoutError if fails == "doubt" else ValueError(fails)
+            raise TimeoutError if fails == "doubt" else aip.EffectFailed(fails)
         PAID.append(usd)
         return usd
 
@@ -206,7 +206,7 @@ async def test_any_other_repetition_counts_again_unless_the_call_has_only_waited
 
 async def test_a_failed_effect_gives_its_amount_back_and_one_in_doubt_does_not(desk):
     async with desk(DENY) as p:
-        with pytest.raises(AgentFailed):
+        with pytest.raises(aip.EffectFailed):
             await p.call("desk/a", "refund", usd=500, fails="no such card")
         with pytest.raises(EffectInDoubt):
             await p.call("desk/a", "refund", usd=500, fails="doubt")

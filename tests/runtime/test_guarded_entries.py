@@ -37,7 +37,8 @@ KNOWN = {
     "aip/agent/contract.py:_build:method",
     "aip/agent/contract.py:input_schema:method",
     "aip/agent/contract.py:with_defaults:method",
-    "aip/agent/functions.py:add_functions:method",
+    "aip/agent/functions.py:_is_method_of:method",
+    "aip/agent/method_calls.py:as_message:method",
     "aip/cli/run/replay/debugger.py:attach:method",
 }
 

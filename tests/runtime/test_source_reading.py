@@ -41,9 +41,7 @@ def test_each_await_of_a_library_is_found_and_read(package: str, thorough: bool)
                     source.stored_names(code),
                 )
             for before, now, has_failed in itertools.product(awaits[:6], awaits[:6], (False, True)):
-                assert repeats._judge(code, str(path), before, now, has_failed) in (
-                    "again",
-                    "retry",
-                    "unknown",
-                )
+                between = repeats.Between(has_failed, pause=False, period=False, answer=False, lapse=False)
+                verdict = repeats._judge(code, str(path), before, now, between, frozenset(), frozenset())
+                assert verdict in ("again", "retry", "unknown")
     assert found
