@@ -7,7 +7,7 @@ import json
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -16,9 +16,12 @@ import uvicorn
 from mcp.server import MCPServer
 from mcp.server.auth.provider import AccessToken
 from mcp.server.auth.settings import AuthSettings, ClientRegistrationOptions
-from ray_kit import until
+from ray_kit import CommandLine, until
 from scripted_server import Entry, Reply, Say, Status, scripted
 
+from aip.actors.launch.ray_head import free_port
+from aip.client import Place, RemotePlatform
+from aip.client.chat import ChatAPI
 from aip.governance.effects.webhook import signatures
 
 sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("protocols", "protocols/mcp_client")]
@@ -32,7 +35,10 @@ HOOK_SECRET = "whsec_" + "c3RvcmVk" * 4
 
 
 class World:
-    """The bank pays whatever it is asked, also twice. The model refunds 12 dollars, then 80, and repeats the receipts."""
+    """The bank pays whatever it is asked, also twice. The model refunds 12 dollars, then 80, and repeats the receipts.
+
+    The model also writes and reads a file of its workspace.
+    """
 
     def __init__(self, ledger: list[str], declines_cards: bool) -> None:
         self.ledger = ledger
@@ -48,9 +54,14 @@ class World:
         messages = request["messages"]
         self.asked.append(messages)
         verb, _, order = [one["content"] for one in messages if one["role"] == "user"][-1].partition(" ")
+        receipts = [one["content"] for one in messages if one["role"] == "tool"]
+        if verb in ("Write", "Read"):
+            if messages[-1]["role"] == "tool":
+                return Say(receipts[-1])
+            arguments = {"path": "notes.txt"} | ({"text": order} if verb == "Write" else {})
+            return Say(calls=((verb.lower(), arguments),), first_call=len(receipts))
         if verb != "Refund":
             return Say("Noted.")
-        receipts = [one["content"] for one in messages if one["role"] == "tool"]
         if len(receipts) == 2:
             return Say(json.dumps(receipts))
         (tool,) = (one["function"]["name"] for one in request["tools"] if "refund" in one["function"]["name"])
@@ -99,6 +110,19 @@ def notes_server(tokens: list[str], port: int = NOTES_PORT) -> Iterator[Accounts
     finally:
         server.should_exit = True
         thread.join()
+
+
+@contextmanager
+def chats_of_people(aip: CommandLine, people: Sequence[str]) -> Iterator[dict[str, ChatAPI]]:
+    """Start the gateway, and give each person's chat with a new key."""
+    aip("gateway", "up", "--port", port := free_port())
+    with ExitStack() as stack:
+        stack.callback(aip, "gateway", "down")
+        keys = {person: aip.json("project", "key", "default", "--for", person)["key"] for person in people}
+        yield {
+            person: stack.enter_context(RemotePlatform(Place(f"http://127.0.0.1:{port}", key))).chat
+            for person, key in keys.items()
+        }
 
 
 def deliver(gateway: Any, id: str, body: bytes = b"{}") -> str:

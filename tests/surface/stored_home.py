@@ -33,6 +33,18 @@ sandbox, a standing agent, a message that sleeps and a run at a gate. `home-b1c2
     a message   that sleeps with a file
 
 `home-84fc0344.json` has its ids, its approvals, the ledger, the tokens of that login, and what that commit printed.
+
+`home-c647e968.tar.xz` was written by `write_branch_home.py`, beside the same bank. Its broker has three partitions:
+
+    chats       in each partition, one with a file in its workspace and one whose turn awaits an approval
+    work        as messages and as tasks, in a sleep, an event wait and an approval: behind an effect, and amid a loop of equal
+                effects without keys
+    loops       a subscription after two of its four periods, and a retry loop that has charged and sleeps
+    races       of event waits, in a loop and before a sleep; in two of them the cancelled wait has claimed an event
+    doubts      two effects in doubt, of which the bank has received one
+    a rule      whose sum stands at 300 of 500 dollars
+
+`home-c647e968.json` has its ids, its approvals and doubts, the ledger, and what that commit printed.
 """
 
 from __future__ import annotations

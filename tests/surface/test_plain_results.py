@@ -38,6 +38,7 @@ def plain_entries(home: Home) -> set[str]:
         ("b1c29a8d", {"shop", "adapted"}),
         ("b1c29a8d-maps", {"tills", "alone", "aip.actors.sandboxed"}),
         ("84fc0344", set()),
+        ("c647e968", set()),
     ],
 )
 def test_only_the_code_of_earlier_releases_is_found(name: str, modules: set[str], tmp_path: Path) -> None:

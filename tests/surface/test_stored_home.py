@@ -93,7 +93,7 @@ async def test_an_llm_agent_goes_on_with_a_conversation_of_3b230011(later_home: 
     assert said[-3:] == ["I like gooseberries.", "Noted: gooseberries.", "What do I like?"]
 
 
-@pytest.mark.parametrize("commit", ["b1c29a8d", "84fc0344"])
+@pytest.mark.parametrize("commit", ["b1c29a8d", "84fc0344", "c647e968"])
 def test_a_home_with_waiting_work_prints_the_same_fields(
     commit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

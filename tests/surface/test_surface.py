@@ -26,6 +26,7 @@ SURFACES: dict[str, dict[str, Any]] = {
         "3b230011": "surface-3b230011.json",
         "b1c29a8d": "surface-b1c29a8d.json",
         "84fc0344": "surface-84fc0344.json",
+        "c647e968": "surface-c647e968.json",
     }.items()
 }
 
