@@ -45,24 +45,38 @@ class OutsideEvents:
 
     @handles(BrokerClient.claim_event)
     async def _claim(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
-        if self._store.guard.policy.credentials.of(work).claims.project != work.tenant:
-            raise Denied("this work is not of the project whose events it waits for")
-        project, now, queue = self._store.project(work.tenant), self._broker.clock(), event_queue(name)
+        project, now, queue = self._project_of(work), self._broker.clock(), event_queue(name)
         messages = project.messages
         if (id := messages.claims.get((queue, wait))) is None:
             for id in list(islice(unclaimed(messages, queue, until_s), WOKEN_MAX)):
                 if self._hand_out(project, id, messages.move(id, State.WORKING, now, lease=wait, due_at=now)):
                     project.delivery.write(messages.done(id, b"", now))
-                    detail = {"name": name, "agent": work.recipient, "run": work.run, "id": work.id}
-                    self._broker.feed.note(
-                        "event.claimed", id, detail | ({"tenant": work.tenant} if work.tenant else {})
-                    )
+                    self._audit("event.claimed", id, name, work)
                     break
             else:
                 return None
         payload = messages.get(id)[0].payload
         await project.journal.durable()
         return payload
+
+    @handles(BrokerClient.release_events)
+    async def _release(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
+        project = self._project_of(work)
+        for name, wait in waits:
+            if id := project.messages.claims.get((queue := event_queue(name), wait)):
+                project.delivery.write(project.messages.release_event(id, self._broker.clock()))
+                project.look_at(queue)
+                self._audit("event.released", id, name, work)
+        await project.journal.durable()
+
+    def _project_of(self, work: Envelope) -> ProjectMessages:
+        if self._store.guard.policy.credentials.of(work).claims.project != work.tenant:
+            raise Denied("this work is not of the project whose events it waits for")
+        return self._store.project(work.tenant)
+
+    def _audit(self, kind: str, id: str, name: str, work: Envelope) -> None:
+        detail = {"name": name, "agent": work.recipient, "run": work.run, "id": work.id}
+        self._broker.feed.note(kind, id, detail | ({"tenant": work.tenant} if work.tenant else {}))
 
     @handles(BrokerClient.ready_events)
     async def _ready(self, tenant: str, names: list[str]) -> list[str]:

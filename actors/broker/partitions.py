@@ -109,7 +109,7 @@ MERGED: Mapping[Request[..., Any], Merge] = {
 }
 OF_FIRST: tuple[Request[..., Any], ...] = (
     *(B.send, B.exchange, B.take_over, B.kept, B.keep, B.take, B.settle, B.trigger),
-    *(B.subscribe, B.unsubscribe, B.subscriptions, B.claim_event, B.ready_events),
+    *(B.subscribe, B.unsubscribe, B.subscriptions, B.claim_event, B.release_events, B.ready_events),
 )
 
 

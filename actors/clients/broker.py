@@ -125,7 +125,7 @@ class BrokerClient(OnDemandClient):
         return self._others.get(number, self)
 
     def chosen(self, request: Request[..., Any], args: Sequence[Any]) -> BrokerClient:
-        if self._count == 1 or not args or request is BrokerClient.claim_event:
+        if self._count == 1 or not args or request in (BrokerClient.claim_event, BrokerClient.release_events):
             return self
         about = args[0]
         if isinstance(about, Envelope):
@@ -370,6 +370,10 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
         """The payload of the outside event for this wait; None if none has come by `until_s`."""
+
+    @idempotent
+    async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
+        """Return the events that these waits have claimed to their queues. A wait is an event's name and an id."""
 
     @idempotent
     async def ready_events(self, tenant: str, names: list[str]) -> list[str]:

@@ -143,6 +143,9 @@ class RegistryResolver:
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
         return await self._broker.claim_event(work, name, wait, until_s)
 
+    async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
+        await self._broker.release_events(work, waits)
+
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         # They are an agent's values, with the types and limits of a payload.
         plain = codec.decode(codec.encode({"tasks": tasks}))["tasks"]

@@ -405,7 +405,7 @@ class Context:
             payment = await ctx.wait_for_event(f"paid:{order}", Payment, timeout="3d")
 
         `aip event`, `send_event`, `POST /v1/events` or a webhook delivers it, also before the wait begins. Names are shared
-        within a project, and each event ends one wait.
+        within a project, and each event ends one wait. A wait that is cancelled leaves its event to the next one.
 
         Args:
             name: The name under which the event is sent: 1 to 200 visible characters.

@@ -474,6 +474,10 @@ class Messages:
             timer=None,
         )
 
+    def release_event(self, id: str, now: float) -> Written:
+        """Make a claimed outside event wait again (`outside_events.py`)."""
+        return self.continued(id, Progress(State.ACCEPTED, now))
+
     def dismiss(self, id: str) -> Written:
         """Take a dead letter off the list."""
         return self.continued(id, msgspec.structs.replace(self._progress[id], is_dismissed=True))
@@ -663,8 +667,10 @@ class Messages:
         self.size_bytes += _size(message, progress) - _size(message, before)
         self._progress[id] = progress
         self._place(message, progress)
-        if before.state in ENDED:
-            return  # It was dismissed.
+        if before.state in ENDED:  # It was dismissed, or is an event that was released.
+            if progress.state is State.ACCEPTED:
+                self._requeue_event(message, before.lease)
+            return
         if message.cancels is not None and progress.state in ENDED:
             self.on_clean_up(message, progress)
         if id in self.chats:
@@ -674,6 +680,13 @@ class Messages:
             return  # A decision while it is at work.
         self.webhooks.changed(id, progress.at)
         self.on_change(id, progress)
+
+    def _requeue_event(self, message: Message, wait: str) -> None:
+        """End the claim of an event that has joined its queue again, and move it to its place in the order of acceptance."""
+        del self._ended[message.id]
+        self.claims.pop((message.recipient, wait), None)
+        if len(queue := self._lines[message.line]) > 1:
+            self._lines[message.line] = dict.fromkeys(filter(queue.__contains__, self._messages))
 
     def _place(self, message: Message, progress: Progress) -> None:
         """Keep a message in its line exactly while it is accepted, at work or stalled."""

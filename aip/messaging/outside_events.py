@@ -2,7 +2,9 @@
 
 An event is a message in the queue of its name, so it is stored, limited, listed and erased as one. It may come before its wait.
 A wait *claims* the oldest event that has come before its deadline: the event is then done, with the id of the wait as its lease,
-and a repeated attempt gets it again. An event that nothing claims in seven days expires, and is listed as failed work.
+and a repeated attempt gets it again. Work *releases* the claim of a wait that its code has cancelled
+(`aip/runtime/durable/event_claims.py`): the event is then accepted again, at its earlier place in the queue. An event that is
+unclaimed after seven days expires, and is listed as failed work.
 """
 
 from __future__ import annotations

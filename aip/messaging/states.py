@@ -17,7 +17,8 @@
     scheduled    accepted, cancelled, expired                   its time; a person, or the timer's agent; its deadline
     done, failed, refused, cancelled, expired                   nothing: each message ends once
 
-A message whose work has begun is also refused, in any open state, when its service ends.
+A message whose work has begun is also refused, in any open state, when its service ends. An outside event is the one
+exception to the last row: it goes from `done` back to `accepted` if its claim is released (`outside_events.py`).
 """
 
 from __future__ import annotations

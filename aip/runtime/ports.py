@@ -152,6 +152,9 @@ class Resolver(Protocol):
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
         """The payload of the event that this wait has claimed or claims now; None if none has come by `until_s`."""
 
+    async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
+        """Return the events that these waits have claimed to their queues, durably. A wait is an event's name and an id."""
+
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         """Add tasks to `run` on behalf of one of its attempts; durable when this returns."""
 

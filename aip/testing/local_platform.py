@@ -16,7 +16,7 @@ from aip.actors.guard.principal import PrincipalCheck
 from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, Cancelled, NotFound, Sleeping, UsageError
 from ..file import File
 from ..governance.kill import KillOrder, Level, check_target
-from ..ids import event_queue, project_of
+from ..ids import project_of
 from ..model_routing.model_calls import ModelCalls
 from ..orchestration.budget import Ledger
 from ..orchestration.conditions import holds
@@ -43,6 +43,7 @@ from .clock import SkippingClock
 from .ports import (
     LocalBudgets,
     LocalEffects,
+    LocalEvents,
     LocalKillOrders,
     LocalLabels,
     LocalResolver,
@@ -121,7 +122,7 @@ class LocalPlatform:
         self._account = "" if budget is None else ACCOUNT
         self._ledger.open(ACCOUNT, budget or {})
         self._sequence = 0
-        self._events: dict[str, list[bytes]] = {}
+        self._events = LocalEvents()
         self.added: dict[str, Any] = {}  # Tasks that agents added with `ctx.add_tasks`, by name.
         self.files: dict[str, File] = {}  # Those that were attached or returned, by their SHA-256.
         self._workspaces = local_workspaces(self.files)
@@ -221,7 +222,7 @@ class LocalPlatform:
 
     def send_event(self, name: str, data: Any = None) -> None:
         """Deliver an event for `ctx.wait_for_event`. Repeat a call that has ended in `Sleeping`, with its idempotency key."""
-        self._events.setdefault(event_queue(name), []).append(codec.encode({"data": data}))
+        self._events.send(name, codec.encode({"data": data}))
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None) -> None:
         """Record the outcome of the effect whose `EffectInDoubt` has this `details["doubt"]`. Then repeat the call."""

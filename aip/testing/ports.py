@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import heapq
 import inspect
+import itertools
 import json
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -139,6 +142,29 @@ def local_workspaces(files: Mapping[str, File]) -> Workspaces:
     return MemoryWorkspaces(_Attachments(files))
 
 
+class LocalEvents:
+    """The outside events of a test. Each has a number, by which a released one returns to its place in the queue."""
+
+    def __init__(self) -> None:
+        self._numbers = itertools.count()
+        self._unclaimed: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(
+            list
+        )  # A heap for each queue.
+        self._claimed: dict[str, tuple[int, bytes]] = {}  # By the id of the wait.
+
+    def send(self, name: str, payload: bytes) -> None:
+        heapq.heappush(self._unclaimed[event_queue(name)], (next(self._numbers), payload))
+
+    def claim(self, name: str, wait: str) -> bytes | None:
+        if wait not in self._claimed and (queue := self._unclaimed.get(event_queue(name))):
+            self._claimed[wait] = heapq.heappop(queue)
+        return self._claimed[wait][1] if wait in self._claimed else None
+
+    def release(self, name: str, wait: str) -> None:
+        if event := self._claimed.pop(wait, None):
+            heapq.heappush(self._unclaimed[event_queue(name)], event)
+
+
 class LocalResolver:
     """Resolves a name to the agent `NAME/any`, and a capability to the first agent that has it."""
 
@@ -150,12 +176,10 @@ class LocalResolver:
         sent: list[tuple[str, str, Any]],
         timers: dict[str, dict[str, Any]] | None = None,
         files: dict[str, File] | None = None,
-        events: dict[str, list[bytes]] | None = None,
+        events: LocalEvents | None = None,
         workspaces: Workspaces | None = None,
     ) -> None:
-        self._events = (
-            {} if events is None else events
-        )  # By their queue; a claimed one by the id of its wait.
+        self._events = events or LocalEvents()
         self._timers = {} if timers is None else timers
         self._kinds = kinds
         self._added = added
@@ -220,9 +244,11 @@ class LocalResolver:
         """A test has no stored conversations."""
 
     async def claim_event(self, work: Envelope, name: str, wait: str, until_s: float) -> bytes | None:
-        if wait not in self._events and (waiting := self._events.get(event_queue(name))):
-            self._events[wait] = [waiting.pop(0)]
-        return self._events[wait][0] if wait in self._events else None
+        return self._events.claim(name, wait)
+
+    async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
+        for name, wait in waits:
+            self._events.release(name, wait)
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         self._added |= json.loads(added_source(tasks))

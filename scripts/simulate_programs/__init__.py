@@ -75,10 +75,11 @@ def _run(seed: int, name: str, closures_only: bool, nodes: Block) -> Result:
         _virtual_loop(seed) as loop,
         outside.watched_reads(seed),
     ):
-        broker = Broker(seed, family, program, books, [first.Desk, second.Desk])
+        broker = (family.broker or Broker)(seed, family, program, books, [first.Desk, second.Desk])
         with outside.kept_in(books):
             ending = loop.run_until_complete(broker.settle())
-        if not world.violations and (fault := verdict.fault_of(program, books, ending)):
+        judge = partial(family.judge, broker) if family.judge else partial(verdict.fault_of, program, books)
+        if not world.violations and (fault := judge(ending)):
             world.violations.append(Violation(*fault, loop.time()))
     result = result_of(seed, name, broker, ending.code)
     result.fates.update(filter(None, [verdict.excuse_of(program, books)]))

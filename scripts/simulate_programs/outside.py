@@ -73,6 +73,7 @@ class Books:
         self.passes: Counter[str] = Counter()
         self.began: set[int] = set()
         self.ended: set[int] = set()
+        self.received: list[str] = []  # The outside events that the code of this attempt has got.
         self.visitors = 0
         self.process = 0
 
@@ -320,3 +321,7 @@ def began(site: int) -> None:
 
 def ended(site: int) -> None:
     books.ended.add(site)
+
+
+def received(*events: str) -> None:
+    books.received += events

@@ -9,6 +9,7 @@ import re
 import textwrap
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 import aip
 
@@ -64,6 +65,9 @@ class Family:
     last: str = ""  # The statement before the answer.
     has_visitors: bool = False
     is_cancelled: bool = False
+    # For programs that `reference.py` cannot execute: a subclass of `Broker`, and the oracle that takes it with its `Ending`.
+    broker: Callable[..., Any] | None = None
+    judge: Callable[[Any, Any], tuple[str, str] | None] | None = None
 
     def generate(self, seed: int) -> Block:
         rng, sites = random.Random(f"{seed} program"), itertools.count(1)

@@ -8,9 +8,10 @@ from collections import Counter
 import pytest
 
 from aip.errors import UsageError
-from aip.ids import new_id
-from aip.messaging import ENDED, Message, Messages, queues, topics
-from aip.messaging.messages import FAILURES_MAX
+from aip.ids import event_queue, new_id
+from aip.messaging import ENDED, Message, Messages, State, queues, topics
+from aip.messaging.messages import FAILURES_MAX, KEPT_S
+from aip.messaging.outside_events import unclaimed
 from aip.messaging.queues import LeaseEnded
 from aip.messaging.topics import Subscription, Topics
 from aip.runtime.journal.records import Record
@@ -147,3 +148,24 @@ def test_an_agent_is_one_subscriber_before_and_after_an_upgrade() -> None:
     keep(known.subscribe(Subscription("topic/news", old)))
     assert keep(known.subscribe(Subscription("topic/news", new))) == [new]
     assert keep(known.unsubscribe("topic/news", old)) == []
+
+
+def test_released_events_return_to_their_places_also_after_a_restart() -> None:
+    desk, queue = Desk(), event_queue("paid")
+    ids = ["m-c", "m-a", "m-d", "m-b"]  # All have one time, so only the journal has their order.
+    for id in ids:
+        desk.write(*desk.messages.accept(Message(id, "a/1", queue, "", b"", 0.0)))
+    for id in ids[:3]:
+        desk.write(desk.messages.move(id, State.WORKING, 1.0, lease=f"wait of {id}"))
+        desk.write(desk.messages.done(id, b"", 1.0))
+    for id in (ids[0], ids[2]):
+        desk.write(desk.messages.release_event(id, 2.0))
+    replayed, restored = Messages(), Messages()
+    for kind, payload in desk.journal:
+        replayed.apply(Record(0, 0, kind, payload))
+    restored.restore(desk.messages.snapshot())
+    for messages in (desk.messages, replayed, restored):
+        assert list(unclaimed(messages, queue, 0.0)) == ["m-c", "m-d", "m-b"]
+        assert (messages.claims, messages.waiting()) == ({(queue, "wait of m-a"): "m-a"}, {queue: 3})
+    desk.write(*desk.messages.outdated(KEPT_S + 10))
+    assert sorted(desk.messages.dead_letters) == ["m-b", "m-c", "m-d"]

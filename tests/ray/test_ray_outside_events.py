@@ -56,6 +56,19 @@ class Shop(aip.Agent):
             await ctx.call_own("thank", {})
 
         return await asyncio.gather(ctx.call_own("ship", {}), paid())
+
+    @aip.capability(durable=True)
+    async def cart(self, id: str, count: int, ctx: aip.Context, then: str = "return") -> list:
+        items = []
+        while len(items) < count:
+            waits = [asyncio.create_task(ctx.wait_for_event(f"{name}:{id}")) for name in ("paid", "returned")]
+            done, pending = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            for task in pending:
+                task.cancel()
+            items += [wait.result() for wait in waits if wait in done]
+        if then == "sleep":
+            await ctx.sleep("1h")
+        return items
 """
 SERVICE = """
 apiVersion: aip/v1
@@ -160,6 +173,38 @@ def test_a_webhook_delivers_an_event_once_also_into_a_sandbox(shop):
         for data in ({}, {"order": None}, {"order": ""}):
             assert "cannot be named" in post("evt-2", data).text
     assert (answer(shop, id)["id"], answer(shop, id)["data"]) == ("evt-1", {"order": 17})
+
+
+@pytest.mark.parametrize("agent", ["shop", "boxed"])
+def test_a_loop_of_races_gets_each_event_once_across_crashes(shop, agent):
+    def send(numbers):
+        for number in numbers:
+            shop.send_event(f"{('paid', 'returned')[number % 2]}:{agent}", number)
+
+    send(range(6))
+    id = shop.send(f"orders.{agent}/cart", {"id": agent, "count": 12}, "cart")
+    until(lambda: waits(shop, f"paid:{agent}"))
+    kill9(pids(shop)["broker"])
+    send(range(6, 12))
+    items = answer(shop, id)
+    assert [[item for item in items if item % 2 == rest] for rest in (0, 1)] == [
+        list(range(rest, 12, 2)) for rest in (0, 1)
+    ]
+
+
+def test_other_work_gets_the_event_of_a_lost_race_while_that_work_sleeps(shop):
+    ids = {
+        name: [shop.send_event(f"{name}:both2", f"{name} {n}") for n in (1, 2)]
+        for name in ("paid", "returned")
+    }
+    racer = shop.send("orders.shop/racer", {"id": "both2", "count": 1, "then": "sleep"}, "cart")
+    until(lambda: shop.message(racer)["state"] == "scheduled")
+    kill9(pids(shop)["broker"])
+    (winner,) = [name for name in ids if shop.message(ids[name][0])["state"] == "done"]
+    items = shop.call("orders.shop/other", "cart", {"id": "both2", "count": 3})
+    for name in ids:
+        assert [item for item in items if name in item] == [f"{name} 1", f"{name} 2"][name == winner :]
+    shop.cancel_message(racer)
 
 
 def test_an_operator_answers_the_question_of_a_triggers_work(shop):

@@ -13,8 +13,10 @@ from typing import Any
 import pytest
 from ray_kit import CommandLine, pids, until
 
+from aip.actors.sandboxed import host_features
 from aip.client import Platform, connect
 from aip.client.chat import ChatAPI
+from aip.compute.sandbox import Demand
 from aip.errors import Refused
 from aip.settings import Home
 
@@ -139,6 +141,18 @@ def test_a_race_of_events_goes_on(upgraded: Platform, world: World) -> None:
     assert finish(upgraded, "cart-one") == paid(world.ledger, "cart-one") == ["apple", "plum", "close"]
 
 
+def test_a_loop_gets_the_event_that_its_cancelled_wait_had_claimed(upgraded: Platform, world: World) -> None:
+    assert paid(STORED["ledger"], "cart-both") == ["pear"]
+    upgraded.send_event("add:cart-both", "close")
+    assert finish(upgraded, "cart-both") == paid(world.ledger, "cart-both") == ["pear", "apple", "close"]
+
+
+def test_other_work_gets_the_event_that_a_cancelled_wait_had_claimed(upgraded: Platform) -> None:
+    (winner,) = finish(upgraded, "choose")
+    name, loser = ("remove:choose", "pear") if winner == "apple" else ("add:choose", "apple")
+    assert upgraded.call("branch.clerk/other", "expect", {"name": name}) == loser
+
+
 def test_tasks_go_on(upgraded: Platform, world: World) -> None:
     upgraded.decide_approval(stored_request(upgraded, "run", run := KNOWN["runs"]["tasks"]))
     upgraded.send_event("go:task-buy")
@@ -166,6 +180,7 @@ def test_a_turn_in_each_partition_goes_on(person: str, upgraded: Platform, world
     assert until(lambda: {"broker", "broker-1", "broker-2"} <= pids(upgraded).keys())
 
 
+@pytest.mark.skipif(bool(host_features().missing(Demand())), reason="this machine cannot close a sandbox")
 @pytest.mark.parametrize("person", KNOWN["chats"])
 def test_a_workspace_has_its_file(person: str, upgraded: Platform, chats: dict[str, ChatAPI]) -> None:
     turn = chats[person].send("Read them", conversation=KNOWN["chats"][person]["workspace"])["turn"]

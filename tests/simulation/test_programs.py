@@ -35,7 +35,8 @@ def test_careful_programs_finish_rightly_and_careless_ones_never_act_wrongly(fam
     results = [simulate(seed, family=family, shrinks=False) for seed in range(100)]
     broken = [(one.seed, one.violations) for one in results if one.violations]
     assert not broken, f"scripts/simulate programs --family {family} --verbose {broken[0][0]}: {broken}"
-    more = {"state": {"other message"}, "cancellation": {"cancel", "kill"}}.get(family, set())
+    stops = {"cancel", "kill"}
+    more = {"state": {"other message"}, "cancellation": stops, "events": stops}.get(family, set())
     injected = set(sum((one.injected for one in results), Counter()))
     assert injected == {"crash", "kill desk", "passivation", "update", *more}
 
@@ -78,3 +79,8 @@ def test_a_planted_fault_is_found_and_shrunk(fault: str, monkeypatch: pytest.Mon
 )
 def test_programs_that_once_went_wrong(family: str, seed: int) -> None:
     assert simulate(seed, family=family, shrinks=False).violations == []
+
+
+@pytest.mark.parametrize("seed", [60, 124, 126, 248, 362, 407])
+def test_races_of_events_that_once_went_wrong(seed: int) -> None:
+    assert simulate(seed, family="events", shrinks=False).violations == []

@@ -40,6 +40,14 @@ def test_the_faults_of_84fc0344_are_found_and_shrunk(family: str, row: str, told
     assert min(one.tail[0][1].partition("def work")[2].count("\n") for one in shrunk) < 20
 
 
+def test_the_lost_events_of_c647e968_are_found() -> None:
+    needs("c647e968")
+    faults = [
+        fault for result in releases.run_on("c647e968", range(12), "events") for fault in result.violations
+    ]
+    assert "lost" in {fault.row for fault in faults}
+
+
 @pytest.mark.parametrize("commit", releases.RELEASES)
 def test_what_a_release_has_finished_rightly_still_finishes(commit: str) -> None:
     needs(commit)

@@ -279,6 +279,9 @@ class _Resolver(RegistryResolver):
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
         """The recorded turn has stored its attachments."""
 
+    async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
+        """A rehearsal claims no events, and must not release those of the recorded turn."""
+
     async def resource_updated(self, uri: str) -> None:
         """No subscriber hears of a rehearsal."""
 

@@ -63,6 +63,7 @@ class Asked:
     )
     is_own: bool = False  # The function of this `ctx.step` is AIP's.
     repeat: Repeat | None = None  # Set by the recorder.
+    event: str = ""  # The name of the outside event that this step claims.
 
     @property
     def is_of_framework(self) -> bool:

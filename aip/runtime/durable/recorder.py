@@ -22,7 +22,7 @@ import contextlib
 import functools
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -85,6 +85,7 @@ from .divergence import Divergence
 from .entry_writer import STEP_BYTES_MAX as STEP_BYTES_MAX
 from .entry_writer import EntryWriter
 from .entry_writer import References as References
+from .event_claims import EventClaims, EventWait, Release
 from .replay import Event, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
 from .stream_parts import Parts, decode_parts
@@ -113,7 +114,14 @@ class Recorder:
     takes_messages = True  # `ctx.send` and questions are steps.
 
     def __init__(
-        self, turn: RecordedTurn, steps: Steps, clock: Clock, id: str, attempt: int, entries: Sequence[bytes]
+        self,
+        turn: RecordedTurn,
+        steps: Steps,
+        clock: Clock,
+        id: str,
+        attempt: int,
+        entries: Sequence[bytes],
+        release_events: Release,
     ) -> None:
         self.id = id
         self._turn = turn
@@ -129,6 +137,8 @@ class Recorder:
         self._unrecorded = UnrecordedCalls(Transcript())
         self._first_runs: dict[tuple[object, ...], int] = {}  # The step of each node of a graph.
         self._keys = StepKeys()
+        self._event_claims = EventClaims(release_events)
+        self._event_waits: dict[Slot, tuple[Asked, asyncio.Task[Any] | None]] = {}  # Those that are open.
         self._sequencer = Sequencer(turn)
         self._catching_up = asyncio.Lock()
         self._is_effect = False
@@ -150,6 +160,7 @@ class Recorder:
         steps: Steps,
         clock: Clock,
         claims: Claims,
+        release_events: Release,
         is_effect: bool = False,
         refs: References | None = None,
         sent: bytes = b"",
@@ -182,7 +193,7 @@ class Recorder:
             is_nested=bool(turn.run) and any(f"/{turn.run}." in caller for caller in envelope.chain),
         )
         attempt, entries = await steps.open(work)
-        recorder = cls(turn, steps, clock, id, attempt, entries)
+        recorder = cls(turn, steps, clock, id, attempt, entries, release_events)
         before = Transcript(map(decode_entry, entries))
         last, recorder._unrecorded = before.outcome, UnrecordedCalls(before)
         # A run that starts a further attempt after an answer has rejected that answer (R9).
@@ -199,6 +210,7 @@ class Recorder:
             clock(), turn.agent, envelope.id, name, None if entries else arguments, drops, True, True, True
         )
         before.apply(begun)
+        recorder._event_claims.recover(before)
         recorder._number, recorder._timers = max(before.steps, default=0), len(before.timers)
         recorder._records = lanes_of(before, turn.agent.partition("/")[0])
         recorder._divergence = Divergence(turn, id, recorder._records)
@@ -263,14 +275,21 @@ class Recorder:
         self._records.clear()
 
     async def close(self, result: bytes | None, error: BaseException | None) -> None:
-        """Record how the attempt has ended. If that fails, it counts as interrupted."""
+        """Record how the attempt has ended. If that fails, it counts as interrupted.
+
+        Raises `AIPError` if abandoned events cannot be released, so that a further attempt does it.
+        """
         state = "succeeded" if error is None else state_after(error)
         record = to_record(error) if isinstance(error, Exception) else None
         again = self._again(error) if isinstance(error, AIPError) else ()
+        has_unwound = self.is_cancelled and (state == "failed" or isinstance(error, Cancelled))
+        if error is None or has_unwound:
+            self._cancel_event_waits()
         # A retry may go on with the work.
         if self._cancel_place and not self._has_cleaned_up and state != "waiting":
             again = (*again, self._cancel_place, *range(int(self._cancel_place), self._writer.count))
         self._has_succeeded = error is None
+        is_recorded = False
         with contextlib.suppress(AIPError):
             try:
                 written = self._writer.write(
@@ -280,6 +299,20 @@ class Recorder:
                 self.abandon()
             if state != "interrupted":
                 await asyncio.shield(written)
+                is_recorded = True
+        if is_recorded or has_unwound:
+            await self._event_claims.release()
+
+    def _cancel_event_waits(self) -> None:
+        """Cancel the waits for events that work leaves open at its end, since it can no longer use their events."""
+        for slot, (asked, task) in self._event_waits.items():
+            if task is not None:
+                task.cancel()
+            written = None
+            if slot.begun is not None and slot.is_written and slot.cancelled_s is None:
+                with contextlib.suppress(AIPError):  # The outcome fails too, so nothing is released.
+                    _, written = self._writer.write_in(slot.lane, StepCancelled(slot.begun.number, 0))
+            self._event_claims.abandon(EventWait(asked.event, (slot.begun or asked).key), written)
 
     def _again(self, error: AIPError) -> tuple[float, ...]:
         """The places of the outcomes that may have made the capability raise, and that a retry need not meet again."""
@@ -317,10 +350,14 @@ class Recorder:
     ) -> bytes:
         """The encoded answer of a step. `make` gets its target and key; `check` raises what forbids a replay."""
         if self._has_succeeded:  # In a task that has outlived its turn. No attempt would ask for its record.
+            if asked.event:
+                raise Cancelled("the work has ended, so it waits for no further event")
             return await make(asked.target, asked.key)
         began_s = self._clock()
         if watch := vars(self._steps).get("watch"):  # `check_replay` sees each result before the agent does.
             make = functools.partial(watch, asked, make)
+        if asked.event:
+            make = functools.partial(self._event_claims.claim, asked.event, make)
         with self._slot(asked) as slot:
             self._unrecorded.note(slot.lane, asked)
             try:
@@ -491,6 +528,8 @@ class Recorder:
         )
         if asked.has_code:
             self._parents[asked.origin.serial], slot.is_of_framework = slot, asked.is_of_framework
+        if asked.event:
+            self._event_waits[slot] = asked, asyncio.current_task()
         self._sequencer.enter(slot)
         try:
             yield slot
@@ -498,13 +537,14 @@ class Recorder:
             if (
                 slot.timer in ("sleep", "wake") and not self._writer.is_closed
             ):  # It has no entry, but its branch may act on it.
-                slot.lane.events.append(
-                    Event(identity, place=self._writer.count - 0.5, is_setback=True, is_cancellation=True)
-                )
+                # A replay writes no entries, and its cancellations still need places that differ: a retry forgets by place.
+                place = self._writer.count - 1 / (2 + len(slot.lane.events))
+                slot.lane.events.append(Event(identity, place=place, is_setback=True, is_cancellation=True))
             slot.given = 0
             raise
         finally:
             self._sequencer.leave(slot)
+            self._event_waits.pop(slot, None)
             if slot.given and not self._writer.is_closed:
                 self._code.gives(asked.origin, slot.given)
 
@@ -764,7 +804,10 @@ class Recorder:
             if not is_recorded:
                 if not slot.is_written:
                     self._writer.write_begun(slot, asked)
-                place, _ = self._writer.write_in(lane, StepCancelled(begun.number, after_s))
+                place, written = self._writer.write_in(lane, StepCancelled(begun.number, after_s))
+                if asked.event:
+                    self._event_claims.abandon(EventWait(asked.event, begun.key), written)
+                    self._turn.cell.tasks.start(self._event_claims.release_early())
             lane.events.append(Event(slot.asked, place=place, is_setback=True, is_cancellation=True))
             if not is_recorded and not self._is_remote:
                 await self._sequencer.deliver(slot, None)

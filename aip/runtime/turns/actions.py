@@ -222,12 +222,8 @@ class Actions:
 
     async def claim_event(self, name: str, step: str, until_s: float) -> list[Any]:
         """The data of the event for this wait; nothing after its deadline. Raises `Sleeping` before that."""
-        turn, cause = self.turn, self.turn.envelope
-        work = question.asker(turn.agent, turn.run), cause.capability, turn.idempotency_key, step, name
-        wait, is_over = (
-            hashlib.sha256(msgspec.msgpack.encode(work)).hexdigest()[:32],
-            turn.cell.clock() >= until_s,
-        )
+        turn = self.turn
+        wait, is_over = self._wait_id(name, step), turn.cell.clock() >= until_s
         if (payload := await turn.cell.services.claim_event(self._work(), name, wait, until_s)) is not None:
             label_untrusted(turn)
             sent = codec.decode(payload)
@@ -236,6 +232,18 @@ class Actions:
             return []
         until = datetime.fromtimestamp(until_s, UTC).isoformat(timespec="seconds")
         raise Sleeping(f"waits for the event {name} until {until}", until_s=until_s, event=name, wait=wait)
+
+    async def release_events(self, waits: Sequence[tuple[str, str]]) -> None:
+        """Release the claims of these waits, each of which is a name and a step. This also works after the turn has stopped."""
+        work = msgspec.structs.replace(self.turn.envelope, payload=b"")
+        await self.turn.cell.services.release_events(
+            work, [(name, self._wait_id(name, step)) for name, step in waits]
+        )
+
+    def _wait_id(self, name: str, step: str) -> str:
+        turn = self.turn
+        work = question.asker(turn.agent, turn.run), turn.envelope.capability, turn.idempotency_key
+        return hashlib.sha256(msgspec.msgpack.encode((*work, step, name))).hexdigest()[:32]
 
     def _not_durable(self, what: str) -> UsageError:
         return UsageError(

@@ -53,8 +53,9 @@ async def attempt(
     envelope, agent = turn.envelope, turn.activation.instance
     player = None if cell.player_of is None else cell.player_of(envelope)
     refs = cell.extension.references(envelope) if cell.extension else None
+    release = Actions(turn).release_events
     recorder = turn.recorder = player or await Recorder.open(
-        turn, cell.steps, cell.clock, cell.services.claims(envelope), is_effect, refs, sent, cancels
+        turn, cell.steps, cell.clock, cell.services.claims(envelope), release, is_effect, refs, sent, cancels
     )
     code = Branches(turn.keys, agent, None if player else DurableTurn(turn, recorder).timer)
     try:
@@ -375,6 +376,7 @@ class DurableTurn:
         until_s = await self._step(deadline, due)
         claim = self._asked("step", step, payload, key=step)
         claim.is_exact = False  # A playback gives its result, and skips only sleeps.
+        claim.event = name
         _known_by(claim, name)
         return list(await self._step(claim, lambda _, key, __: self._actions.claim_event(name, key, until_s)))
 

@@ -173,6 +173,10 @@ class TurnServices:
             raise UsageError("this cell has no broker, so no event can reach it")
         return await self._resolver.claim_event(work, name, wait, until_s)
 
+    async def release_events(self, work: Envelope, waits: list[tuple[str, str]]) -> None:
+        if self._resolver is not None:
+            await self._resolver.release_events(work, waits)
+
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         if not run or not attempt or self._resolver is None:
             raise UsageError(

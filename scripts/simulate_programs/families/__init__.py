@@ -1,6 +1,6 @@
 """Kinds of programs that are judged by comparison with an uninterrupted execution (`reference.py`)."""
 
-from . import cancellation, careless, items, repeats, state
+from . import cancellation, careless, events, items, repeats, state
 
 FAMILIES = {
     "state": state.FAMILY,
@@ -8,4 +8,5 @@ FAMILIES = {
     "repeats": repeats.FAMILY,
     "cancellation": cancellation.FAMILY,
     "careless": careless.FAMILY,
+    "events": events.FAMILY,
 }
