@@ -15,8 +15,7 @@ names, so no library is imported. The words of a message can add a doubt, and ne
     databases    SQLSTATE 08, 40003, 57P01, 57P02, 58, HYT and XX; MySQL's numbers for the same; a driver's error without a code
 
 RFC 9110 lets a client repeat a request after 408, and describes 503 as overload. Both are doubted all the same: Azure Cosmos DB
-answers 408 to a write that may have been made, Envoy answers 503 when its upstream breaks off, and Stripe counts 503 among the
-server errors whose outcome is indeterminate.
+reports 408 for a write that may have been made, and Envoy answers 503 when its upstream breaks off in the middle of a request.
 
 A client that repeats requests by itself usually raises only its last error, so what became of the earlier ones is not seen here.
 """
@@ -230,15 +229,16 @@ def _is_unknown(error: BaseException) -> bool:
 
 
 def _is_unknown_answer(error: BaseException, status: int) -> bool:
-    response, library = _attribute(error, "response"), _library(error)
+    response = _attribute(error, "response")
     if (metadata := _item(response, "ResponseMetadata")) is not None:  # Of botocore.
         code = str(_item(_item(response, "Error"), "Code"))
         if _AWS_THROTTLED.fullmatch(code):
             return False
         if _item(metadata, "RetryAttempts") or code == "TransactionInProgressException":
             return True  # This answer may refuse the repetition of a request that has succeeded.
-    if library == "stripe" and (status < 300 or _attribute(error, "code") == "idempotency_key_in_use"):
-        return True
+    if _library(error) == "stripe":
+        reason = _item(_item(_attribute(error, "json_body"), "error"), "code")
+        return status in _HTTP_UNKNOWN or status < 300 or reason == "idempotency_key_in_use"
     if _item(_attribute(response, "data"), "error") in ("internal_error", "fatal_error"):  # Of Slack.
         return True
     return status in _HTTP_UNKNOWN or (status < 300 and _is(error, _BAD_ANSWER))
