@@ -12,6 +12,7 @@ A capability is *guarded* if it has `effect` or `approval`.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import hashlib
 import inspect
@@ -189,6 +190,8 @@ class _Call:
         spec, turn = self.spec, self.turn
         if spec is None or spec.kind != "async" or turn.is_lifecycle or self._has_older_steps:
             return None
+        if turn.task is None or turn.task.get_loop() is not asyncio.get_running_loop():
+            return None  # A thread runs the method in a loop of its own.
         resolved = getattr(type(turn.instance), spec.method)
         if not spec.is_function and inspect.unwrap(resolved) is not inspect.unwrap(self.function):
             return None  # A message would run the method that overrides this one.

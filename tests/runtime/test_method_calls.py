@@ -72,6 +72,8 @@ class Shop(aip.Agent):
             self.refund_now(usd)
         elif how == "thread":
             await asyncio.to_thread(self.refund_now, usd)
+        elif how == "another loop":
+            await asyncio.to_thread(lambda: asyncio.run(self.refund(usd)))
         elif how == "stream":
             paid.extend([part async for part in self.statements(usd)])
         else:
@@ -80,7 +82,7 @@ class Shop(aip.Agent):
 
 WAITING, IN_PLACE = (
     ["method", "class", "effect", "task"],
-    ["blocking", "thread", "stream", "another instance"],
+    ["blocking", "thread", "another loop", "stream", "another instance"],
 )
 
 

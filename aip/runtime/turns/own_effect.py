@@ -15,6 +15,7 @@ import asyncio
 import functools
 import inspect
 import json
+import logging
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
@@ -43,6 +44,11 @@ if TYPE_CHECKING:
 
 MAY_HAVE_ACTED = "may_have_acted"  # This detail is in the audit entry of an effect that has raised.
 FAILED_EFFECT = "failed_effect"  # This detail of an error names the effect that has certainly failed.
+RAISED_WARNING = (
+    "effect %r has raised %s, and may have acted before that, so a retry may act twice; "
+    "raise aip.EffectFailed if nothing was done, or aip.EffectInDoubt to have a person check"
+)
+_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 _GIVEN, _RESULT = b"given", b"result"  # The record of an effect with arguments: their digest, and its result.
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -165,6 +171,8 @@ async def _perform(
             speak_only_for(name, error)
             await end(None, "effect.failed", error=_reason(error))
         else:
+            if not idempotent:
+                _log.warning(RAISED_WARNING, name, type(error).__name__)
             await end_raised(_reason(error))
         raise
     try:
