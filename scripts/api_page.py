@@ -90,7 +90,7 @@ def entries() -> Iterator[tuple[str, Any]]:
 
 def declaration(value: Any) -> str:
     """The source without bodies: a function's signature, a class's fields and constructor, or a module's types."""
-    source = textwrap.dedent(inspect.getsource(value))
+    source = re.sub(r"  # type: ignore.*", "", textwrap.dedent(inspect.getsource(value)))
     lines = source.splitlines()
     nodes: list[Any] = ast.parse(source).body
     if inspect.ismodule(value):
