@@ -7,6 +7,7 @@ has the difference between the context at its start and at its end: the place of
     was built anew                         sets the value, also if a later call was replayed first
     has outlived the earlier attempt       leaves it: it has the change, and perhaps later ones of other work
     got a value that cannot be recorded    stops
+    has lost that field in an update       stops
 
 Calls that run together see each other's changes. If one of them runs again and changes a value that a neighbour's record has too,
 the change may be made twice or lost, and the work stops (`repeated_changes.py`). A record names as its neighbours all calls whose
@@ -26,9 +27,19 @@ from typing import Any
 
 from ..errors import InvalidPayload
 from ..runtime.durable.turn_keys import Progress
-from ..runtime.transcripts import typed_values
+from ..runtime.transcripts import record_fit, typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
-from .context_snapshots import GONE, WHOLE, Place, differences, form_of, is_authors, paths_in, snapshots
+from .context_snapshots import (
+    GONE,
+    WHOLE,
+    Place,
+    differences,
+    form_of,
+    has_place,
+    is_authors,
+    paths_in,
+    snapshots,
+)
 from .repeated_changes import Repeated, RepeatedChanges
 
 CHANGED_MAX = 16_384  # Objects that a process recognises as changed already.
@@ -73,6 +84,7 @@ class ContextChanges:
         self._latest: dict[Place, tuple[int, Any]] = {}  # The number of the record that has set it.
         self._made: dict[Place, Any] = {}  # By the calls that have run in this attempt.
         self._repeated = RepeatedChanges()
+        self._added: set[Place] = set()  # Attributes that calls have added, which a new context lacks.
         self._behind_now = behind
         self._behind = 0  # The most that it has been, until it is 0.
         self._looked: tuple[list[Any], list[Any]] = [], []  # The roots of watched calls, and their snapshots.
@@ -119,12 +131,19 @@ class ContextChanges:
         self._made |= {place: one for place, one in own.items() if place not in call.restored}
         for other in self._open:
             other.seen.update(own)
+        self._added.update(
+            (id(owner), key) for path, owner, key, _ in found if not has_place(call.before, path, key)
+        )
+        is_alone = not set(self._open) - set(call.lineage())  # Else a neighbour may have added an attribute.
         known, around = paths_in(call.before), {one.name for one in call.lineage()}
         beside = (one for one in self._unwritten.items() if one[0] not in around)
         return {
             "number": self._number,
             "beside": {name: one if isinstance(one, int) else one.progress.position for name, one in beside},
-            "changes": [_recorded(*one, known) for one in found],
+            "changes": [
+                _recorded(path, owner, key, value, known, is_alone and (id(owner), key) not in self._added)
+                for path, owner, key, value in found
+            ],
         }
 
     def restore(
@@ -145,6 +164,7 @@ class ContextChanges:
             if self._latest.get(place, (0,))[0] > number:
                 continue
             self._latest[place] = number, owner
+            self._added.update(() if "had" in change else (place,))
             try:
                 _apply(owner, key, value, "gone" in change)
             except (AttributeError, LookupError, TypeError, ValueError) as error:
@@ -227,12 +247,16 @@ def value_of(tree: Any) -> Any:
 
 
 def _recorded(
-    path: list[Any], owner: Any, key: Any, value: Any, known: dict[int, list[Any]]
+    path: list[Any], owner: Any, key: Any, value: Any, known: dict[int, list[Any]], is_original: bool
 ) -> dict[str, Any]:
     change: dict[str, Any] = {"object": _CHANGED.token(owner), "shown": _shown(path, key)}
     try:
         change["path"] = tree_of(path)
         change |= {} if key is WHOLE else {"key": tree_of([key])}
+        if _is_field(owner, key):
+            change["fits"] = record_fit.fits(value, record_fit.fields_of(type(owner))[key].annotation)
+        elif is_original and form_of(type(owner)) == "object":
+            change["had"] = True  # The code that builds the context has made this attribute.
         if value is GONE:
             change["gone"] = True
         elif key is not WHOLE and id(value) in known:  # It stays one object under two names.
@@ -244,6 +268,14 @@ def _recorded(
     return change
 
 
+def _is_field(owner: Any, key: Any) -> bool:
+    """Whether the author's class declares this attribute, so that a replay can notice an update that has renamed it."""
+    kind = type(owner)
+    return (
+        form_of(kind) == "object" and record_fit.is_authors_class(kind) and key in record_fit.fields_of(kind)
+    )
+
+
 def _planned(change: dict[str, Any], roots: Sequence[Any], what: str) -> tuple[Any, Any, Any, Any] | None:
     try:
         owner = _at(roots, value_of(change["path"]))
@@ -251,10 +283,16 @@ def _planned(change: dict[str, Any], roots: Sequence[Any], what: str) -> tuple[A
             return None
         if "lost" in change:
             raise _lost(what, change["shown"], change["lost"])
-        key = value_of(change["key"])[0] if "key" in change else WHOLE
+        key: Any = value_of(change["key"])[0] if "key" in change else WHOLE
+        is_missing = "had" in change and "gone" not in change and not hasattr(owner, key)
+        if is_missing or ("fits" in change and key not in record_fit.fields_of(type(owner))):
+            raise record_fit.missing_field(type(owner), key)
         if "same" in change:
             return owner, key, change, _at(roots, value_of(change["same"]))
-        return owner, key, change, value_of(change["value"])[0] if "value" in change else None
+        value = value_of(change["value"])[0] if "value" in change else None
+        if change.get("fits") and "value" in change:
+            record_fit.check_type(type(owner), key, value)
+        return owner, key, change, value
     except (AttributeError, LookupError, TypeError, ValueError):
         raise _lost(what, change["shown"], change.get("lost", "the new context has no such place")) from None
 

@@ -226,6 +226,14 @@ def _is_connection(name: str, held: Any) -> bool:
     return kind.__module__.partition(".")[0] in _CONNECTIONS and not is_data
 
 
+def has_place(roots: list[Any], path: list[Any], key: Any) -> bool:
+    """Whether the container at this path of a snapshot has this key."""
+    node = roots[path[0]]
+    for step in path[1:]:
+        node = node.items[step]
+    return key in (node.items or ())
+
+
 def paths_in(roots: list[Any]) -> dict[int, list[Any]]:
     """The path of each object in a snapshot, by its id."""
     found: dict[int, list[Any]] = {}

@@ -144,7 +144,8 @@ def _wrapped(error: BaseException) -> list[BaseException]:
 
 def _translates_context(error: BaseException) -> bool:
     """Whether the `except` block that caught an exception's context has raised it, as redis and botocore do without `from`."""
-    caught, raised = error.__context__ and error.__context__.__traceback__, error.__traceback__
+    caught = None if error.__context__ is None else error.__context__.__traceback__
+    raised = error.__traceback__
     while raised is not None and raised.tb_next is not None:
         raised = raised.tb_next
     return caught is not None and raised is not None and caught.tb_frame is raised.tb_frame

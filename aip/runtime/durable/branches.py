@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 from ...errors import AIPError, EffectInDoubt, InvalidPayload
 from .. import codec
 from ..transcripts import typed_values
-from ..transcripts.transcript import BRANCH_DEPTH_MAX, Origin, StateRecords, Values
+from ..transcripts.transcript import BRANCH_DEPTH_MAX, Origin, StateRecords, StepsDiverged, Values
 from . import introspection
 from .introspection import frames_of, is_authors, module_of
 from .turn_keys import Action, Callers, Progress, Send, TurnKeys
@@ -99,6 +99,9 @@ class Branches:
         self._state: StateView | None = None
         self._places: dict[int, float] = {}  # Of outcomes on their way to the code, by serial.
         self._refusals: dict[str | None, AIPError] = {}
+        self._misfit: StepsDiverged | None = (
+            None  # Of a recorded result. It stops the work, whatever the code catches.
+        )
         self._edits: Edits | None = None
         self._classes: set[str] = set()  # Of the results of steps.
         self.is_cancelled = False
@@ -157,7 +160,7 @@ class Branches:
         lines = _lines(frames)
         if (state := _own_state()) is not None:
             state.asks(lines)
-        refusal = self._refusals.pop(key, None) or (self._state and self._state.refusal)
+        refusal = self._refusals.pop(key, None) or self._misfit or (self._state and self._state.refusal)
         return Origin(
             self._serial,
             tree.serial,
@@ -248,6 +251,8 @@ class Branches:
 
     def finished(self) -> None:
         """Raise what keeps the capability's answer from counting."""
+        if self._misfit is not None:
+            raise self._misfit
         if self._state is not None:
             self._state.flush()
             if self._state.refusal is not None:
@@ -302,7 +307,11 @@ class Branches:
             self.resumes(origin)
         if not kind or typed_values.tree_of(result) is None:
             return typed_values.unpack(result) if kind else result
-        value = typed_values.unpack(result)
+        try:
+            value = typed_values.unpack(result)
+        except StepsDiverged as misfit:
+            self._misfit = self._misfit or misfit
+            raise
         return (
             codec.decode(codec.encode(value))
             if origin.values and origin.values.held and self._wants_map(value)

@@ -4,7 +4,8 @@
     Order(usd=3)           {"$type": "shop:Order", "value": {"usd": 3}, …}
 
 A result of JSON's types and bytes is stored as it is. Any other one is the map `{b"typed": TREE}`, whose key no JSON from outside
-can have. Only the process that runs the agent's code unpacks it. Models and dataclasses are not validated again.
+can have. Only the process that runs the agent's code unpacks it. Models and dataclasses are not validated again, but
+`record_fit.py` checks that they still fit their classes.
 """
 
 from __future__ import annotations
@@ -19,13 +20,14 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta, timezone
 from enum import Enum
-from types import FrameType
+from types import FrameType, MemberDescriptorType
 from typing import Any
 
 import msgspec
 
 from ...errors import AIPError, InvalidPayload
 from .. import codec
+from . import record_fit
 from .transcript import StepsDiverged
 
 TYPED, TYPE = b"typed", "$type"
@@ -39,7 +41,7 @@ _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _SEQUENCES = (tuple, set, frozenset, deque)
 _MAPS = (dict, OrderedDict, Counter, defaultdict)
 _TEXT_MODULES = codec.WRITTEN_AS_TEXT | {"decimal", "fractions", "uuid", "pathlib", "pathlib._local"}
-_FACTORIES = (list, dict, set, int, float, str)
+FACTORIES = (list, dict, set, int, float, str)
 _RESPONSE = ("status_code", "status", "reason", "reason_phrase", "text")
 _HINT = "return JSON-like values, bytes, dates, Decimals, enums, dataclasses or pydantic models"
 
@@ -58,7 +60,7 @@ def tree_of(packed: Any) -> Any:
 
 
 def unpack(packed: Any, is_plain: IsPlain | None = None) -> Any:
-    """The result that `pack` was given. Raises `StepsDiverged` if today's code lacks one of its classes."""
+    """The result that `pack` was given. Raises `StepsDiverged` if one of its classes is gone, or no longer fits it."""
     if type(packed) is dict and BY in packed:
         return packed[VALUE]
     tree = tree_of(packed)
@@ -96,15 +98,41 @@ def _tree(value: Any, is_plain: IsPlain | None) -> Any:
     if kind is dict and all(type(key) is str and key != TYPE for key in value):
         return {key: _tree(item, is_plain) for key, item in value.items()}
     is_object = is_plain is not None and is_plain(kind) and field_names(kind) is None
-    content, more = (_attributes(value), None) if is_object else _content(value)
+    content, more = (attributes_of(value), None) if is_object else _content(value)
     told = {"more": _tree(more, is_plain)} if more else {}
+    if isinstance(value, Enum):
+        told["member"] = record_fit.member_mark(value)
+    elif record_fit.is_authors_class(kind):
+        if isinstance(value, tuple):
+            told["names"] = list(value._fields)  # type: ignore[attr-defined]
+        fields = dict(zip(told["names"], content, strict=True)) if "names" in told else content
+        told["loose"] = record_fit.loose_names(kind, fields)
     return {TYPE: _name(kind), "value": _tree(content, is_plain), **told}
 
 
-def _attributes(value: Any) -> dict[str, Any]:
-    if hasattr(value, "__dict__"):
-        return dict(vars(value))
-    return {name: getattr(value, name) for name in type(value).__slots__ if hasattr(value, name)}
+@record_fit.cached_for_class
+def slots_of(kind: type) -> dict[str, MemberDescriptorType]:
+    members = (pair for base in kind.__mro__ if "__slots__" in vars(base) for pair in vars(base).items())
+    return {name: slot for name, slot in members if type(slot) is MemberDescriptorType and name[:2] != "__"}
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """The attributes of an object, in its slots and in its `__dict__`. No `__getattr__` runs."""
+    attributes = {}
+    for name, slot in slots_of(type(value)).items():
+        with contextlib.suppress(AttributeError):
+            attributes[name] = slot.__get__(value)
+    with contextlib.suppress(AttributeError):
+        attributes |= object.__getattribute__(value, "__dict__")
+    return attributes
+
+
+def set_attribute(owner: Any, name: str, value: Any) -> None:
+    """Set an attribute without running `__setattr__` or a property."""
+    if slot := slots_of(type(owner)).get(name):
+        slot.__set__(owner, value)
+    else:
+        vars(owner)[name] = value
 
 
 def _content(value: Any) -> tuple[Any, Any]:
@@ -123,7 +151,7 @@ def _content(value: Any) -> tuple[Any, Any]:
         content = bytes(value)
     elif kind in _SEQUENCES or (isinstance(value, tuple) and hasattr(kind, "_make")):
         content, more = list(value), value.maxlen if kind is deque else None
-    elif kind in _MAPS and (factory := getattr(value, "default_factory", None)) in (None, *_FACTORIES):
+    elif kind in _MAPS and (factory := getattr(value, "default_factory", None)) in (None, *FACTORIES):
         content, more = [list(pair) for pair in value.items()], factory and factory.__name__
     elif hasattr(kind, "model_construct"):
         fields = {name: item for name, item in vars(value).items() if name in kind.model_fields}
@@ -166,14 +194,17 @@ def _value(tree: Any, is_plain: IsPlain | None) -> Any:
     if TYPE not in tree:
         return {key: _value(item, is_plain) for key, item in tree.items()}
     kind, content = _class(tree[TYPE]), _value(tree["value"], is_plain)
+    if issubclass(kind, Enum):
+        return record_fit.member_of(kind, content, tree.get("member"))
+    if "names" in tree:
+        content = dict(zip(tree["names"], content, strict=True))
+    if type(content) is dict:
+        content = record_fit.fitted(kind, content, tree.get("loose"))
     if is_plain is None or not is_plain(kind):
         return _made(kind, content, _value(tree.get("more"), is_plain))
-    made: Any = kind.__new__(kind)  # type: ignore[call-overload]
+    made: Any = kind.__new__(kind)
     for name, item in content.items():
-        if name in getattr(kind, "__slots__", ()):
-            object.__setattr__(made, name, item)
-        else:
-            vars(made)[name] = item
+        set_attribute(made, name, item)
     return made
 
 
@@ -188,15 +219,17 @@ def _made(kind: Any, content: Any, more: Any) -> Any:
         made = deque(content, more)
     elif kind in _MAPS:
         made = kind(more and getattr(builtins, more), content) if kind is defaultdict else kind(dict(content))
-    elif (
-        issubclass(kind, Enum | bytearray | memoryview)
-        or kind in _SEQUENCES
-        or kind.__module__ in _TEXT_MODULES
-    ):
+    elif issubclass(kind, bytearray | memoryview) or kind in _SEQUENCES or kind.__module__ in _TEXT_MODULES:
         made = kind(content)
     elif issubclass(kind, tuple):
-        made = kind(*content)
+        made = kind(
+            *([content[name] for name in record_fit.fields_of(kind)] if type(content) is dict else content)
+        )
     elif hasattr(kind, "model_construct"):
+        more = more or [list(content), {}]  # It was another kind of class when it was recorded.
+        gone = sorted(more[1].keys() - kind.__private_attributes__.keys())
+        if gone and kind.__private_attributes__.keys() - more[1].keys() and record_fit.is_authors_class(kind):
+            raise record_fit.missing_field(kind, gone[0])  # Another one would stand for it, with its default.
         made = kind.model_construct(_fields_set=set(more[0]), **content)
         object.__setattr__(made, "__pydantic_fields_set__", set(more[0]))  # OpenAI's models add all others.
         for name, item in more[1].items():
@@ -246,7 +279,10 @@ def _class(name: str) -> type:
         if kind.__qualname__ == path and kind.__module__ == module:
             return kind
         waiting += type.__subclasses__(kind)
-    raise LookupError(f"the class {name} is gone")
+    raise StepsDiverged(
+        f"a recorded value does not fit this code: the class {name} is gone",
+        hint=f"keep the name {path} in {module} until this work has ended, if only as an alias; {record_fit.CONTINUE}",
+    )
 
 
 # Exceptions -------------------------------------------------------------------------------------------------------------
@@ -272,7 +308,10 @@ def pack_error(error: BaseException) -> bytes:
     attributes, args = dict(vars(error)), list(error.args)
     if isinstance(error, OSError) and error.filename:
         attributes["filename"] = error.filename
-    record: dict[str, Any] = {"class": _name(type(error)), "attributes": pack(_recordable(attributes))}
+    recorded = _recordable(attributes)
+    record: dict[str, Any] = {"class": _name(type(error)), "attributes": pack(recorded)}
+    if (loose := record_fit.loose_names(type(error), recorded)) is not None:
+        record["loose"] = loose
     if isinstance(error, BaseExceptionGroup):
         args, record["group"] = [error.message], [pack_error(one) for one in error.exceptions]
     elif hasattr(error, "from_exception_data"):
@@ -297,7 +336,7 @@ def unpack_error(data: bytes) -> Exception:
     try:
         kind: Any = _class(record["class"])
         error = _error(kind, unpack(record["args"]), record)
-        for name, value in unpack(record["attributes"]).items():
+        for name, value in record_fit.fitted(kind, unpack(record["attributes"]), record.get("loose")).items():
             object.__setattr__(error, name, value)
     except (AttributeError, LookupError, TypeError, ValueError) as failure:
         raise StepsDiverged(f"a recorded exception does not fit this code: {failure}") from None

@@ -24,7 +24,7 @@ from ..envelope import Kind
 from ..guard import approval, question
 from ..guard.question import Question, decode_answers
 from ..terms import Approval, Function, Terms
-from ..transcripts.transcript import Origin, StateRecords, StepKind, StepsDiverged, party
+from ..transcripts.transcript import ENDS_THE_ATTEMPT, Origin, StateRecords, StepKind, StepsDiverged, party
 from ..waits import CANCEL, cancelled, stop_of
 from .actions import SENT, Actions
 from .repeated_tools import result_on_record
@@ -107,6 +107,8 @@ async def _run(
                 if turn.stopped is None and turn.keys.code is code:
                     await code.settle()
                     await recorder.drain()
+                    if not isinstance(raised, ENDS_THE_ATTEMPT):
+                        code.finished()  # The exception may only follow from a value that the replay could not give.
             elif code.is_cancelled and is_running():
                 raise cancelled(turn.agent) from None
             raise
@@ -456,7 +458,7 @@ class DurableTurn:
         typed = asked.kind if asked.has_code and asked.kind != "call" else ""
         try:
             return await self._code.ask(asked.origin, send, action, typed)
-        except StepsDiverged as error:  # The class of its result is gone.
+        except StepsDiverged as error:  # Its result no longer fits its class.
             await self._recorder.abort(asked, error)
 
     def _unapproved(self, needed: ApprovalNeeded) -> Exception:
