@@ -27,6 +27,7 @@ import functools
 import random
 import time
 import uuid
+from collections import Counter, defaultdict, deque
 from datetime import datetime
 
 import aip

@@ -7,7 +7,7 @@ import io
 import pickle
 import sys
 import zlib
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterator, MutableSequence
 from dataclasses import dataclass
 from enum import Enum
@@ -19,6 +19,7 @@ import msgspec
 
 from ...errors import AIPError
 from ..transcripts import typed_values
+from ..transcripts.record_fit import is_authors_class
 from .introspection import TEXT_MODULES, by_class
 from .values import SECRET, naming
 
@@ -35,24 +36,19 @@ ABSENT = _Absent.ATTRIBUTE  # The value of an attribute that the agent does not 
 IMMUTABLE = (str, bytes, Number, type(None), Enum, frozenset)
 
 
+def of_class(kind: type, name: str) -> Any:
+    """A class's own or inherited value of this name, without running a descriptor."""
+    return next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), ABSENT)
+
+
 @by_class
 def is_plain_class(kind: type) -> bool:
     """Whether this is a class of the author's whose objects are nothing but their attributes."""
-    for base in kind.__mro__[:-1] if kind is not SimpleNamespace else ():
-        top = str(base.__module__).partition(".")[0]
-        file = getattr(sys.modules.get(base.__module__), "__file__", None) or ""
-        if (
-            top == "aip"
-            or top in sys.stdlib_module_names
-            or "-packages/" in file
-            or "__slots__" in vars(base)
-        ):
-            return False
-    return kind is not object
+    return kind is SimpleNamespace or (kind is not object and all(map(is_authors_class, kind.__mro__[:-1])))
 
 
 @by_class
-def _is_data(kind: type) -> bool:
+def is_data_class(kind: type) -> bool:
     return (
         str(kind.__module__).partition(".")[0] in (*TEXT_MODULES, "collections", "zoneinfo")
         or issubclass(kind, tuple)
@@ -62,13 +58,24 @@ def _is_data(kind: type) -> bool:
     )
 
 
+@by_class
+def _is_library_object(kind: type) -> bool:
+    has_fields = hasattr(kind, "model_construct") or typed_values.field_names(kind) is not None
+    return has_fields and not is_authors_class(kind)
+
+
 @dataclass(frozen=True, slots=True)
 class Snapshot:
     """A value at one moment. It never leaves its process, and refers to whatever is no data, such as a client or a lock."""
 
     data: bytes
     others: list[Any]
-    is_data: bool
+    foreign: frozenset[int] = frozenset()  # The ids of those `others` that keep it from being data.
+    has_library_object: bool = False  # Such as a dataclass of a library, which may be a client.
+
+    @property
+    def is_data(self) -> bool:
+        return not self.foreign
 
     @classmethod
     def of(cls, value: Any) -> Snapshot:
@@ -77,8 +84,8 @@ class Snapshot:
         try:
             pickler.dump(value)
         except Exception:  # noqa: BLE001 - a cycle, a thread that changes it, or the author's `__getstate__`
-            return cls(b"", [value], False)
-        return cls(file.getvalue(), pickler.others, pickler.is_data)
+            return cls(b"", [value], frozenset({id(value)}))
+        return cls(file.getvalue(), pickler.others, frozenset(pickler.foreign), pickler.has_library_object)
 
     def value(self) -> Any:
         """A new copy."""
@@ -92,23 +99,67 @@ class Snapshot:
         """The form for the journal; b"" for a value that is no data, has a secret, or is too large."""
         if self.is_data:
             with contextlib.suppress(AIPError, OverflowError, ValueError, RecursionError):
-                tree = typed_values.pack(self.value(), is_plain_class)
+                value = self.value()
+                for node in _nodes(value) if defaultdict in map(_if_class, self.others) else ():
+                    if type(node) is defaultdict and node.default_factory not in typed_values.FACTORIES:
+                        node.default_factory = None  # `from_record` takes it from the agent's value.
+                tree = typed_values.pack(value, is_plain_class)
                 if not _has_secret(tree):
                     data = zlib.compress(msgspec.msgpack.encode(tree), 1)
                     return data if len(data) <= VALUE_BYTES_MAX else b""
         return b""
 
 
-def from_record(data: bytes) -> Any:
-    """Raises `StepsDiverged` if today's code lacks one of its classes."""
-    return typed_values.unpack(msgspec.msgpack.decode(zlib.decompress(data)), is_plain_class)
+def from_record(data: bytes, current: Any = None) -> Any:
+    """Raises `StepsDiverged` if the value does not fit today's classes. `current` is the agent's value of the attribute."""
+    encoded = zlib.decompress(data)
+    value = typed_values.unpack(msgspec.msgpack.decode(encoded), is_plain_class)
+    if b"collections:defaultdict" in encoded:
+        _take_factories(value, current)
+    return value
+
+
+def has_same_content(data: bytes, current: Any) -> bool:
+    """Whether a record differs from a value at most in the names of its classes."""
+    trees = (zlib.decompress(record) for record in (data, Snapshot.of(current).recorded()) if record)
+    contents = [typed_values.without_types(msgspec.msgpack.decode(tree)) for tree in trees]
+    return len(contents) == 2 and contents[0] == contents[1]
+
+
+def _if_class(value: Any) -> type | None:
+    return value if isinstance(value, type) else None
+
+
+def _nodes(value: Any) -> Iterator[Any]:
+    yield value
+    for _, child in _children(value):
+        yield from _nodes(child)
+
+
+def _take_factories(node: Any, sample: Any) -> None:
+    """Give each `defaultdict` without a factory that of the same place in `sample`. Raises `LookupError` if there is none."""
+    if type(node) is defaultdict and node.default_factory is None:
+        if type(sample) is not defaultdict:
+            raise LookupError("the agent has no such defaultdict any more")
+        node.default_factory = sample.default_factory
+    samples = dict(_children(sample))
+    for key, child in _children(node):
+        if (
+            key not in samples
+            and type(sample) is defaultdict
+            and sample.default_factory
+            and isinstance(child, dict)
+        ):
+            samples[key] = sample.default_factory()
+        _take_factories(child, samples.get(key, next(iter(samples.values()), None)))
 
 
 def _has_secret(tree: Any) -> bool:
     if type(tree) is dict:
-        return any(
-            type(one) is str and type(key) is str and SECRET.search(key) for key, one in tree.items()
-        ) or any(map(_has_secret, tree.values()))
+        pairs = tree["value"] if tree.get(typed_values.TYPE) == "collections:defaultdict" else tree.items()
+        return any(type(one) is str and type(key) is str and SECRET.search(key) for key, one in pairs) or any(
+            map(_has_secret, tree.values())
+        )
     return type(tree) is list and any(map(_has_secret, tree))
 
 
@@ -121,16 +172,24 @@ class _Pickler(pickle.Pickler):
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self.fast = True  # Without a memo, equal values have equal bytes.
         self.others: list[Any] = []
-        self.is_data = True
+        self.foreign: set[int] = set()
+        self.has_library_object = False
+        self._factory: Any = None  # Of the latest `defaultdict`. It is code, and no part of the value.
         self._indexes: dict[int, int] = {}
 
     def reducer_override(self, value: Any) -> Any:
-        if value is _other or (not isinstance(value, type) and _is_data(type(value))):
+        kind = type(value)
+        if value is _other or (not isinstance(value, type) and is_data_class(kind)):
+            if kind is defaultdict:
+                self._factory = getattr(value, "default_factory", None)
+            self.has_library_object |= _is_library_object(kind)
             return NotImplemented
         if id(value) not in self._indexes:
             self._indexes[id(value)] = len(self.others)
             self.others.append(value)
-            self.is_data &= isinstance(value, type | Enum) or getattr(value, "__module__", "") == "copyreg"
+            is_code = value is self._factory or getattr(value, "__module__", "") == "copyreg"
+            if not is_code and not isinstance(value, type | Enum):
+                self.foreign.add(id(value))
         return _other, (self._indexes[id(value)],)
 
 
@@ -150,8 +209,44 @@ def content(node: Any) -> Any:
     """The dict, list or set in which a mutable value has its parts; None for any other value."""
     if isinstance(node, dict | list | deque | set | bytearray):
         return node
-    is_object = not isinstance(node, (type, tuple, *IMMUTABLE)) and _is_data(type(node))
-    return getattr(node, "__dict__", None) if is_object else None
+    if isinstance(node, (type, tuple, *IMMUTABLE)) or not is_data_class(type(node)):
+        return None
+    return _Slots(node) if _has_mutable_slots(type(node)) else getattr(node, "__dict__", None)
+
+
+@by_class
+def _has_mutable_slots(kind: Any) -> bool:
+    options = getattr(kind, "__dataclass_params__", None) or getattr(kind, "__struct_config__", None)
+    is_frozen = (
+        getattr(options, "frozen", False) or kind.__setattr__.__name__ == "_frozen_setattrs"
+    )  # Of attrs.
+    return is_authors_class(kind) and bool(typed_values.slots_of(kind)) and not is_frozen
+
+
+class _Slots(dict[str, Any]):
+    """The attributes of an object with slots, as a dict that passes its changes on to the object."""
+
+    def __init__(self, owner: Any) -> None:
+        super().__init__(typed_values.attributes_of(owner))
+        self._owner = owner
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        super().__setitem__(name, value)
+        typed_values.set_attribute(self._owner, name, value)
+
+    def update(self, attributes: dict[str, Any]) -> None:  # type: ignore[override]
+        for name, value in attributes.items():
+            self[name] = value
+
+    def pop(self, name: str, default: Any = None) -> Any:
+        if name in self:
+            slot = typed_values.slots_of(type(self._owner)).get(name)
+            slot.__delete__(self._owner) if slot else vars(self._owner).pop(name)
+        return super().pop(name, default)
+
+    def clear(self) -> None:
+        for name in list(self):
+            self.pop(name)
 
 
 def fill(node: Any, source: Any) -> None:
@@ -231,6 +326,18 @@ def undoing(live: Any, old: Any, new: Any, key: object) -> Any:
     return live - old + new if are_numbers(live, old, new) else live
 
 
+def renewed(live: Any, first: Any, replayed: Any) -> Any:
+    """Take over the texts that a replay has set otherwise than the earlier attempt, such as a token that had expired."""
+    if isinstance(replayed, str | bytes):
+        return replayed if type(live) is type(first) is type(replayed) and live == first else live
+    parts, had, has = map(content, (live, first, replayed))
+    if isinstance(parts, dict) and isinstance(had, dict) and isinstance(has, dict):
+        for key in parts.keys() & had.keys() & has.keys():
+            if (value := renewed(parts[key], had[key], has[key])) is not parts[key]:
+                parts[key] = value
+    return live
+
+
 def emptied(value: Any) -> Any:
     """An empty container of the same kind; any other value itself."""
     if content(value) is not value:
@@ -290,7 +397,8 @@ def _children(node: Any) -> Iterator[tuple[Any, Any]]:
 
 def _references(node: Any) -> list[tuple[Any, int]]:
     parts = content(node)
-    return [(key, sys.getrefcount(parts[key])) for key in [key for key, _ in _children(node)]]
+    own = isinstance(parts, _Slots)  # That view has a reference too.
+    return [(key, sys.getrefcount(parts[key]) - own) for key in [key for key, _ in _children(node)]]
 
 
 _UNSHARED = _references([[]])[0][1]

@@ -9,6 +9,9 @@ Each stretch of code between two steps notes the attributes that it reads, unles
 (`state_notes.py`). A replay of the stretch gets copies of these values. It gets the agent's own attributes from the first stretch
 that is new, or that has failed and was taken back. A change that a restart has lost is carried over from the copy.
 
+A value that cannot be written, such as a secret, is copied from memory (`state_cache.py`). If no copy can stand for a value, as
+for an array, the replay works on the agent's own, and stops if it repeats a change there (`state_watch.py`).
+
 Only the capability's own tasks see copies. The functions of its steps, other turns, threads and AIP see the agent.
 
 Source: Restate journals each read and write of an object's state, and replays the reads. Its objects take no other message while
@@ -33,6 +36,7 @@ from ...errors import AIPError
 from .. import codec
 from ..transcripts.transcript import StateRecords, StepsDiverged
 from . import source, state_marks, state_notes
+from .state_cache import StateCache
 from .state_marks import Mark
 from .state_notes import Change, Failed, History, Note, Position, Read, Saved, Seen
 from .state_values import (
@@ -47,9 +51,13 @@ from .state_values import (
     content,
     emptied,
     from_record,
+    has_same_content,
     is_plain_class,
+    of_class,
+    renewed,
     undoing,
 )
+from .state_watch import Watch, is_outside
 from .values import SECRET, Line, has_methods
 
 # A larger value is recorded only before a wait, a failure, or a checkpoint that changes it.
@@ -104,6 +112,13 @@ class StateView:
         self._at: Position = (0.0, 0)
         self._is_over = False  # The replay is.
         self._live = {*history.tested, *history.unrecorded}  # Attributes that have left it.
+        self._unrecorded = {*history.unrecorded}
+        self._cache = StateCache(self._memory, records.work)
+        self._watch = Watch(agent, records.work, records.places)
+        self._outside: dict[str, Snapshot] = {}  # The open attributes for which `is_outside` holds.
+        self._light_outside: set[str] = (
+            set()
+        )  # Those that a variable may change, and that are cheap to compare.
         self._copies: dict[str, Any] = {}
         self._open: dict[str, Snapshot] = {}  # As the open stretch has found them.
         self._left: dict[str, Snapshot] = {}  # As the work has left them.
@@ -136,16 +151,40 @@ class StateView:
 
         self._focus()
         note, changes = history.reset(memory.id, {0.0, *self._records.places}, has)
-        for one in changes:
-            with contextlib.suppress(StepsDiverged):
-                if one.before and one.after:
-                    self._change(one.name, from_record(one.after), from_record(one.before))
+        standing = {change.name for change in changes if not self._take_back(change)}
+        self._start_watches(standing)
         if note.void or note.lost or note.undone:
             self._write(note)
         if changes:
             memory.mark(self._records.work, Mark(note.number, -1))
         elif saved > history.saved:
             memory.mark(self._records.work, mark._replace(starts_left=0))  # It no longer runs out.
+
+    def _take_back(self, change: Change) -> bool:
+        """Undo a change of a failed attempt. Returns whether its values were there for that."""
+        name = change.name
+        before, after = (self._cache.snapshot((name, change.number, side)) for side in ("before", "after"))
+        if before and after:
+            self._change(name, after.value(), before.value())
+            return True
+        with contextlib.suppress(StepsDiverged, LookupError):
+            if change.before and change.after:
+                self._change(
+                    name, *(from_record(data, self._of_agent(name)) for data in (change.after, change.before))
+                )
+                return True
+        return False
+
+    def _start_watches(self, standing: set[str]) -> None:
+        """Watch the attributes that have changes of this work, and get no copy. `standing` could not be taken back."""
+        for name, reads in self._history.reads.items():
+            changes = {at: read for at, read in reads.items() if read.number}
+            is_restarted = any(read.memory != self._memory.id for read in changes.values())
+            if is_restarted and SECRET.search(name) and not any(read.value for read in reads.values()):
+                self._live.add(name)  # Its earlier values were only in memory.
+                self._unrecorded.add(name)
+            if name in self._unrecorded | standing and name not in self._history.tested:
+                self._watch.expect(name, changes, self._is_kept(name))
 
     def _is_kept(self, name: str) -> bool:
         kept = source.restored_attributes(self._kind)
@@ -158,8 +197,14 @@ class StateView:
         return is_known and self.may_cover(name)
 
     def may_cover(self, name: str) -> bool:
-        is_secret = SECRET.search(name) and not are_numbers(self._of_agent(name))
-        return _may_be_state(self._kind, name) and not is_secret
+        return _may_be_state(self._kind, name)
+
+    def reaches_outside(self, name: str) -> None:
+        """The work's own code uses a container of the class, a slot or a cached property."""
+        if name not in self._outside and name not in self._open:
+            self._focus()
+            self._outside[name] = Snapshot.of(self._watch.value_of(name))
+            self._watch.begin(name, self._outside[name])
 
     def values_for(self, name: str, is_set: bool = False) -> dict[str, Any]:
         """The map in which the caller of a hook finds this attribute."""
@@ -187,10 +232,15 @@ class StateView:
         reads = self._history.reads.get(name, {})
         read = reads.get(self._at)
         if self._replays(name, reads, read):
-            self._copy(name, reads, read)
+            self._copy(name, reads)
         else:
             self._leave_replay(name)
+        self._begin(name)
+
+    def _begin(self, name: str) -> None:
         self._open[name] = self._snapshot(name)
+        if name not in self._copies and name not in self._outside:
+            self._watch.begin(name, self._open[name])
 
     def _replays(self, name: str, reads: dict[Position, Read], read: Read | None) -> bool:
         if self._is_over or name in self._live or not reads:
@@ -219,19 +269,35 @@ class StateView:
     def _reads_here(self) -> list[Read]:
         return [reads[self._at] for reads in self._history.reads.values() if self._at in reads]
 
-    def _copy(self, name: str, reads: dict[Position, Read], read: Read | None) -> None:
-        data = read.value if read else b""
-        if not data and name not in self._copies:
-            data = next((one.value for at, one in sorted(reads.items()) if at >= self._at and one.value), b"")
+    def _copy(self, name: str, reads: dict[Position, Read]) -> None:
         values = {}
-        with contextlib.suppress(StepsDiverged):
-            if data and not (self._records.is_edited and _migrates(self._kind)):
-                values[name] = from_record(data)
+        for at in [self._at] if name in self._copies else sorted(at for at in reads if at >= self._at):
+            if at in reads and reads[at].value:
+                values = self._from_record(name, reads[at].value)
+                break
+            if at in reads and (snapshot := self._cache.snapshot((name, at, reads[at].attempt))):
+                values = {name: snapshot.value()}
+                break
         if name not in self._copies:
             values = values or {name: Snapshot.of(self._of_agent(name)).value()}
         elif values:
             self._graft(name, values)
         self._copies |= values
+
+    def _from_record(self, name: str, data: bytes) -> dict[str, Any]:
+        """The recorded value under its name; nothing if the current value is to stand for it."""
+        if self._records.is_edited and _migrates(self._kind):
+            return {}
+        try:
+            return {name: from_record(data, self._of_agent(name))}
+        except LookupError:
+            return {}
+        except StepsDiverged as misfit:
+            if not has_same_content(data, self._of_agent(name)):
+                self.refusal = self.refusal or StepsDiverged(
+                    f"self.{name}: {misfit.message}", hint=misfit.hint
+                )
+            return {}
 
     def _graft(self, name: str, values: dict[str, Any]) -> list[Twin]:
         graft = Graft(self._own)
@@ -243,6 +309,9 @@ class StateView:
         self._live.add(name)
         if name in self._copies:
             self._on_record.discard(name)
+            left = self._cache.snapshot((name, self._history.number, "left")) if self._is_over else None
+            if left and name in self._attributes:
+                self._attributes[name] = renewed(self._attributes[name], left.value(), self._copies[name])
             self._views.twins += self._graft(name, self._attributes)
 
     def performs(self) -> None:
@@ -258,12 +327,12 @@ class StateView:
             is_open = self._open.pop(name, None) is not None
             self._leave_replay(name)
             if is_open:
-                self._open[name] = self._snapshot(name)
+                self._begin(name)
 
     def _of_agent(self, name: str) -> Any:
         if name in self._attributes:
             return self._attributes[name]
-        return _of_class(self._kind, name) if _has_default(self._kind, name) else ABSENT
+        return of_class(self._kind, name) if _has_default(self._kind, name) else ABSENT
 
     def _snapshot(self, name: str) -> Snapshot:
         return Snapshot.of(self._copies[name] if name in self._copies else self._of_agent(name))
@@ -331,8 +400,11 @@ class StateView:
         self._sync()
         for name, left in list(self._left.items()):
             value = self._copies.get(name, self._attributes.get(name))
-            if name not in self._open and content(value) is not None and 0 < len(left.data) <= SMALL_BYTES:
+            is_small = content(value) is not None and 0 < len(left.data) <= SMALL_BYTES
+            if name not in self._open and (is_small or name in self._watch.light):
                 self._enter(name)
+        for name in self._light_outside - self._left.keys():
+            self.reaches_outside(name)
 
     def _sync(self) -> None:
         for twin in self._views.twins:
@@ -345,7 +417,8 @@ class StateView:
         self._sync()
         self._check_unsure()
         found, self._open = self._open, {}
-        values, changes, unrecorded = dict[str, bytes](), list[str](), list[str]()
+        unrecorded = self._flush_outside(found)
+        values, changes = dict.fromkeys(unrecorded, b""), [*unrecorded]
         for name, before in found.items():
             after = self._snapshot(name)
             is_changed, was_left = not after.equals(before), before.equals(self._left.get(name))
@@ -359,17 +432,24 @@ class StateView:
                 if is_changed and read and read.number:
                     self._changes.append((read.number, read.memory, self._at, name, before, after))
                 continue
+            is_uncopied = self._ends_use(name, before, after)
             if self._stopped() == "waiting":  # Its `finally` blocks have not happened yet.
-                if is_changed and after.is_data and before.is_data:  # A lock has to be given back.
+                is_copied = (
+                    before.foreign == after.foreign and not is_uncopied and name not in self._unrecorded
+                )
+                if is_changed and is_copied:  # A lock has to be given back.
                     self._change(name, after.value(), before.value())
                 continue
             values[name] = b""
             if not was_left or name not in self._on_record:
                 values[name] = self._value(name, before, is_changed)
-            if is_changed:
+            if is_changed or is_uncopied:
                 changes.append(name)
                 self._changes.append((self._number + 1, self._memory.id, self._at, name, before, after))
-                unrecorded += [] if after.is_data or self._is_kept(name) else [name]
+                unrecorded += [name] if is_uncopied else []
+        self._unrecorded.update(unrecorded)
+        self._watch.judge(None if self._is_over else self._at)
+        self.refusal = self.refusal or self._watch.refusal
         self._sets.clear()
         if values:
             self._number += 1
@@ -389,17 +469,57 @@ class StateView:
             if any(map(self._is_kept, changes)):
                 self._memory.mark(self._records.work, Mark(self._number, *self._at))
 
+    def _flush_outside(self, opened: dict[str, Snapshot]) -> list[str]:
+        """Return those of the class's containers, the slots and the cached properties that the stretch has changed."""
+        outside, self._outside = self._outside, {}
+        changes = []
+        for name, before in outside.items():
+            value = self._watch.value_of(name)
+            if name in opened and value is not of_class(self._kind, name):
+                self._watch.begin(
+                    name, opened[name]
+                )  # The agent has got an attribute of its own in its place.
+                continue
+            opened.pop(name, None)
+            is_light = name in self._watch.light or (before.is_data and len(before.data) <= SMALL_BYTES)
+            (self._light_outside.add if is_light else self._light_outside.discard)(name)
+            if self._end_watch(name, before, not before.equals(Snapshot.of(value))):
+                changes.append(name)
+        return [] if self._stopped() == "waiting" else changes
+
+    def _ends_use(self, name: str, before: Snapshot, after: Snapshot) -> bool:
+        """End a stretch's use of the agent's own value. Returns whether it has made a change that no copy could take."""
+        is_changed = not before.equals(after)
+        is_shared = self._end_watch(
+            name, before, is_changed and (name in self._unrecorded or not after.is_data)
+        )
+        # A replay has to put its own objects there, and to use the real client of a library.
+        needs_agent = before.foreign != after.foreign or (after.has_library_object and not after.is_data)
+        return is_shared or (is_changed and needs_agent and not self._is_kept(name))
+
+    def _end_watch(self, name: str, before: Snapshot, is_followed: bool) -> bool:
+        undoes = self._stopped() == "waiting" and not self._has_changed(
+            name
+        )  # A `finally` block has not happened yet.
+        return self._watch.end(name, before, None if self._stopped() else self._at, is_followed, undoes)
+
+    def _has_changed(self, name: str) -> bool:
+        reads = self._history.reads.get(name, {})
+        return name in self._changed or any(read.number for read in reads.values())
+
     def _value(self, name: str, snapshot: Snapshot, is_changed: bool) -> bytes:
         kind = type(self._attributes.get(name))
         if not is_changed and name not in self._changed and is_plain_class(kind) and has_methods(kind):
             return b""  # A service, as long as only steps change it.
         self._on_record.add(name)
-        if len(snapshot.data) <= SMALL_BYTES:
-            return self._recorded(snapshot)
+        if len(snapshot.data) <= SMALL_BYTES and (data := self._recorded(name, snapshot)):
+            return data
         self._unwritten = [*self._unwritten[1 - CHANGES_MAX :], (self._at, name, snapshot)]
         return b""
 
-    def _recorded(self, snapshot: Snapshot) -> bytes:
+    def _recorded(self, name: str, snapshot: Snapshot) -> bytes:
+        if SECRET.search(name) and not are_numbers(snapshot.value()):
+            return b""
         data = snapshot.recorded() if self._size_bytes < NOTES_BYTES_MAX else b""
         if self._size_bytes + len(data) > NOTES_BYTES_MAX:
             return b""
@@ -411,10 +531,16 @@ class StateView:
         for at, name, snapshot in waiting:
             if only_changed and name not in self._changed:
                 self._unwritten.append((at, name, snapshot))
-            elif data := self._recorded(snapshot):
+            elif data := self._recorded(name, snapshot):
                 self._write(
                     Seen(self._number, self._memory.id, self._attempt, at, {name: data}, is_late=True)
                 )
+            elif self._is_cached(name):
+                self._cache.keep((name, at, self._attempt), snapshot)
+
+    def _is_cached(self, name: str) -> bool:
+        """Whether a replay gets its copy of this attribute from memory, wherever the records lack one."""
+        return self._has_changed(name) and name not in self._unrecorded
 
     def _check_unsure(self) -> None:
         for name, one, snapshot in self._unsure:
@@ -501,14 +627,27 @@ class StateView:
             raised = raised.tb_next
         tested = source.tested(raised.tb_frame.f_code, raised.tb_lasti) if raised else ()
         again = [one for one in tested if one in self._left and not (self._has_saved and self._is_kept(one))]
-        if self._stopped() != "waiting" and (self._changes or again):
+        if self._stopped() == "waiting":
+            for name, left in self._left.items():
+                if self._is_cached(name) and (SECRET.search(name) or not left.is_data):
+                    self._cache.keep((name, self._number, "left"), left)
+        elif self._changes or again:
             changes = [
-                Change(number, memory, at, name, self._recorded(before), self._recorded(after))
-                for age, (number, memory, at, name, before, after) in enumerate(reversed(self._changes))
-                if age < LARGE_CHANGES_MAX or len(after.data) <= SMALL_BYTES
+                self._to_take_back(*change)
+                for age, change in enumerate(reversed(self._changes))
+                if age < LARGE_CHANGES_MAX or len(change[-1].data) <= SMALL_BYTES
             ]
             self._number += 1
             self._write(Failed(self._number, self._at, changes[::-1], (*again,)))
+
+    def _to_take_back(
+        self, number: int, memory: bytes, at: Position, name: str, before: Snapshot, after: Snapshot
+    ) -> Change:
+        change = Change(number, memory, at, name, self._recorded(name, before), self._recorded(name, after))
+        if not (change.before and change.after) and name not in self._unrecorded:
+            self._cache.keep((name, number, "before"), before)
+            self._cache.keep((name, number, "after"), after)
+        return change
 
     def _leave(self) -> None:
         views = self._views
@@ -526,6 +665,7 @@ class StateView:
     def forget(self) -> None:
         """The work's success is on record, which says that the agent has all its changes."""
         self._memory.forget(self._records.work)
+        self._watch.forget()
 
 
 # The agent's class ------------------------------------------------------------------------------------------------------
@@ -533,17 +673,13 @@ class StateView:
 
 @functools.lru_cache(4_096)
 def _may_be_state(kind: type, name: str) -> bool:
-    is_descriptor = hasattr(type(_of_class(kind, name)), "__get__")
+    is_descriptor = hasattr(type(of_class(kind, name)), "__get__")
     return not (is_descriptor or name.startswith("__") or name == "config")
-
-
-def _of_class(kind: type, name: str) -> Any:
-    return next((vars(one)[name] for one in kind.__mro__ if name in vars(one)), ABSENT)
 
 
 def _has_default(kind: type, name: str) -> bool:
     """Whether an assignment may give the agent this attribute. A list of its class is shared, like a global one."""
-    return isinstance(_of_class(kind, name), (*IMMUTABLE, tuple))
+    return isinstance(of_class(kind, name), (*IMMUTABLE, tuple))
 
 
 def _migrates(kind: Any) -> bool:
@@ -558,6 +694,8 @@ def _view_for(agent: object, name: str, is_set: bool = False) -> StateView | Non
     view = views.current()
     if view in views.all and view is not None:
         is_state = view.may_cover(name) if is_set else name == "__dict__" or view.covers(name)
+        if not is_state and is_outside(view._kind, name):
+            view.reaches_outside(name)
         return view if is_state else None
     if views.open is not None and asyncio._get_running_loop() is not None:
         with contextlib.suppress(AIPError):  # Its own next step meets that.
@@ -579,7 +717,7 @@ def _hook(kind: Any) -> None:
         values = view.values_for(name)
         if values is view._attributes:
             return plain_get(self, name)
-        if (value := values[name]) is ABSENT and (value := _of_class(type(self), name)) is ABSENT:
+        if (value := values[name]) is ABSENT and (value := of_class(type(self), name)) is ABSENT:
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         return value
 

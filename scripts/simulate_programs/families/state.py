@@ -12,11 +12,14 @@ from ..generate import Block, Node
 from ..writer import Family, Form, Writer, inner, lines
 
 SAVE = "await ctx.checkpoint(self.saved())"
-CHANGES = ("number", "number", "list", "dict", "new_key")
-READS = ("decide", "report", "overwrite", "queue", "read_and_write")
+CHANGES = ("number", "number", "list", "dict", "new_key", "nested", "counted", "slots", "beside_secret")
+READS = ("decide", "report", "overwrite", "queue", "read_and_write", "report_nested")
 
 AGENT = """\
 reentrant = {reentrant}
+
+class Meter:
+    __slots__ = ("units",)
 
 async def on_start(self, ctx: aip.Context) -> None:
     saved = ctx.restored or {}
@@ -26,9 +29,23 @@ async def on_start(self, ctx: aip.Context) -> None:
     self.history = saved.get("history", [])
     self.jobs = saved.get("jobs", ["a", "b"])
     self.accounts = saved.get("accounts", {"ada": {"usd": 0}})
+    self.login = saved.get("login", {"token": "made-up", "uses": 0})
+    self.tally = Counter(saved.get("tally", {}))
+    self.recent = deque(saved.get("recent", []))
+    self.meter = self.Meter()
+    self.meter.units = saved.get("units", 0)
+    self.by_day = defaultdict(lambda: defaultdict(int))
+    for day, row in saved.get("by_day", {"monday": {"ada": 0}}).items():
+        self.by_day[day].update(row)
 
 def saved(self) -> dict:
-    return {name: getattr(self, name) for name in ("balance", "busy", "stage", "history", "jobs", "accounts")}
+    plain = ("balance", "busy", "stage", "history", "jobs", "accounts", "login")
+    return {name: getattr(self, name) for name in plain} | {
+        "tally": dict(self.tally),
+        "recent": list(self.recent),
+        "units": self.meter.units,
+        "by_day": {day: dict(row) for day, row in self.by_day.items()},
+    }
 
 @aip.capability
 async def show(self) -> dict:
@@ -47,6 +64,11 @@ def receive(self, number: int) -> None:
     self.jobs.append(f"job{{number}}")
     self.accounts["ada"]["usd"] += 1000 * number
     self.accounts[f"visitor {{number}}"] = {{"usd": number}}
+    self.by_day["monday"]["ada"] += 1000 * number
+    self.tally["calls"] += 1000 * number
+    self.recent.append(f"visitor {{number}}")
+    self.meter.units += 1000 * number
+    self.login["uses"] += 1000 * number
 
 @aip.capability
 async def deposit(self, number: int, ctx: aip.Context) -> None:
@@ -69,7 +91,7 @@ def agent(rng: random.Random, visitors: str = VISITORS) -> str:
 
 
 def draw(rng: random.Random, node: Callable[..., Node]) -> Block:
-    kinds = [*rng.sample((*CHANGES, *READS, "alias", "counter", "branches", "loop"), 3), "wait", "act"]
+    kinds = [*rng.sample((*CHANGES, *READS, "alias", "counter", "branches", "loop"), 4), "wait", "act"]
 
     def block(depth: int, may_read: bool) -> Block:
         # A read beside another branch would depend on their race.
@@ -157,11 +179,19 @@ FAMILY = Family(
         "list": _change('self.history.append("entry SITE")'),
         "dict": _change('self.accounts["ada"]["usd"] += SITE'),
         "new_key": _change('self.accounts.setdefault("new SITE", {"usd": 0})["usd"] += 1'),
+        "nested": _change('self.by_day["monday"]["ada"] += SITE\nself.by_day["day SITE"]["bob"] += 1'),
+        "counted": _change('self.tally["calls"] += SITE\nself.recent.append("entry SITE")'),
+        "slots": _change("self.meter.units += SITE"),
+        "beside_secret": _change('self.login["uses"] += SITE'),
         "alias": _alias,
         "counter": _counter,
         "loop": lambda write, node: lines("for _ in range(3):", inner(write.block(node.blocks[0]))),
         "decide": _decide,
         "report": _report,
+        "report_nested": lambda _, node: lines(
+            f"looks({node.site})",
+            f'answer["seen{node.site}"] = [self.by_day["monday"]["ada"], self.meter.units]',
+        ),
         "queue": _queue,
         # These two are saved at once: else nothing says whether they come before or after a message to a restarted agent.
         "overwrite": lambda _, node: lines(f"looks({node.site})", f'self.stage = "stage {node.site}"', SAVE),

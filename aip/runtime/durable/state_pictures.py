@@ -1,0 +1,269 @@
+"""Pictures of values that cannot be recorded, and their differences, by which `state_watch.py` finds a repeated change.
+
+A *picture* is a value's content at one moment. Containers and the author's objects are followed, and other containers of
+libraries are compared by their pickles. Everything else, such as a client, a lock or a logger, is *opaque*: its content does not
+count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import itertools
+import pickle
+import queue
+import zlib
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+from ..transcripts.record_fit import is_authors_class
+from ..transcripts.typed_values import attributes_of
+from .introspection import TEXT_MODULES, by_class
+from .state_notes import Position
+from .state_values import ABSENT, IMMUTABLE, is_data_class
+
+# Outside a replay, a larger array is kept only as its checksum.
+PICKLE_BYTES_MAX = 16 * 2**20
+CACHE_ITEMS_MAX = 1_024  # A larger cache is opaque, since each stretch that uses it would read all of it.
+_SCALARS = frozenset({type(None), bool, int, float})
+_QUEUE_PARTS = ("queue", "_queue", "unfinished_tasks", "_unfinished_tasks")
+
+Path = tuple[Any, ...]
+
+
+@dataclass(slots=True, eq=False)
+class Picture:
+    """Pictures of equal content have the same `digest`, in which an opaque object counts by its class."""
+
+    value: Any
+    digest: int
+    parts: dict[Any, Picture] | None = None
+    pickled: bytes = b""
+    weight: int = 1  # The cost of taking it: one for each part, and one for each KiB of a pickle.
+    opaque: dict[int, Any] = field(default_factory=dict)  # The opaque objects within it, by their ids.
+
+    @property
+    def is_opaque(self) -> bool:
+        return id(self.value) in self.opaque
+
+    @property
+    def is_sequence(self) -> bool:
+        return isinstance(self.value, list | tuple | deque)
+
+
+def picture_of(value: Any, kept_bytes_max: float = PICKLE_BYTES_MAX) -> Picture:
+    try:
+        return _picture(value, {}, kept_bytes_max)
+    except (RuntimeError, ValueError):  # It is nested too deep, or a thread is changing it.
+        return _opaque(value)
+
+
+def _opaque(value: Any) -> Picture:
+    return Picture(value, hash(type(value)), opaque={id(value): value})
+
+
+def _picture(value: Any, seen: dict[int, Picture], kept_bytes_max: float) -> Picture:
+    kind = type(value)
+    if kind is str or kind is bytes:
+        return Picture(value, hash(value))
+    if kind in _SCALARS or _is_leaf(kind):
+        return Picture(value, hash(repr(value)))  # Not its own hash, which is the same for -1 and -2.
+    if id(value) in seen:
+        return seen[id(value)]
+    seen[id(value)] = Picture(value, 0)  # For a part that refers back to it.
+    if (parts := _parts(value)) is None:
+        picture = _pickled(value, kept_bytes_max)
+    else:
+        pictures: dict[Any, Picture] = {}
+        picture = Picture(value, 0, pictures)
+        may_be_client = not (is_authors_class(kind) or is_container(kind)) and is_data_class(kind)
+        for key, item in list(parts.items()):
+            part = pictures[key] = _picture(item, seen, kept_bytes_max)
+            if may_be_client and part.opaque and kind is not SimpleNamespace:
+                picture = _opaque(value)  # A library's dataclass or model that holds a connection.
+                break
+            picture.digest += hash((None if isinstance(value, set) else key, part.digest))
+            picture.weight += part.weight
+            picture.opaque |= part.opaque
+    seen[id(value)] = picture
+    return picture
+
+
+@by_class
+def _is_leaf(kind: type) -> bool:
+    return (
+        issubclass(kind, (*IMMUTABLE, itertools.count)) or kind.__module__.partition(".")[0] in TEXT_MODULES
+    )
+
+
+def _is_cache(value: Any) -> bool:
+    """Whether this is a map that forgets keys by itself, as those of cachetools do."""
+    return isinstance(value, Mapping) and hasattr(type(value), "maxsize")
+
+
+def is_container(kind: type) -> bool:
+    return hasattr(kind, "__len__") and callable(getattr(kind, "__iter__", None))
+
+
+def _parts(value: Any) -> Mapping[Any, Any] | None:
+    kind = type(value)
+    if isinstance(value, dict):
+        return dict(dict.items(value))
+    if isinstance(value, list | tuple | deque):
+        return dict(enumerate(value))
+    if isinstance(value, set):
+        return {item: item for item in value}
+    if isinstance(value, queue.Queue | asyncio.Queue):
+        return {name: part for name, part in vars(value).items() if name in _QUEUE_PARTS}
+    if isinstance(value, type) or any(base.__module__.startswith("aip.") for base in kind.__mro__):
+        return None
+    if _is_library_map(kind):
+        store = _store_of(value)
+        return None if _is_cache(value) and len(store or ()) > CACHE_ITEMS_MAX else _parts(store)
+    return attributes_of(value) if is_authors_class(kind) or is_data_class(kind) else None
+
+
+def _is_library_map(kind: type) -> bool:
+    is_followed = (is_authors_class(kind) or is_data_class(kind)) and not hasattr(kind, "maxsize")
+    return issubclass(kind, Mapping) and not is_followed
+
+
+def _store_of(mapping: Mapping[Any, Any]) -> Any:
+    """The dict or list that a library's map wraps. Its own methods may reorder a cache or reach a server."""
+    return next((part for part in attributes_of(mapping).values() if isinstance(part, dict | list)), None)
+
+
+class _Checksum:
+    """A file that keeps its first bytes, and a checksum of all."""
+
+    def __init__(self, kept_bytes_max: float) -> None:
+        self._kept_bytes_max = kept_bytes_max
+        self.crc = self.size_bytes = 0
+        self.start = io.BytesIO()
+
+    def write(self, data: Any) -> None:
+        data = data.raw() if isinstance(data, pickle.PickleBuffer) else data
+        self.crc, self.size_bytes = zlib.crc32(data, self.crc), self.size_bytes + len(data)
+        if self.size_bytes <= self._kept_bytes_max:
+            self.start.write(data)
+
+
+def _pickled(value: Any, kept_bytes_max: float) -> Picture:
+    kind = type(value)
+    is_read_only = kind.__module__ == "numpy" and hasattr(kind, "flags") and not value.flags.writeable
+    is_compared = is_container(kind) or issubclass(kind, io.StringIO | io.BytesIO)
+    if is_compared and not is_read_only and not issubclass(kind, Mapping):
+        with contextlib.suppress(Exception):  # It holds a connection or a lock, so it is a client.
+            pickle.dump(value, file := _Checksum(kept_bytes_max), pickle.HIGHEST_PROTOCOL)
+            kept = file.start.getvalue() if file.size_bytes <= kept_bytes_max else b""
+            return Picture(value, hash((file.crc, file.size_bytes)), None, kept, 1 + file.size_bytes // 1_024)
+    return _opaque(value)
+
+
+_NOTHING = picture_of(ABSENT)
+
+
+class Difference(NamedTuple):
+    path: Path
+    old: Picture
+    new: Picture
+    owners: tuple[Any, ...]  # The objects in which it lies, from the outermost one.
+
+
+def differences(
+    old: Picture, new: Picture, path: Path = (), owners: tuple[Any, ...] = ()
+) -> Iterator[Difference]:
+    """The innermost places at which two pictures differ. A new object that brings new opaque ones differs as a whole."""
+    if old.digest == new.digest:
+        return
+    if old.value is new.value:
+        owners = (*owners, old.value)
+    if (
+        old.parts is None
+        or new.parts is None
+        or type(old.value) is not type(new.value)
+        or (old.is_sequence and len(old.parts) != len(new.parts))
+        or (old.value is not new.value and new.opaque.keys() - old.opaque.keys())
+    ):
+        yield Difference(path, old, new, owners)
+        return
+    for key in old.parts | new.parts:
+        yield from differences(
+            old.parts.get(key, _NOTHING), new.parts.get(key, _NOTHING), (*path, key), owners
+        )
+
+
+def restored(old: Picture, new: Picture) -> Any:
+    """Give a value the content of its older picture again, in place if possible, and return it."""
+    value = old.value
+    if old.digest == new.digest:
+        return new.value
+    if value is not new.value:
+        return value
+    if old.parts is None or new.parts is None:
+        return pickle.loads(old.pickled) if old.pickled else value  # noqa: S301 - it has never left this process
+    parts = {key: restored(part, new.parts.get(key, _NOTHING)) for key, part in old.parts.items()}
+    changed = {key: part for key, part in parts.items() if part is not new.parts.get(key, _NOTHING).value}
+    added = [key for key in new.parts if key not in parts]
+    with contextlib.suppress(Exception):  # A library's container may refuse. The work stops all the same.
+        if isinstance(value, list | deque | set):
+            value.clear()
+            (value.update if isinstance(value, set) else value.extend)(parts.values())
+        elif isinstance(value, dict) or _is_library_map(type(value)):
+            for key in added:
+                del value[key]
+            for key, part in changed.items():  # A map's own methods keep count of its keys.
+                (value if isinstance(value, dict) or key not in new.parts else _store_of(value))[key] = part
+        else:
+            for key in added:
+                object.__delattr__(value, key)
+            for key, part in changed.items():
+                object.__setattr__(value, key, part)
+    return value
+
+
+@dataclass(slots=True)
+class Trace:
+    """What a piece of work has done to one attribute. It stays in the memory of its process."""
+
+    # For each changed place, the digest before its latest change, and the position of that change; None for a `finally` block
+    # that has run because the attempt was stopped.
+    places: dict[Path, tuple[int, Position | None]] = field(default_factory=dict)
+    objects: dict[int, Any] = field(default_factory=dict)  # The opaque objects that it has put there.
+    removes_keys: bool = False  # Not only to make room for another key, as the author's own cache does.
+
+    def copy(self) -> Trace:
+        return Trace(dict(self.places), dict(self.objects), self.removes_keys)
+
+    def add(self, changes: list[Difference], at: Position | None) -> None:
+        self.places |= {change.path: (change.old.digest, at) for change in changes}
+        self.removes_keys |= bool(changes) and all(change.new is _NOTHING for change in changes)
+
+    def add_objects(self, old: Picture, new: Picture) -> None:
+        self.objects = {
+            key: held for key, held in new.opaque.items() if key in self.objects or key not in old.opaque
+        }
+
+    def repeats(self, old: Picture, new: Picture, is_replayed: Callable[[Position], bool]) -> bool:
+        """Whether a replay that has made `new` of `old` has made one of these changes again."""
+        remaining = {type(held) for key, held in self.objects.items() if key in new.opaque}
+        added = Counter(map(type, new.opaque.values())) - Counter(map(type, old.opaque.values()))
+        if remaining & added.keys():
+            return True
+        for path, before, after, owners in differences(old, new):
+            if _NOTHING in (before, after) and any(map(_is_cache, owners[-1:])):
+                continue
+            digest, at = self.places.get(path, (None, None))
+            is_put_back = digest == after.digest and (at is None or not is_replayed(at))
+            if is_put_back or after.opaque.keys() - old.opaque.keys():
+                continue
+            if after is _NOTHING:
+                if self.removes_keys:
+                    return True
+            elif not before.is_opaque and not (before.value is ABSENT and path in self.places):
+                return True
+        return False

@@ -1,0 +1,188 @@
+"""Stops a replay that repeats a change to an attribute of which it cannot get a copy (semantics W21).
+
+An array, a library's container, a list that belongs to the class, or a list into which the work puts a lock cannot be recorded,
+so a replay works on the agent's own value. That is right if the replay leaves the value as it found it, apart from these cases:
+
+    an opaque object has taken the place of the earlier attempt's       self.waiters[key] = asyncio.Event()
+    a key that the work had set, and that has gone since, is back       self.cache[key] = price
+    what a `finally` block took back at the wait is there again         self.busy[0] += 1
+
+Any other difference (`state_pictures.py`) is a change that counts twice. It is taken back, and the work stops.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Container, Mapping
+from dataclasses import dataclass
+from types import MemberDescriptorType
+from typing import Any
+
+from ..transcripts.record_fit import is_authors_class
+from ..transcripts.transcript import StepsDiverged
+from ..transcripts.typed_values import attributes_of, set_attribute
+from .introspection import CODES_MAX
+from .state_cache import StateCache
+from .state_marks import memory_of
+from .state_notes import Position, Read
+from .state_pictures import PICKLE_BYTES_MAX, Picture, Trace, differences, is_container, picture_of, restored
+from .state_values import ABSENT, IMMUTABLE, Snapshot, of_class
+from .values import SECRET
+
+# A value of this weight is compared after each step, since the code may change it through a variable. A heavier one is compared
+# only in the stretches that name its attribute.
+LIGHT_WEIGHT_MAX = 1_024
+_CURE = (
+    "make the change in the function of a `ctx.step`; or keep the value as lists, dicts, numbers and dataclasses, in an "
+    "attribute that `on_start` sets and whose name is not that of a secret"
+)
+
+
+@functools.lru_cache(CODES_MAX)
+def is_outside(kind: type, name: str) -> bool:
+    """Whether this name leads to state that is no ordinary attribute: a slot, a cached property, or a container of the class."""
+    value = of_class(kind, name)
+    if name.startswith("__") or name == "config" or isinstance(value, (type, tuple, *IMMUTABLE)):
+        return False
+    if hasattr(type(value), "__get__"):
+        return isinstance(value, MemberDescriptorType | functools.cached_property)
+    return is_container(type(value)) or is_authors_class(type(value))
+
+
+@dataclass(slots=True, eq=False)
+class _Replay:
+    """The replay of an attribute whose value has the work's earlier changes, up to the position `until`."""
+
+    until: Position
+    earlier: Trace
+    start: Picture | None = None
+    latest: Picture | None = None
+
+
+class Watch:
+    """Follows what one attempt does to the agent's own values. `places` are those of the outcomes that it replays."""
+
+    def __init__(self, agent: object, work: str, places: Container[float]) -> None:
+        self.refusal: StepsDiverged | None = None
+        self.light: set[str] = set()  # Attributes that hold a light container which is no data.
+        self._agent, self._places = agent, places
+        self._kind: type = type(agent)
+        self._attributes: dict[str, Any] = vars(agent)
+        self._memory = memory_of(agent)
+        self._cache, self._class_cache = (
+            StateCache(self._memory, work),
+            StateCache(memory_of(self._kind), work),
+        )
+        self._replays: dict[str, _Replay] = {}
+        self._pictures: dict[str, Picture] = {}  # As the open stretch has found them.
+
+    def expect(self, name: str, changes: Mapping[Position, Read], is_kept: bool) -> None:
+        """Watch the replay of those of an attribute's changes that its value still has."""
+        trace = self._cache_of(name).trace(name)
+        made = [
+            at
+            for at, read in changes.items()
+            if read.memory == self._memory.id
+            or (trace if self._is_of_class(name) else is_kept and not read.is_lost)
+        ]
+        if made:
+            self._replays[name] = _Replay(max(made), trace.copy() if trace else Trace())
+
+    def value_of(self, name: str) -> Any:
+        """The value that the code gets under this name when it has no copy."""
+        if name in self._attributes:
+            return self._attributes[name]
+        value = of_class(self._kind, name)
+        is_unset = isinstance(value, functools.cached_property | MemberDescriptorType)
+        return attributes_of(self._agent).get(name, ABSENT) if is_unset else value
+
+    def begin(self, name: str, snapshot: Snapshot) -> None:
+        """A stretch begins to use an attribute."""
+        self._pictures.pop(name, None)
+        if not snapshot.is_data or name in self._replays:
+            kept_bytes_max = math.inf if name in self._replays else PICKLE_BYTES_MAX  # To take a change back.
+            self._pictures[name] = picture = picture_of(self.value_of(name), kept_bytes_max)
+            is_light = not picture.is_opaque and picture.weight <= LIGHT_WEIGHT_MAX
+            (self.light.add if is_light else self.light.discard)(name)
+
+    def end(self, name: str, before: Snapshot, at: Position | None, is_followed: bool, undoes: bool) -> bool:
+        """The stretch has ended. Returns whether it has changed the inside of something that a copy would share with the agent.
+
+        `at` is None if the attempt was stopped. `is_followed` asks for a comparison although the value was data. `undoes` says
+        that such a change is to be taken back.
+        """
+        old = self._pictures.pop(name, None)
+        if old is None and not is_followed:
+            return False
+        old, new = old or picture_of(before.value()), picture_of(self.value_of(name))
+        changes = list(differences(old, new))
+        is_shared = any(
+            self._is_outside(name) or not before.foreign.isdisjoint(map(id, change.owners))
+            for change in changes
+        )
+        has_same_objects = old.opaque.keys() == new.opaque.keys()
+        replay = self._replays.get(name)
+        replay = replay if replay and at is not None and at <= replay.until else None
+        if undoes and is_shared and has_same_objects:
+            self._restore(name, old, new)
+        elif changes or not has_same_objects:
+            trace = self._cache_of(name).growing_trace(name)
+            trace.add_objects(old, new)
+            trace.add([] if replay else changes, at)  # What a replay changes must not excuse the next one.
+        if replay:
+            if replay.latest is not None and replay.latest.digest != old.digest:
+                self._judge(name, replay)  # Another turn has changed the value between two stretches.
+            replay.start, replay.latest = replay.start or old, new
+        return is_shared
+
+    def judge(self, at: Position | None) -> None:
+        """Set `refusal` if a replay that has come as far as this has repeated a change. None stands for the replay's end."""
+        for name, replay in self._replays.items():
+            if at is None or at >= replay.until:
+                self._judge(name, replay)
+
+    def forget(self) -> None:
+        self._cache.forget()
+        self._class_cache.forget()
+
+    def _judge(self, name: str, replay: _Replay) -> None:
+        old, new, replay.start, replay.latest = replay.start, replay.latest, None, None
+        if old is None or new is None or (SECRET.search(name) and _is_new_text(old.value, new.value)):
+            return
+        if not replay.earlier.repeats(old, new, lambda at: not at[0] or at[0] in self._places):
+            return
+        if picture_of(self.value_of(name)).digest == new.digest:  # Else the changes of others would be lost.
+            self._restore(name, old, new)
+        why = "has the name of a secret" if SECRET.search(name) else "holds something that cannot be recorded"
+        self.refusal = self.refusal or StepsDiverged(
+            f"a replay of this work would change self.{name} a second time, because that attribute "
+            + ("belongs to the class" if self._is_of_class(name) else why),
+            hint=_CURE,
+        )
+
+    def _restore(self, name: str, old: Picture, new: Picture) -> None:
+        if (value := restored(old, new)) is new.value:
+            return
+        if self._is_of_class(name):
+            setattr(next(base for base in self._kind.__mro__ if name in vars(base)), name, value)
+        elif value is ABSENT:
+            self._attributes.pop(name, None)
+        else:
+            set_attribute(self._agent, name, value)
+
+    def _is_of_class(self, name: str) -> bool:
+        value = of_class(self._kind, name)
+        return is_outside(self._kind, name) and self.value_of(name) is value
+
+    def _is_outside(self, name: str) -> bool:
+        is_descriptor = hasattr(type(of_class(self._kind, name)), "__get__")
+        return is_descriptor or self._is_of_class(name)
+
+    def _cache_of(self, name: str) -> StateCache:
+        return self._class_cache if self._is_of_class(name) else self._cache
+
+
+def _is_new_text(old: Any, new: Any) -> bool:
+    """Whether a text has replaced another, as a fresh token does, and is not that text with something appended."""
+    return isinstance(old, str) and isinstance(new, str) and not new.startswith(old)
