@@ -30,7 +30,8 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from ...errors import AIPError, Denied, InvalidPayload, Refused
+from ...errors import Denied, InvalidPayload, Refused
+from ...errors import EffectFailed as EffectFailed
 from ...runtime.envelope import Envelope
 from ...runtime.token_bucket import TokenBucket
 
@@ -57,13 +58,6 @@ class ConnectorBusy(Refused):
     code = "refused.effect_busy"
     retryable = True
     default_hint = "ask for fewer effects at once, or raise rate_per_s or concurrency of the connector"
-
-
-class EffectFailed(AIPError):
-    """The effect failed and changed nothing, so it may be tried again under the same key."""
-
-    code = "effect.failed"
-    retryable = True
 
 
 class ConnectorConfig(BaseModel):
