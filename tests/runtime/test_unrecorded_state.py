@@ -428,6 +428,23 @@ async def test_a_cache_that_forgets_by_itself_is_filled_again() -> None:
         assert await runner.replayed(program) == ["cold", "warm"]
 
 
+async def test_no_copy_of_a_client_closes_its_connection() -> None:
+    class Closing:
+        def __init__(self) -> None:
+            self.connection, self.user = threading.Event(), ""
+
+        def __del__(self) -> None:
+            self.connection.set()
+
+    async def program(self, ctx):
+        self.auth.user = "ada"
+        await wait(ctx)
+        return self.auth.connection.is_set()
+
+    async with shop({"auth": Closing}) as runner:
+        assert await runner.replayed(program) is False
+
+
 async def test_a_token_that_each_attempt_fetches_is_fresh_after_the_wait() -> None:
     tokens = (f"token {number}" for number in itertools.count(1))
 

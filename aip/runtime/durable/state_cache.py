@@ -15,7 +15,7 @@ from .state_values import Snapshot
 
 # The limits of one process. Beyond them, the work that was kept longest is forgotten.
 WORKS_MAX = 10_000
-SIZE_BYTES_MAX = 256 * 2**20
+SIZE_BYTES_MAX = 64 * 2**20
 
 
 @dataclass(slots=True)

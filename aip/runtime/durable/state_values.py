@@ -59,9 +59,10 @@ def is_data_class(kind: type) -> bool:
 
 
 @by_class
-def _is_library_object(kind: type) -> bool:
+def _may_be_service(kind: type) -> bool:
+    """Whether a copy of such an object is unsafe beside a client: it is of a library, or it closes that client when it ends."""
     has_fields = hasattr(kind, "model_construct") or typed_values.field_names(kind) is not None
-    return has_fields and not is_authors_class(kind)
+    return (has_fields and not is_authors_class(kind)) or hasattr(kind, "__del__")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +72,7 @@ class Snapshot:
     data: bytes
     others: list[Any]
     foreign: frozenset[int] = frozenset()  # The ids of those `others` that keep it from being data.
-    has_library_object: bool = False  # Such as a dataclass of a library, which may be a client.
+    has_service: bool = False
 
     @property
     def is_data(self) -> bool:
@@ -85,7 +86,7 @@ class Snapshot:
             pickler.dump(value)
         except Exception:  # noqa: BLE001 - a cycle, a thread that changes it, or the author's `__getstate__`
             return cls(b"", [value], frozenset({id(value)}))
-        return cls(file.getvalue(), pickler.others, frozenset(pickler.foreign), pickler.has_library_object)
+        return cls(file.getvalue(), pickler.others, frozenset(pickler.foreign), pickler.has_service)
 
     def value(self) -> Any:
         """A new copy."""
@@ -173,7 +174,7 @@ class _Pickler(pickle.Pickler):
         self.fast = True  # Without a memo, equal values have equal bytes.
         self.others: list[Any] = []
         self.foreign: set[int] = set()
-        self.has_library_object = False
+        self.has_service = False
         self._factory: Any = None  # Of the latest `defaultdict`. It is code, and no part of the value.
         self._indexes: dict[int, int] = {}
 
@@ -182,7 +183,7 @@ class _Pickler(pickle.Pickler):
         if value is _other or (not isinstance(value, type) and is_data_class(kind)):
             if kind is defaultdict:
                 self._factory = getattr(value, "default_factory", None)
-            self.has_library_object |= _is_library_object(kind)
+            self.has_service |= _may_be_service(kind)
             return NotImplemented
         if id(value) not in self._indexes:
             self._indexes[id(value)] = len(self.others)

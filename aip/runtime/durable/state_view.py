@@ -293,7 +293,7 @@ class StateView:
         except LookupError:
             return {}
         except StepsDiverged as misfit:
-            if not has_same_content(data, self._of_agent(name)):
+            if self._records.is_edited and not has_same_content(data, self._of_agent(name)):
                 self.refusal = self.refusal or StepsDiverged(
                     f"self.{name}: {misfit.message}", hint=misfit.hint
                 )
@@ -493,8 +493,8 @@ class StateView:
         is_shared = self._end_watch(
             name, before, is_changed and (name in self._unrecorded or not after.is_data)
         )
-        # A replay has to put its own objects there, and to use the real client of a library.
-        needs_agent = before.foreign != after.foreign or (after.has_library_object and not after.is_data)
+        # A replay has to put its own objects there, and to use the real client.
+        needs_agent = before.foreign != after.foreign or (after.has_service and not after.is_data)
         return is_shared or (is_changed and needs_agent and not self._is_kept(name))
 
     def _end_watch(self, name: str, before: Snapshot, is_followed: bool) -> bool:
@@ -518,7 +518,7 @@ class StateView:
         return b""
 
     def _recorded(self, name: str, snapshot: Snapshot) -> bytes:
-        if SECRET.search(name) and not are_numbers(snapshot.value()):
+        if SECRET.search(name) and not (snapshot.is_data and are_numbers(snapshot.value())):
             return b""
         data = snapshot.recorded() if self._size_bytes < NOTES_BYTES_MAX else b""
         if self._size_bytes + len(data) > NOTES_BYTES_MAX:
