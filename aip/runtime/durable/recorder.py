@@ -469,6 +469,10 @@ class Recorder:
                 if slot.timer == "wake"
                 else f"{'.'.join(map(str, asked.origin.branch))} {asked.name}"
             )
+            if (
+                slot.timer == "wake"
+            ):  # A retry that forgets a sleep has to forget its end, which it could not reach.
+                lane.events.append(slot.start)
             slot.place = lane.records.timers.pop(name, 0)
             if slot.place:
                 await sequencer.replay(slot)

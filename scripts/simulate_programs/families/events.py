@@ -198,7 +198,7 @@ class EventBroker(Broker):
         if claimed is None and (claimed := next(self._unclaimed(name, min(until_s, time.time())), None)):
             claimed.holder = wait
             self.world.note(f"wait {wait[:6]} claims {claimed.data}")
-        return claimed and codec.encode({"data": claimed.data})
+        return codec.encode({"data": claimed.data}) if claimed else None
 
     def _release(self, waits: list[tuple[str, str]]) -> None:
         for event in self.events:
