@@ -63,6 +63,7 @@ class RunClient(Client):
         task: str = ...,
         all: bool = ...,
         fresh: bool = ...,
+        keep: bool = ...,
         approve: bool = ...,
         comment: str = ...,
         answer: Any = ...,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from functools import cached_property
 from pathlib import Path
@@ -270,3 +271,11 @@ def renamed(use: PoolUse, old: str, new: str) -> PoolUse:
         return tuple(address.replace(f"/{old}.", f"/{new}.", 1) for address in addresses)
 
     return msgspec.structs.replace(use, dedicated=moved(use.dedicated), warm=moved(use.warm))
+
+
+def child_id(parent: str, key: str) -> str:
+    """The id of a run that another run starts. It is `r-` and 18 digits: the parent's time, then a hash of its id and the key."""
+    alphabet = "0123456789abcdefghjkmnpqrstvwxyz"
+    number = int.from_bytes(hashlib.sha256(f"{parent}\0{key}".encode()).digest()[:8], "big")
+    digits = "".join(alphabet[number >> 5 * place & 31] for place in range(8))
+    return parent[:12] + digits

@@ -46,14 +46,14 @@ from ..guard.local_policy import LocalPolicy
 from ..ipc.paths import NodePaths
 from ..ipc.peers import Peers
 from ..ipc.request import handles
-from ..records.run_spec import Addresses, RunSpec
+from ..records.run_spec import Addresses, RunSpec, child_id
 from .accounts import RunAccounts
 from .budget import RunLedger
 from .people import RunPeople
 from .room import across_full_disk
 from .service_end import end_messages
 from .shared import Shared
-from .sub_run import LentBudgets, child_id, child_spec, outcome, outputs_of
+from .sub_run import LentBudgets, child_spec, outcome, outputs_of
 from .values import RunValues
 
 INPUT_CHARS_MAX = 2_000  # Of an attempt's input, in its error.

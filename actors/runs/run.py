@@ -715,6 +715,7 @@ class ActiveRun:
         task: str = "",
         all: bool = False,
         fresh: bool = False,
+        keep: bool = False,
         approve: bool = True,
         comment: str = "",
         answer: Any = None,
@@ -755,7 +756,7 @@ class ActiveRun:
             asked = awaited(self.machine.run).get(task)
             input = msg.Resolved(asked.digest if asked and asked.is_doubt else "")
         elif verb == "retry":
-            input = msg.RetryFrom(task, by, only_failed=not all, fresh=fresh)
+            input = msg.RetryFrom(task, by, only_failed=not all, fresh=fresh, keep=keep)
         elif verb == "resume":
             input = msg.Resume(by, dict(budget or {}))
         elif verb == "cancel":
@@ -780,7 +781,7 @@ class ActiveRun:
         self.driver.apply(step)
         # An answer to an agent may be personal, and the log keeps what it has.
         details = {"reason": reason, "budget": budget, "task": task, "all": all, "fresh": fresh}
-        details |= {"approve": verb == "decide" and approve, "comment": comment}
+        details |= {"keep": keep, "approve": verb == "decide" and approve, "comment": comment}
         detail = {"by": by, **{name: value for name, value in details.items() if value}}
         if step.refusals:
             error = step.refusals[0].error

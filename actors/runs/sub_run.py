@@ -10,7 +10,6 @@ it.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -42,20 +41,12 @@ from aip.stored_runs import last_view
 
 from ..clients.run import RunClient
 from ..ipc.peers import Peers
-from ..records.run_spec import RunSpec, renamed
+from ..records.run_spec import RunSpec, child_id, renamed
 
 LOOK_S = 10.0  # Per request to a child, which answers at once after a change.
 AWAY_S = 0.5  # Between requests to a child without a process, which is being restarted or rests.
-_BASE32 = "0123456789abcdefghjkmnpqrstvwxyz"
 
 _encode = msgspec.msgpack.Encoder().encode
-
-
-def child_id(parent: str, key: str) -> str:
-    """`r-` and 18 digits: the parent's time, then a hash of its id and the key."""
-    number = int.from_bytes(hashlib.sha256(f"{parent}\0{key}".encode()).digest()[:8], "big")
-    digits = "".join(_BASE32[number >> 5 * place & 31] for place in range(8))
-    return parent[:12] + digits
 
 
 def child_spec(parent: RunSpec, path: str, key: str, arguments: Any, budget: Mapping[str, int]) -> RunSpec:

@@ -166,6 +166,7 @@ class AsyncPlatform:
     resolve_effect = _awaited(PlatformAPI.resolve_effect)
     decide_approval = _awaited(PlatformAPI.decide_approval)
     retry = _awaited(PlatformAPI.retry)
+    retry_effects = _awaited(PlatformAPI.retry_effects)
     types = _awaited(PlatformAPI.types)
     reputations = _awaited(PlatformAPI.reputations)
     reputation = _awaited(PlatformAPI.reputation)

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, Self, T
 
 import msgspec
 
-from ..errors import AIPError, InputNeeded
+from ..errors import AIPError, InputNeeded, NotFound, UsageError
 from .typed_results import converter, outputs_of
 
 if TYPE_CHECKING:
@@ -50,13 +50,15 @@ if TYPE_CHECKING:
     from ..results.platform import CouncilView, DecisionView, QuestionRow
     from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TypeRow
     from ..results.rehearsals import RehearsalCase
-    from ..results.runs import LogLine, RunEvent, RunRow, RunView, TaskDetail
+    from ..results.runs import LogLine, RetryEffects, RunEvent, RunRow, RunView, TaskDetail
     from ..results.status import Status
     from ..results.transcripts import TranscriptPage, TranscriptView
     from ..runtime.guard.question import Question
     from .chat import ChatAPI
 
     R = typing_extensions.TypeVar("R", default=Any)
+
+EFFECT_LINES_MAX = 20  # Of a warning or a question. `retry_effects` has more.
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -257,11 +259,11 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool
     ) -> str: ...
 
-    def _warn(self, warnings: Iterable[str]) -> None:
+    def _warn(self, warnings: Iterable[str], logger: str = "aip.submit") -> None:
         import logging
 
         for warning in warnings:
-            logging.getLogger("aip.submit").warning("%s", warning)
+            logging.getLogger(logger).warning("%s", warning)
 
     def rehearse(
         self,
@@ -389,6 +391,17 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
             UserError: Nothing waits under this id, or `answer` is missing or unwanted.
         """
 
+    def retry_effects(
+        self, run_id: str, task: str, *, all: bool = False, fresh: bool = False
+    ) -> RetryEffects:
+        """The effects that were made already, and that `retry` with these arguments may repeat. This changes nothing.
+
+        Args:
+            task: The task's name in the plan.
+            all: As for `retry`.
+            fresh: As for `retry`.
+        """
+
     def retry(
         self,
         run_id: str,
@@ -398,17 +411,40 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         all: bool = False,
         current_code: bool = False,
         fresh: bool = False,
-    ) -> None:
-        """Run a task again, and all tasks that depend on it.
+        keep: bool = False,
+    ) -> RetryEffects:
+        """Run a task again, and all tasks that depend on it. Returns the effects that it repeats, or with `keep` keeps.
+
+        Without `keep` the tasks get new idempotency keys, and repeat their effects. Unless `fresh` says that this is meant, the
+        logger `aip.retry` gets a warning that lists them.
 
         Args:
             task: The task's name in the plan.
             all: Run every item of a `for_each` again. Without it only unfinished items run, or every item if all have finished.
             current_code: Let the agents use the code that is in the plan's folder now. A gateway refuses this.
-            fresh: Start work that has failed with `steps.diverged` anew, which repeats its effects. Otherwise it continues under
-                its keys.
+            fresh: Repeat the effects, also of work that has failed with `steps.diverged`, which otherwise keeps its records.
+            keep: Let the task go on from its records, with its keys and approvals, so that it repeats no effect.
+
+        Raises:
+            UsageError: The task has not ended, or `keep` is impossible, for the `why_not_kept` of `retry_effects`.
         """
-        self._act(run_id, "retry", by, current_code=current_code, task=task, all=all, fresh=fresh)
+        if keep and fresh:
+            raise UsageError(
+                "a retry cannot both keep its records and start fresh", hint="give only one of the two"
+            )
+        try:
+            made = self.retry_effects(run_id, task, all=all, fresh=fresh)
+        except NotFound:  # An older gateway cannot list them. An unknown run or task is refused below.
+            made = {"effects": [], "total": 0, "why_not_kept": ""}
+        if keep and made["why_not_kept"]:
+            raise UsageError(
+                f"the retry cannot keep the records: {made['why_not_kept']}",
+                hint=f"`aip retry {run_id}/{task} --fresh` starts anew, and repeats the effects",
+            )
+        self._act(run_id, "retry", by, current_code=current_code, task=task, all=all, fresh=fresh, keep=keep)
+        if made["total"] and not (keep or fresh):
+            self._warn([_repetition_warning(made)], "aip.retry")
+        return made
 
     def types(self, *, schemas: bool = False) -> list[TypeRow]:
         """Every deployed agent type, with the names of its `capabilities`. `schemas` adds their descriptions, by name."""
@@ -694,3 +730,19 @@ def whoami() -> str:
     import getpass
 
     return f"user:{getpass.getuser()}"
+
+
+def effect_lines(made: RetryEffects) -> list[str]:
+    """A line for each of the first effects, and one that counts the others."""
+    lines = [
+        f"  {effect['task']}: {effect['effect']} ({effect['state']}), key {effect['key']}"
+        for effect in made["effects"][:EFFECT_LINES_MAX]
+    ]
+    return lines + [f"  and {made['total'] - len(lines):,} more"] * (made["total"] > len(lines))
+
+
+def _repetition_warning(made: RetryEffects) -> str:
+    choice = "`--fresh` (fresh=True) says that this is meant"
+    if not made["why_not_kept"]:
+        choice = f"`--keep` (keep=True) goes on from the records instead, and {choice}"
+    return "\n".join(("the retry starts anew, and may repeat these effects:", *effect_lines(made), choice))

@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from ..results.platform import CouncilView, DecisionView, QuestionRow, ScheduleView
     from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TrialView, TypeRow
     from ..results.rehearsals import RehearsalCase
-    from ..results.runs import RunRow, RunView
+    from ..results.runs import RetryEffects, RunRow, RunView
     from ..runtime.guard.waiting import Reader, WaitQuery
     from ..runtime.state.doubt import Doubt
     from ..stored_runs.listing import RunList
@@ -460,6 +460,13 @@ class Platform(PlatformAPI):
         Yields None after a while without changes, so that the reader can stop.
         """
         return self._runs.views(run_id)
+
+    def retry_effects(
+        self, run_id: str, task: str, *, all: bool = False, fresh: bool = False
+    ) -> RetryEffects:
+        from .retry_effects import retry_effects
+
+        return retry_effects(self.home, run_id, task, all=all, fresh=fresh)
 
     def _act(self, run_id: str, verb: str, by: str, **details: Any) -> None:
         self._runs.act(run_id, verb, by or whoami(), **details)

@@ -97,6 +97,7 @@ class _Details(TypedDict, total=False):
     task: str
     all: bool
     fresh: bool
+    keep: bool
     approve: bool
     comment: str
     answer: Any

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from ..results.platform import CouncilView, DecisionView, QuestionRow, ScheduleView
     from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TypeRow
     from ..results.rehearsals import RehearsalCase
-    from ..results.runs import LogLine, RunEvent, RunRow, RunView, TaskDetail
+    from ..results.runs import LogLine, RetryEffects, RunEvent, RunRow, RunView, TaskDetail
     from ..results.status import About, ProjectStatus
     from ..results.transcripts import TranscriptPage, TranscriptView
 
@@ -430,6 +430,11 @@ class RemotePlatform(PlatformAPI):
     def task(self, run_id: str, task: str, unit: int | None = None) -> TaskDetail:
         return self._get(f"/runs/{run_id}/tasks/{_part(task)}", unit=unit)
 
+    def retry_effects(
+        self, run_id: str, task: str, *, all: bool = False, fresh: bool = False
+    ) -> RetryEffects:
+        return self._get(f"/runs/{run_id}/tasks/{_part(task)}/effects", all=all, fresh=fresh)
+
     def transcripts(
         self,
         *,
@@ -519,7 +524,7 @@ class RemotePlatform(PlatformAPI):
                 hint="submit the plan again",
             )
         # These flags are sent only if they are set: an older gateway refuses them.
-        body = {name: one for name, one in details.items() if one or name not in ("all", "fresh")}
+        body = {name: one for name, one in details.items() if one or name not in ("all", "fresh", "keep")}
         self._post(f"/runs/{run_id}/{verb}", body)
 
     # Kill orders ----------------------------------------------------------------------------------------------------

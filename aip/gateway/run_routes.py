@@ -60,7 +60,8 @@ class RunBody(PlanBody):
 class RunAction(RequestBody):
     """The body of a request that changes a run."""
 
-    def perform(self, platform: Platform, run: str, caller: Caller) -> None:
+    def perform(self, platform: Platform, run: str, caller: Caller) -> dict[str, Any] | None:
+        """Returns the fields that the answer has beside those of the run."""
         raise NotImplementedError
 
 
@@ -92,10 +93,14 @@ class Resume(RunAction):
 class Retry(RunAction):
     task: str
     all: bool = False  # Of a `for_each`: finished items as well.
-    fresh: bool = False  # Also work whose steps have diverged starts anew.
+    fresh: bool = False  # Repeat the effects, also of work whose steps have diverged.
+    keep: bool = False  # Go on from the task's records, and repeat no effect.
 
-    def perform(self, platform: Platform, run: str, caller: Caller) -> None:
-        platform.retry(run, self.task, by=caller.person, all=self.all, fresh=self.fresh)
+    def perform(self, platform: Platform, run: str, caller: Caller) -> dict[str, Any]:
+        made = platform.retry(
+            run, self.task, by=caller.person, all=self.all, fresh=self.fresh, keep=self.keep
+        )
+        return {"kept" if self.keep else "repeated": made}
 
 
 class Approve(RunAction):
@@ -186,6 +191,14 @@ async def task(request: Request) -> Response:
     return json_response(
         await service.with_run(caller, path["run"], service.platform.task, path["task"], unit)
     )
+
+
+async def retry_effects(request: Request) -> Response:
+    caller, path = caller_of(request, "runs", Role.OPERATOR), request.path_params
+    service = service_of(request)
+    is_all, is_fresh = bool_parameter(request, "all"), bool_parameter(request, "fresh")
+    read = partial(service.platform.retry_effects, all=is_all, fresh=is_fresh)
+    return json_response(await service.with_run(caller, path["run"], read, path["task"]))
 
 
 def value_handler(name: Literal["input", "output"]) -> Callable[[Request], Awaitable[Response]]:
@@ -313,6 +326,15 @@ RUN_ROUTES = [
         "One task: attempts, source of its error, and the beginning of an input and output",
         parameters=[UNIT],
     ),
+    Operation(
+        "/runs/{run}/tasks/{task}/effects",
+        retry_effects,
+        "The effects that a retry of a task may repeat",
+        parameters=[
+            Parameter("all", "`true`: for a retry of finished items too", "boolean"),
+            Parameter("fresh", "`true`: for a retry that starts diverged work anew too", "boolean"),
+        ],
+    ),
     *(
         Operation(
             f"/runs/{{run}}/tasks/{{task}}/{name}",
@@ -357,7 +379,11 @@ RUN_ROUTES = [
             (Cancel, "Cancel a run", []),
             (Pause, "Start no more tasks of a run", []),
             (Resume, "Resume a run, also with more budget", ["refused.turn"]),
-            (Retry, "Do a task of an ended run again", ["refused.turn", "refused.quota"]),
+            (
+                Retry,
+                "Do a task again: anew, which repeats its effects, or with `keep` from its records",
+                ["refused.turn", "refused.quota"],
+            ),
             (Approve, "Answer a gate of a run, or a question of its agents", ["refused.turn"]),
         )
     ),

@@ -59,7 +59,7 @@ from ..results.agents import AgentView
 from ..results.approvals import ApprovalRow, WaitPage
 from ..results.bank import Sold, Statement
 from ..results.registry import Announced, ReputationRow, ReputationView, TypeRow
-from ..results.runs import LogLine, RunRow, RunView
+from ..results.runs import LogLine, RunRow
 from ..runtime.delivery.calls import Listener
 from ..runtime.guard.conversations import conversation_key
 from ..runtime.guard.credential import Claims, Credential, attributes_of
@@ -444,10 +444,12 @@ class Service:
         """Do blocking work on a run of the caller's project. Raises `NotFound`."""
         return await self._in_thread(work, await self.owned(caller, run), *arguments)
 
-    async def act(self, run: str, action: Callable[[Platform], None]) -> RunView:
-        """Perform an action on a run. Returns the run as it is afterwards."""
-        await self._in_thread(action, self.platform)
-        return await self._in_thread(self.platform.run, run)
+    async def act(
+        self, run: str, action: Callable[[Platform], Mapping[str, Any] | None]
+    ) -> Mapping[str, Any]:
+        """Perform an action on a run. Returns the run as it is afterwards, with the fields that the action has returned."""
+        outcome = await self._in_thread(action, self.platform)
+        return {**await self._in_thread(self.platform.run, run), **(outcome or {})}
 
     async def waits(self, caller: Caller, query: WaitQuery) -> WaitPage:
         """A page of what waits in the caller's project, as far as the caller may decide or read it."""

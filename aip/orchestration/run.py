@@ -98,7 +98,6 @@ from ..errors import (
 from ..formats.amounts import figure, unit_name
 from ..runtime import codec
 from ..runtime.guard.transitions import is_over
-from ..runtime.waits import DIVERGED
 from ..settings import DEFAULT_LIMITS, Limits
 from . import run_end, run_gates, run_starts, vote
 from . import run_events as ev
@@ -537,6 +536,9 @@ class RunMachine:
             )
         if (self.run.ending is not None or self.run.phase is not Role.WORK) and not self.run.has_ended:
             raise UsageError(f"run {self.run.id} is ending", hint="retry when it has ended")
+        only_failed = act.only_failed and self.run.can_keep_items(act.task)
+        if act.keep and (reason := self.run.why_not_continued(act.task, only_failed)):
+            raise UsageError(f"the retry cannot keep the records: {reason}")
         again = self.run.again_from(act.task)
         numbers = {one.number for one in again}
         for attempt in self.run.in_flight.values():
@@ -545,9 +547,9 @@ class RunMachine:
         held = set(self.run.refs)
         for one in again:  # Before the event, since it renames tasks that were added.
             self.progress.pop(one.name, None)
-        only_failed = act.only_failed and self.run.can_keep_items(act.task)
-        diverged = (one for one in again if one.error and one.error.code == DIVERGED and not one.spec.plan)
-        continued = () if act.fresh else tuple(one.name for one in diverged)
+        continued = () if act.fresh else self.run.diverged_from(act.task)
+        if act.keep and act.task not in continued:
+            continued = (act.task, *continued)
         self._step.emit(ev.RunRetried(self._step.now_s, act.task, act.by, only_failed, continued))
         self._step.queue.remove_gone()
         self._step.unneeded.update(held)

@@ -109,7 +109,8 @@ class RunRetried(Event, frozen=True, array_like=True, tag="run_retried"):
     task: str
     by: str
     only_failed: bool = False
-    # These tasks stay in their generation, with its keys, approvals and answers: their steps had diverged.
+    # These tasks stay in their generation, with its keys, approvals and answers: their steps had diverged, or the
+    # person has asked for it.
     continued: tuple[str, ...] = ()
 
 

@@ -120,6 +120,7 @@ class RetryFrom(msgspec.Struct, frozen=True):
     by: str
     only_failed: bool = False
     fresh: bool = False  # Also work whose steps have diverged starts anew.
+    keep: bool = False  # The task keeps its keys, and so the records of its steps and effects.
 
 
 class AddTasks(msgspec.Struct, frozen=True):

@@ -31,6 +31,7 @@ import msgspec
 
 from ..errors import BudgetExceeded, Corrupt, ErrorRecord, Sleeping
 from ..runtime.guard.approval import Asked
+from ..runtime.waits import DIVERGED
 from . import run_events as ev
 from .added_tasks import added_specs
 from .artifact import ArtifactRef
@@ -368,6 +369,26 @@ class Run:
         """Whether a retry can keep finished items of the task: not if the task, or what it was given, was undone."""
         task = self.tasks[name]
         return bool(task.finished_units()) and task not in _downstream_with_added(self._undone())
+
+    def diverged_from(self, name: str) -> tuple[str, ...]:
+        """The tasks of a retry from `name` whose steps have diverged. They keep their records unless the retry is fresh."""
+        again = self.again_from(name)
+        return tuple(
+            task.name for task in again if task.error and task.error.code == DIVERGED and not task.spec.plan
+        )
+
+    def why_not_continued(self, name: str, only_failed: bool) -> str:
+        """The reason for which a retry cannot keep the keys and records of a task; "" if it can."""
+        task = self.tasks[name]
+        if task in _downstream_with_added(self._undone()):
+            return f"a compensation has undone {name}, or a task that it depends on"
+        if task.spec.plan is not None:
+            return f"{name} runs another plan, whose own tasks have the records"
+        if task.spec.agent is None:
+            return f"{name} names no single agent, so its records may be with another one than the next"
+        if task.units and task.units.done > (len(task.finished_units()) if only_failed else 0):
+            return f"work of {name} that has succeeded would run again"
+        return ""
 
     def _undone(self) -> list[TaskRun]:
         return [

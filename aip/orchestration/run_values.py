@@ -196,8 +196,7 @@ class Scopes:
         """The same key for every attempt of a unit. A person's retry wants the work done again, so it gets a new one."""
         template = task.spec.idempotency_key
         if template is None:
-            again = "" if task.generation == 1 else f"/g{task.generation}"
-            return f"{self._run.id}/{task.name}/{unit}{again}"
+            return default_key(self._run.id, task.name, unit, task.generation)
         key = template.evaluate(scope)
         if not isinstance(key, str) or not 0 < len(key) <= IDEMPOTENCY_KEY_CHARS_MAX:
             raise InvalidPayload(
@@ -309,3 +308,8 @@ def _with_text_keys(value: Any) -> Any:
             for key, item in value.items()
         }
     return [_with_text_keys(item) for item in value] if isinstance(value, list | tuple) else value
+
+
+def default_key(run: str, task: str, unit: int, generation: int) -> str:
+    """The idempotency key of a unit whose task names none."""
+    return f"{run}/{task}/{unit}" + ("" if generation == 1 else f"/g{generation}")

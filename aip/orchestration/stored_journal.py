@@ -21,6 +21,7 @@ from .parse import parse
 from .plan import Plan
 from .run import RunMachine
 from .run_lifecycle import RunState
+from .run_state import Run
 from .run_values import Load
 from .run_view import view
 from .task_detail import TaskValues, task_detail, task_of, task_values
@@ -69,6 +70,11 @@ def journaled_values(folder: Path, artifacts: Path, task: str, unit: int = 0) ->
     """The whole input and output of one unit of a task. Raises `NotFound`."""
     machine = _replayed(folder, artifacts, events_in(folder))
     return task_values(machine.run, loader(artifacts), task_of(machine.run, task), unit)
+
+
+def journaled_run(folder: Path, artifacts: Path, events: list[ev.AnyEvent]) -> Run:
+    """The state of the run after these events of its journal. Raises `NotFound` if there are none."""
+    return _replayed(folder, artifacts, events).run
 
 
 @lru_cache(PLANS_MAX)

@@ -169,3 +169,26 @@ class LogLine(TypedDict):
     text: str
     owner: NotRequired[str]
     person: NotRequired[str]  # For whom a shared agent has worked.
+
+
+class MadeEffect(TypedDict):
+    """An effect of a task, from the audit log. `unit` is its item, or None if its key does not name one.
+
+    `state` is `done`, `kept` for later delivery, `raised` after it may have acted, or `unknown`.
+    """
+
+    task: str
+    unit: int | None
+    effect: str
+    agent: str
+    key: str
+    at_s: float
+    state: str
+
+
+class RetryEffects(TypedDict):
+    """The first 1,000 of the `total` effects that a retry may repeat. `why_not_kept` is "" if it can keep them instead."""
+
+    effects: list[MadeEffect]
+    total: int
+    why_not_kept: str

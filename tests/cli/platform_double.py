@@ -289,10 +289,11 @@ class Double:
         all: bool = False,
         current_code: bool = False,
         fresh: bool = False,
-    ) -> None:
-        self.acts.append(
-            ("retry", run_id, task, *["all"] * all, *["fresh"] * fresh, *["current code"] * current_code)
-        )
+        keep: bool = False,
+    ) -> Json:
+        flags = {"all": all, "fresh": fresh, "keep": keep, "current code": current_code}
+        self.acts.append(("retry", run_id, task, *(name for name, is_set in flags.items() if is_set)))
+        return {"effects": [], "total": 0, "why_not_kept": ""}
 
     def agents(self, run: str | None = None) -> list[Json]:
         found = [

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from run_kit import World, closing, plan, task, undo
+from run_kit import PERMANENT, World, closing, plan, task, undo
 
 from aip.errors import EffectInDoubt, ErrorRecord, InputNeeded, Sleeping, from_record, to_record
 from aip.orchestration import decision
@@ -277,3 +277,40 @@ def test_a_retry_continues_work_whose_steps_have_diverged(fresh: bool) -> None:
         assert (getattr(world.asked("send"), name) != getattr(first, name)) == fresh
     world.run_through()
     assert world.state == "succeeded"
+
+
+def test_a_retry_that_keeps_the_records_has_their_key_and_approval() -> None:
+    """R3."""
+    world = World(plan(task("send"), task("after", "send")))
+    world.fail("send", wanted())
+    decide(world, "send.approval-1")
+    first = world.asked("send")
+    world.fail("send", PERMANENT)
+    world.tell(inp.RetryFrom("send", "user:ada", keep=True))
+    world.crash()
+    assert (world.asked("send").idempotency_key, world.asked("send").approved) == (
+        first.idempotency_key,
+        first.approved,
+    )
+    world.run_through()
+    assert world.state == "succeeded"
+
+
+@pytest.mark.parametrize("ending", ["deny", "cancel"])
+def test_a_retry_that_keeps_the_records_asks_again_for_an_approval_that_was_not_given(ending: str) -> None:
+    world = World(plan(task("send"), task("after", "send")))
+    first = world.asked("send")
+    world.fail("send", wanted())
+    world.tell(
+        inp.Decide("send.approval-1", "deny", "user:ada") if ending == "deny" else inp.Cancel("user:ada")
+    )
+    world.run_through()
+    world.tell(inp.RetryFrom("send", "user:ada", keep=True))
+    assert world.asked("send").idempotency_key == first.idempotency_key
+    world.fail("send", wanted())
+    (gate,) = view(world.machine)["gates"]
+    decide(world, gate["task"])
+    assert world.asked("send").approved
+    world.run_through()
+    assert world.state == "succeeded"
+    assert world.replayed().run.snapshot() == world.machine.run.snapshot()

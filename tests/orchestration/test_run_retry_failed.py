@@ -165,3 +165,25 @@ def test_a_task_whose_agents_added_tasks_runs_whole() -> None:
     world.dispatched.clear()
     world.tell(AGAIN)
     assert asked(world) == [("m", 0), ("m", 1)]
+
+
+def test_failed_items_that_keep_their_records_have_their_keys_and_replicas() -> None:
+    world = World(fan())
+    world.run_through(failing(1, 3))
+    before = [(one.idempotency_key, one.replica) for one in world.dispatched if one.unit in (1, 3)]
+    world.dispatched.clear()
+    world.tell(inp.RetryFrom("m", "ada", only_failed=True, keep=True))
+    assert [(one.idempotency_key, one.replica) for one in world.dispatched] == before
+    world.run_through(failing())
+    assert world.state == "succeeded"
+    assert world.replayed().run.snapshot() == world.machine.run.snapshot()
+
+
+def test_records_are_not_kept_for_work_that_has_succeeded_or_rests_on_undone_work() -> None:
+    world = World(fan())
+    world.run_through(failing(1))
+    assert "has succeeded" in world.machine.run.why_not_continued("m", only_failed=False)
+    world = World(plan(task("seat", compensate=undo()), task("m", "seat", retry=ONCE)))
+    world.run_through(failing(0))
+    (refusal,) = world.machine.handle(inp.RetryFrom("m", "ada", keep=True), 10**6).refusals
+    assert "a compensation has undone" in refusal.error.message

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from ray_kit import until
 from test_ray_failed_work import office  # noqa: F401
+from test_ray_retry import Till
 
 from aip.client import Platform
 from aip.settings import Home
@@ -133,6 +134,21 @@ def test_the_main_way_through_the_console(page: Any, running: Platform, tmp_path
     page.get_by_role("button", name="Stop now").click()
     expect(page.locator("header .state")).to_have_text("killed")
     until(lambda: running.run(slow)["state"] == "killed")
+
+
+def test_a_retry_shows_the_effects_that_were_made_and_keeps_them(
+    page: Any, running: Platform, tmp_path: Path
+) -> None:
+    till = Till(running, tmp_path)
+    run = till.failed("pay")
+    page.locator("nav").get_by_role("link", name="Runs").click()
+    page.locator(f"#run-{run}").click()
+    till.mend()
+    page.get_by_role("complementary", name="Task pay").get_by_role("button", name="Retry").click()
+    sync_api.expect(page.get_by_role("list", name="Effects")).to_contain_text("pay: charge")
+    page.get_by_role("dialog").get_by_role("button", name="Retry").click()
+    assert till.ledger_after(run) == ["order A", "order A mail"]
+    page.locator("nav").get_by_role("link", name="Runs").click()
 
 
 def test_one_button_retries_the_failed_messages_of_a_cause(page: Any, link: str, office: Any) -> None:  # noqa: F811

@@ -130,17 +130,18 @@ class Session:
         click.echo(line)
 
     @contextmanager
-    def saying_warnings(self) -> Iterator[None]:
-        """Print the warnings that `PlatformAPI.submit` logs as messages."""
+    def saying_warnings(self, name: str = "aip.submit", *, is_silent: bool = False) -> Iterator[None]:
+        """Print the warnings that a method of `PlatformAPI` gives to the logger with this name as messages, or drop them."""
         import logging
 
         say = self.say
 
         class Handler(logging.Handler):
             def emit(self, record: logging.LogRecord) -> None:
-                say(f"warning: {record.getMessage()}")
+                if not is_silent:
+                    say(f"warning: {record.getMessage()}")
 
-        logger, handler = logging.getLogger("aip.submit"), Handler()
+        logger, handler = logging.getLogger(name), Handler()
         logger.addHandler(handler)
         try:
             yield

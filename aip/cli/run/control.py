@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
 
-from ...errors import UsageError
+from ...errors import NotFound, UsageError
 from ..framework import text
 from ..framework.arguments import AMOUNT, RUN, TASK, RunAddress
 from ..framework.command import Command
 from ..framework.output import show_value
-from ..framework.session import current_session, person
+from ..framework.question import can_ask
+from ..framework.session import Session, current_session, person
 from .view import check_task
 
 if TYPE_CHECKING:
     from ...client.interface import PlatformAPI
+    from ...results.runs import RetryEffects
 
 CURRENT = "current"
 CODE = click.option(
@@ -107,27 +110,75 @@ def resume(address: RunAddress, budget: tuple[tuple[str, int], ...], code: str) 
     aip retry last/read
     aip retry last/read --all
     aip retry last/read --code current
+    aip retry last/pay --dry-run
+    aip retry last/pay --keep
+    aip retry last/pay --fresh
     """,
 )
 @click.argument("address", metavar="RUN/TASK", type=TASK)
 @click.option("--all", "each", is_flag=True, help="Run every item of a for_each again, finished items too.")
-@click.option(
-    "--fresh",
-    is_flag=True,
-    help="After steps.diverged: start anew and repeat effects, instead of continuing.",
-)
+@click.option("--keep", is_flag=True, help="Go on from the task's records, and repeat no effect.")
+@click.option("--fresh", is_flag=True, help="Start anew and repeat the effects, also after steps.diverged.")
+@click.option("--dry-run", is_flag=True, help="Only list the effects that a retry may repeat.")
 @CODE
-def retry(address: RunAddress, each: bool, fresh: bool, code: str) -> None:
+def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: bool, code: str) -> None:
     """Run a task again, and all tasks that depend on it.
 
     In a for_each task, only unfinished items run again; if all have finished, every item does.
+
+    If these tasks have made effects, a terminal lists them, and asks whether to keep their records or to repeat them. Without a
+    terminal or one of the two flags, the effects are repeated, and a warning lists them.
     """
-
-    def action(platform: PlatformAPI, run_id: str) -> str:
+    session = current_session()
+    with session.platform() as platform:
+        run_id = address.find(platform)
         task = check_task(platform.run(run_id), address.task or "")
-        platform.retry(run_id, task, all=each, current_code=code == CURRENT, fresh=fresh)
-        items = platform.run(run_id)["tasks"][task].get("items") or {}
-        kept = f", except {text.count(items['kept'], 'finished item')}" if items.get("kept") else ""
-        return f"{task} and the tasks that depend on it run again{kept}. Next: aip logs -f {run_id}"
+        if dry_run:
+            _show_effects(session, platform.retry_effects(run_id, task, all=each, fresh=fresh))
+            return
+        is_confirmed = False
+        if not (keep or fresh) and can_ask(session):
+            with suppress(NotFound):  # An older gateway cannot list them.
+                if (made := platform.retry_effects(run_id, task, all=each))["total"]:
+                    keep, is_confirmed = _asks_to_keep(session, made), True
+        with session.saying_warnings("aip.retry", is_silent=is_confirmed):
+            made = platform.retry(
+                run_id, task, all=each, current_code=code == CURRENT, fresh=fresh, keep=keep
+            )
+        view = platform.run(run_id)
+    items = view["tasks"][task].get("items") or {}
+    done = f"{task} and the tasks that depend on it run again"
+    done += f", except {text.count(items['kept'], 'finished item')}" if items.get("kept") else ""
+    if made["total"] and (keep or fresh):
+        done += f", and {'keep' if keep else 'repeat'} {text.count(made['total'], 'effect')}"
+    done += f". Next: aip logs -f {run_id}"
+    result = {"run": run_id, "done": done, "state": view.get("state"), "kept" if keep else "repeated": made}
+    show_value(session, result, lambda: session.say(f"{run_id}: {done}"))
 
-    _act(address, action)
+
+def _show_effects(session: Session, made: RetryEffects) -> None:
+    from ...client.interface import effect_lines
+
+    def render() -> None:
+        session.say("these effects were made already:" if made["total"] else "a retry repeats no effect")
+        for line in effect_lines(made):
+            session.say(text.line(line))
+        if made["total"] and made["why_not_kept"]:
+            session.say(f"a retry cannot keep their records: {made['why_not_kept']}")
+
+    show_value(session, made, render)
+
+
+def _asks_to_keep(session: Session, made: RetryEffects) -> bool:
+    """Whether the person keeps the records or repeats the effects. Raises `click.Abort` if they choose neither."""
+    _show_effects(session, made)
+    if made["why_not_kept"]:
+        click.confirm("Repeat these effects?", abort=True, err=True)
+        return False
+    choices = click.Choice(("keep", "repeat", "stop"), case_sensitive=False)
+    choice = click.prompt(
+        "Keep their records and go on, or repeat them?", type=choices, default="stop", err=True
+    )
+    if choice == "stop":
+        raise click.Abort
+    return bool(choice == "keep")

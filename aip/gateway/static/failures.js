@@ -9,7 +9,7 @@ export function failure(app, {kind, cause, agent, count: total, first_at, last_a
   const isStalled = kind === 'stalled'
   // Those that fail while the dialog is open were not seen.
   const chosen = period => ({cause, agent, since_s: PERIODS[period] ? Date.now() / 1000 - PERIODS[period] : 0, until_s: isStalled ? 0 : last_at})
-  const fields = [{name: 'period', label: 'Which', options: Object.keys(PERIODS)}]
+  const fields = [{name: 'period', label: 'Which', plain: true, options: Object.keys(PERIODS)}]
   const send = async period => {
     const {left, problem} = await post('/messages/retry', chosen(period))
     then()

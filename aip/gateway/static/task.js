@@ -5,13 +5,16 @@ import {address, clock, command, duration, icon, number, person, size, text} fro
 import {taskTranscripts} from './transcript.js'
 
 export const LINES = 200 // Of a log.
+const EFFECTS_MAX = 20 // In the question before a retry.
+const KEEP = 'Keeps the records and goes on'
+const REPEAT = 'Repeats the effects'
 const AGAIN = new Set(['failed', 'succeeded', 'cancelled', 'skipped'])
 
 /** `detail`: the answer of `GET /runs/RUN/tasks/TASK` with the task's `log`; null until it has come. */
 export function taskView(app, run, name, task, detail, transcripts) {
   const path = `/runs/${encodeURIComponent(run)}`
   const hasFailed = task.state === 'failed'
-  const retry = () => app.perform(() => post(`${path}/retry`, {task: name}))
+  const retry = () => app.perform(() => askToRetry(app, path, name))
   return html`<aside class="card" aria-label="Task ${text(name)}">
     <header>${icon(task.state)}<h2>${text(name)}</h2>
       <span class="dim">${task.state}${task.skipped_because ? `: ${text(task.skipped_because)}` : ''}</span></header>
@@ -26,6 +29,22 @@ export function taskView(app, run, name, task, detail, transcripts) {
     ] : nothing}
     ${command(`aip ${hasFailed ? 'retry' : 'run show'} ${run}/${name}`)}
   </aside>`
+}
+
+/** Retries a task. If that may repeat effects, it lists them first, and asks whether their records are kept. */
+async function askToRetry(app, path, task) {
+  const {effects, total, why_not_kept: whyNot} = await get(`${path}/tasks/${encodeURIComponent(task)}/effects`)
+  if (!total) return post(`${path}/retry`, {task})
+  const shown = effects.slice(0, EFFECTS_MAX)
+  app.ask({
+    title: `Retry ${task}?`, button: 'Retry',
+    told: `These effects were made already.${whyNot ? ` A retry repeats them, since ${whyNot}.` : ''}`,
+    body: html`<ul aria-label="Effects">${shown.map(made => html`<li>${text(`${made.task}: ${made.effect}`)}
+      <span class="dim">${text(made.state)} · ${clock(made.at_s)}</span></li>`)}
+      ${total > shown.length ? html`<li>and ${number(total - shown.length)} more</li>` : nothing}</ul>`,
+    fields: [{name: 'choice', label: 'The retry', plain: true, options: whyNot ? [REPEAT] : [KEEP, REPEAT]}],
+    act: ({choice}) => post(`${path}/retry`, {task, keep: choice !== REPEAT}),
+  })
 }
 
 function error({message, hint, details}, source) {
