@@ -11,6 +11,7 @@ The winner of a race depends on the timing, so `reference.py` cannot execute the
 
 from __future__ import annotations
 
+import asyncio
 import math
 import random
 import time
@@ -166,6 +167,13 @@ class EventBroker(Broker):
         self._other_share = rng.choice((0, 0, 0.1))  # Of the claims, before which other work takes an event.
         if rng.random() < 0.6:
             self._stop = ""
+        self._has_failed, append = False, self.steps.append
+
+        def watched(id: str, attempt: int, number: int, entry: bytes, state: Any) -> asyncio.Future[Any]:
+            self._has_failed |= state == "failed"  # A crash may keep that outcome from its caller.
+            return append(id, attempt, number, entry, state)
+
+        vars(self.steps)["append"] = watched
 
     async def _start(self) -> None:
         await super()._start()
@@ -210,11 +218,12 @@ class EventBroker(Broker):
         for _ in range(RETRIES_MAX):
             if (ending := await super()._work()).code != FAILED:
                 return ending
-            self.received = []  # A retry may drop the records on which nothing has acted.
         return await super()._work()
 
     async def _attempt(self) -> Ending:
         self.books.received = []
+        if self._has_failed:  # A retry may drop the records on which nothing has acted.
+            self.received, self._has_failed = [], False
         ending = await super()._attempt()
         shorter, longer = sorted((self.received, self.books.received), key=len)
         self.world.check("replay", longer[: len(shorter)] == shorter, f"got {longer} and {shorter}")
