@@ -81,6 +81,6 @@ def test_programs_that_once_went_wrong(family: str, seed: int) -> None:
     assert simulate(seed, family=family, shrinks=False).violations == []
 
 
-@pytest.mark.parametrize("seed", [60, 124, 126, 248, 362, 407, 1811])
+@pytest.mark.parametrize("seed", [60, 124, 126, 248, 362, 407, 1811, 5177, 10024])
 def test_races_of_events_that_once_went_wrong(seed: int) -> None:
     assert simulate(seed, family="events", shrinks=False).violations == []

@@ -331,6 +331,7 @@ class Sequencer:
     def close(self, goes_on: bool) -> None:
         """End all waits. With `goes_on`, branches that outlive the turn continue without records."""
         self.is_over = True
+        self._cancel = None  # Work that has answered before its cancellation keeps that answer.
         if self._pump is not None:
             self._pump.cancel()
         for slot in self._slots():
