@@ -91,8 +91,8 @@ RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sen
 
 # The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers, 4 chats,
 # 5 several waits of one message, 6 conversations with branches, in pages, 7 clean-ups, 8 outside events, turns' effects
-# and decided requests.
-FORM = Form((Lift(),) * 7)
+# and decided requests. In version 9, an event whose claim is released goes from `done` back to `accepted`.
+FORM = Form((Lift(),) * 8)
 
 Written = tuple[int, bytes]
 _MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP = 1, 2, 3, 4, 5

@@ -370,6 +370,9 @@ def letters(journal: Journal) -> None:
     keep(held.begin("m-10", 1_026.0))
     keep(*held.cancel("m-10", 1_027.0))
     keep(*held.accept(Message("m-11", "client/eve", "queue/aip.event.paid", "", b"\x80", 1_028.0)))
+    keep(held.move("m-11", messages.State.WORKING, 1_028.0, lease="w0"))
+    keep(held.done("m-11", b"", 1_028.0))
+    keep(held.release_event("m-11", 1_028.0))
     keep(held.move("m-11", messages.State.WORKING, 1_029.0, lease="w1"))
     keep(held.done("m-11", b"", 1_029.0))
 
