@@ -31,6 +31,7 @@ from aip.actors.records.platform import (
     check_client_version,
     check_ray_version,
     connect_environment,
+    driver_environment,
     locked,
     read_record,
     record_path,
@@ -173,6 +174,16 @@ def test_a_driver_gets_the_token_but_not_the_mark_of_the_platform(home: Home) ->
     environment = connect_environment(a_platform(home))
     assert environment["RAY_AUTH_TOKEN_PATH"].endswith("/token")
     assert MARKER not in environment, "`aip down` would end every program that ever connected"
+
+
+def test_ray_packs_no_folder_for_a_process_below_uv_run(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    setting, record = "RAY_ENABLE_UV_RUN_RUNTIME_ENV", a_platform(home)
+    monkeypatch.setenv(setting, "1")
+    head = ray_head.head_environment(home, record, ray_head.LaunchOptions(), os.environ)
+    assert head[setting] == "0", "drivers are forked from the head, which has imported Ray already"
+    code = f"from ray._private import ray_constants; print(ray_constants.{setting})"
+    in_ray = subprocess.check_output([sys.executable, "-c", code], env=driver_environment(home, record))
+    assert in_ray.strip() == b"False"
 
 
 def test_a_further_node_gets_the_token_and_the_mark_but_not_the_home_of_the_head(home: Home) -> None:
