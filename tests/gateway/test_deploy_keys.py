@@ -72,6 +72,47 @@ def test_dependencies_are_installed_if_one_is_missing(tmp_path, listed, installe
     assert to_install(file) == installed
 
 
+@pytest.fixture
+def shop_library(tmp_path, monkeypatch):
+    """A package that was installed from git. This Python has the packages of its extra `web`, and lacks that of `pdf`."""
+    (folder := tmp_path / "site" / "shop_library-1.0.dist-info").mkdir(parents=True)
+    requires = ["click>=8; extra == 'web'", "shop-library[web]; extra == 'web'", "absent; extra == 'pdf'"]
+    requires += ["shop-library[web,pdf]; extra == 'all'", "rich"]
+    lines = ["Metadata-Version: 2.4", "Name: shop-library", "Version: 1.0"]
+    (folder / "METADATA").write_text("\n".join([*lines, *(f"Requires-Dist: {text}" for text in requires)]))
+    vcs = {"vcs": "git", "requested_revision": "v1", "commit_id": "ab" * 20}
+    (folder / "direct_url.json").write_text(json.dumps({"url": "https://example.com/shop", "vcs_info": vcs}))
+    monkeypatch.syspath_prepend(folder.parent)
+
+
+@pytest.mark.parametrize(
+    ("requirement", "is_installed"),
+    [
+        ("shop-library[web]", True),
+        ("shop-library[web]>1", False),
+        ("shop-library[pdf]", False),
+        ("shop-library[all]", False),
+        ("shop-library[web] @ git+https://example.com/shop@v1", True),
+        (f"shop-library @ git+https://example.com/shop@{'ab' * 20}", True),
+        ("shop-library @ git+https://example.com/shop@v2", False),
+        ("shop-library @ git+https://example.com/shop", False),
+        ("click @ https://example.com/click.whl", False),
+    ],
+)
+def test_no_environment_is_built_for_installed_extras_and_urls(
+    tmp_path, shop_library, requirement, is_installed
+):
+    (file := tmp_path / "pyproject.toml").write_text(f"[project]\ndependencies = {json.dumps([requirement])}")
+    assert (to_install(file) == []) == is_installed
+
+
+def test_the_dynamic_dependencies_of_an_installed_project_are_read_from_its_metadata(tmp_path, shop_library):
+    (file := tmp_path / "pyproject.toml").write_text(
+        "[project]\nname = 'shop-library'\ndynamic = ['dependencies']"
+    )
+    assert to_install(file) == []
+
+
 @pytest.mark.parametrize(
     "text",
     [
