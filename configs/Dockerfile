@@ -17,7 +17,7 @@ WORKDIR /home/aip
 COPY configs/locks/runtime.txt /opt/aip/
 RUN python3 -m venv /opt/aip && /opt/aip/bin/pip install --no-cache-dir --disable-pip-version-check \
     --require-hashes --no-deps --only-binary :all: -r /opt/aip/runtime.txt
-COPY --chown=aip:aip pyproject.toml setup.cfg README.md LICENSE agent_infrastructure_platform.py /tmp/source/
+COPY --chown=aip:aip pyproject.toml setup.cfg setup.py README.md LICENSE agent_infrastructure_platform.py /tmp/source/
 COPY --chown=aip:aip policies /tmp/source/policies
 COPY --chown=aip:aip aip /tmp/source/aip
 COPY --chown=aip:aip actors /tmp/source/actors

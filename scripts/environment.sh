@@ -59,6 +59,9 @@ use_environment() {
   PYTHON=$place/bin/python
   stamp=$place/.locked-$kind
   if [ -x "$PYTHON" ] && [ -f "$stamp" ] && cmp -s "$lock" "$stamp"; then return; fi
+  if [ -f "$root/aip/actors" ]; then
+    echo "aip: this checkout has no symbolic links: install it as a package, or clone it with 'git clone -c core.symlinks=true'" >&2; exit 1
+  fi
   mkdir -p "$place"
   (
     if command -v flock >/dev/null 2>&1; then flock 9; fi
