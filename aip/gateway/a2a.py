@@ -269,16 +269,18 @@ class AgentApp:
         from ..protocols.a2a.server import Call
 
         place = place_of(request, self._url)
-        kind, rest = split(request.url.path)
+        kind, rest = split(request.scope["path"])
         caller: Caller | None = getattr(request.state, "caller", None)
-        if (is_hosts := request.url.path == WELL_KNOWN) or rest == WELL_KNOWN:
+        if (is_hosts := request.scope["path"] == WELL_KNOWN) or rest == WELL_KNOWN:
             if request.method not in ("GET", "HEAD"):
-                raise WrongMethod(request.method, request.url.path, ["GET", "HEAD"])
+                raise WrongMethod(request.method, request.scope["path"], ["GET", "HEAD"])
             return await self._card(request, "" if is_hosts else kind, place, caller)
         assert caller is not None
         caller.may(SCOPE, Role.OPERATOR)
         if not kind:
-            raise NotFound(f"there is no {request.url.path}", hint=f"use {PATH}/TYPE, such as {PATH}/greeter")
+            raise NotFound(
+                f"there is no {request.scope['path']}", hint=f"use {PATH}/TYPE, such as {PATH}/greeter"
+            )
         endpoint = self._endpoint(request, rest)
         check_type(request)
         limit_s = self._service.limits.call_s
@@ -310,7 +312,7 @@ class AgentApp:
 
     def _endpoint(self, request: Request, rest: str) -> Endpoint:
         """Raises `NotFound`, or `WrongMethod`."""
-        path = request.url.path
+        path = request.scope["path"]
         if not rest:
             if request.method != "POST":
                 raise WrongMethod(request.method, path, ["POST"])

@@ -114,7 +114,7 @@ class AgentNetwork:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
-        path = request.url.path.rstrip("/")
+        path = request.scope["path"].rstrip("/")
         caller: Caller | None = getattr(request.state, "caller", None)
         name, _, rest = path.removeprefix(PATH).strip("/").partition("/")
         if name == DESCRIPTION:

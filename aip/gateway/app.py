@@ -248,10 +248,12 @@ async def _no_route(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     if error.status_code == 404:
         return problem_response(
-            NotFound(f"there is no {request.url.path}", hint="see docs/operate/gateway.md")
+            NotFound(f"there is no {request.scope['path']}", hint="see docs/operate/gateway.md")
         )
     return problem_response(
-        UsageError(f"{request.method} {request.url.path}: {error.detail}", hint="see docs/operate/gateway.md")
+        UsageError(
+            f"{request.method} {request.scope['path']}: {error.detail}", hint="see docs/operate/gateway.md"
+        )
     )
 
 

@@ -103,7 +103,7 @@ def guarded(handler: Callable[[Request], Awaitable[Response]]) -> Callable[[Requ
 
 
 async def static(request: Request) -> Response:
-    path = FILES.get(request.url.path, FILES[PATH])
+    path = FILES.get(request.scope["path"], FILES[PATH])
     tag = f'"{path.stat().st_mtime_ns:x}"'
     if request.headers.get("if-none-match") == tag:
         return Response(status_code=304, headers=HEADERS)

@@ -28,9 +28,11 @@ class CrossOriginMiddleware:
             allow_origins=origins,
             allow_methods=("GET", "POST"),
             allow_headers=("*",),  # Each SDK has headers of its own.
-            allow_private_network=True,
             expose_headers=EXPOSED,
         )
+        # A public page may call a gateway in a private network. Starlette 0.50 needs the header for that, later ones the flag.
+        self._allowing.allow_private_network = True
+        self._allowing.preflight_headers["Access-Control-Allow-Private-Network"] = "true"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         mount = next((one for one in self._mounts if one.covers(scope.get("path", ""))), None)

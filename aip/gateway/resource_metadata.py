@@ -37,7 +37,7 @@ class ResourceMetadata:
         return [Route(path, self._document) for path in self.paths]
 
     async def _document(self, request: Request) -> Response:
-        path = request.url.path.removeprefix(WELL_KNOWN)
+        path = request.scope["path"].removeprefix(WELL_KNOWN)
         return JSONResponse(
             {
                 "resource": self._base(request) + path,

@@ -233,8 +233,9 @@ class SignatureMiddleware:
             port = host.port or _PORTS[scope["scheme"]]
         except ValueError:
             raise ProofRefused("the request names no host", reason="form") from None
-        path = scope.get("raw_path") or request.url.path.encode()
-        target = f"{path.decode('latin-1').partition('?')[0]}{f'?{request.url.query}' if request.url.query else ''}"
+        path = scope.get("raw_path") or scope["path"].encode()
+        query = scope.get("query_string", b"").decode()
+        target = f"{path.decode('latin-1').partition('?')[0]}{f'?{query}' if query else ''}"
         if self._own.netloc and host.netloc.lower() == self._own.netloc.lower():
             return f"{self._own.scheme}://{host.netloc}{target}"
         own_host, own_port = (*(scope.get("server") or ("", None)), None)[:2]

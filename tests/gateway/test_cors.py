@@ -68,6 +68,13 @@ async def gateway(
         yield http, {"Authorization": f"Bearer {key}"}
 
 
+async def test_a_listed_page_may_call_into_a_private_network(home: Home) -> None:
+    private = {"Origin": LISTED, "Access-Control-Request-Private-Network": "true"}
+    async with gateway(home) as (http, _):
+        asked = await http.options("/front/a", headers=private | PREFLIGHT)
+    assert (asked.status_code, asked.headers["access-control-allow-private-network"]) == (200, "true")
+
+
 async def test_a_listed_page_passes_the_preflight_and_reads_answers_and_refusals(home: Home) -> None:
     async with gateway(home) as (http, key):
         asked = await http.options("/front/a", headers={"Origin": LISTED, **PREFLIGHT})

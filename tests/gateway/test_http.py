@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 from starlette.applications import Starlette
 from starlette.requests import Request
 
+import aip
 from aip.actors.launch.ray_head import free_port
 from aip.gateway.app import application
 from aip.gateway.kill_routes import KILL_ROUTES
@@ -144,3 +146,10 @@ def test_what_is_followed_is_not_begun_for_who_asks_for_its_head_only(app: Starl
     request = Request({"type": "http", "method": "HEAD", "headers": [], "app": app})
     answer = event_stream(request, iter([{"index": 1}]))
     assert (answer.body, answer.media_type) == (b"", "text/event-stream")
+
+
+def test_no_code_of_the_gateway_takes_a_path_or_query_from_the_url_that_starlette_builds() -> None:
+    """Before Starlette 1.0.1, a Host header could change both (CVE-2026-48710). The ASGI scope has the real ones."""
+    package = Path(aip.__file__).parent
+    sources = [*package.glob("gateway/*.py"), *package.glob("protocols/*/server.py")]
+    assert [path.name for path in sources if re.search(r"\.url\.(path|query)", path.read_text())] == []

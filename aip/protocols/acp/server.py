@@ -312,7 +312,7 @@ def create_app(problem: Problem, prefix: str) -> FastAPI:
             error = messages.invalid({**one, "loc": one["loc"][1:]} for one in error.errors())
         elif isinstance(error, HTTPException):
             error = NotFound(
-                f"there is no {request.method} {request.url.path}", hint="see docs/advanced/acp-anp.md"
+                f"there is no {request.method} {request.scope['path']}", hint="see docs/advanced/acp-anp.md"
             )
         elif not isinstance(error, AIPError):
             error = AIPError("internal error: see the gateway's log")
