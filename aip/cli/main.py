@@ -239,9 +239,6 @@ class Aip(Root):
         except click.Abort:
             session.say("interrupted")
             sys.exit(ExitCode.INTERRUPTED)
-        except click.exceptions.NoArgsIsHelpError as error:
-            error.show()
-            sys.exit(ExitCode.USAGE)
         except click.ClickException as error:
             sys.exit(report_error(session, _usage_error(error)))
         except AIPError as error:

@@ -27,6 +27,7 @@ from click.shell_completion import CompletionItem
 
 from ...errors import UsageError
 from ...settings import Home
+from .exit_code import ExitCode
 from .session import Format, Session
 
 FORMATS = tuple(one.value for one in Format)
@@ -126,7 +127,7 @@ class OutputType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer
         self._endings = tuple(endings)
         self._shown = "|".join((*more, *(f"FILE{one}" for one in self._endings[:1]), *FORMATS))
 
-    def get_metavar(self, param: click.Parameter, ctx: click.Context) -> str:
+    def get_metavar(self, param: click.Parameter, ctx: click.Context | None = None) -> str:
         return f"[{self._shown}]"
 
     def shell_complete(
@@ -279,6 +280,13 @@ class CommandGroup(click.Group):
     def __init__(self, *args: Any, examples: str, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.examples = examples.strip().splitlines()
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Treat a group without a command as wrong usage. Click 8.1 would exit with 0, and later versions raise an error."""
+        if not args and self.no_args_is_help and not ctx.resilient_parsing:
+            click.echo(ctx.get_help(), err=True, color=ctx.color)
+            ctx.exit(ExitCode.USAGE)
+        return super().parse_args(ctx, args)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
