@@ -211,14 +211,15 @@ def _model(original: Any) -> Any:
 
 
 def _settings(original: Any) -> Any:
-    def get_model_settings(agent: Any, run_config: Any) -> Any:
+    def get_model_settings(agent: Any, run_config: Any, *given: Any, **options: Any) -> Any:
         if (here := _current()) is None:
-            return original(agent, run_config)
-        is_plans = bool(here.models[id(agent)])
+            return original(agent, run_config, *given, **options)
+        # Later versions of the SDK pass the model, and the author's agent in place of the copy for which it was chosen.
+        is_plans = isinstance(given[0], _plan_model_class()) if given else bool(here.models[id(agent)])
         if is_plans:  # With a name, the SDK would send its defaults for that model.
             run_config = copy.copy(run_config)
             run_config.model = _plan_model_class().__new__(_plan_model_class())
-        settings = original(agent, run_config)
+        settings = original(agent, run_config, *given, **options)
         if not here.run.turn.has_tools and (settings.tool_choice or (agent.tools and not is_plans)):
             return settings.resolve(sdk().ModelSettings(tool_choice="none"))
         return settings

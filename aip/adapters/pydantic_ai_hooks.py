@@ -41,6 +41,7 @@ WITH_ANY_ADDRESS = (
 
 
 def install(module: ModuleType) -> None:
+    _require_guard_methods()
     original = module.Agent.iter
 
     @asynccontextmanager
@@ -71,6 +72,14 @@ def install(module: ModuleType) -> None:
     module.Agent.iter = functools.wraps(original)(governed)
 
 
+def _require_guard_methods() -> None:
+    """Raise `AttributeError` if pydantic-ai lacks a method that the guard overrides, since it would never call that one."""
+    guard = guard_class()
+    for name, method in vars(guard).items():
+        if inspect.iscoroutinefunction(method) and not name.startswith("_"):
+            getattr(guard.__base__, name)
+
+
 def install_validators(module: ModuleType) -> None:
     original = module.OutputValidator.validate
 
@@ -91,7 +100,8 @@ def install_validators(module: ModuleType) -> None:
 
 
 def _is_of_client(error: Exception) -> bool:
-    return type(error).__name__ in ("ModelAPIError", "APIConnectionError")
+    """Whether a client reports a failed request. Later versions raise subclasses, such as `ModelConnectionError`."""
+    return any(kind.__name__ in ("ModelAPIError", "APIConnectionError") for kind in type(error).__mro__)
 
 
 # Models -----------------------------------------------------------------------------------------------------------------

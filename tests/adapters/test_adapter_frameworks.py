@@ -60,7 +60,7 @@ async def test_a_model_that_never_gives_the_output_type_has_misbehaved() -> None
         async with platform(kind, model(server)) as p:
             with pytest.raises(Misbehaved) as caught:
                 await p.call("reader/a", "ask", prompt="x")
-    assert caught.value.details["type"].endswith("UnexpectedModelBehavior")
+    assert caught.value.details["type"].endswith(("UnexpectedModelBehavior", "OutputRetriesExceeded"))
 
 
 async def test_own_tools_have_the_context_as_their_dependencies() -> None:
