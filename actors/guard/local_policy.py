@@ -63,7 +63,7 @@ from aip.governance.policy.input import (
     Target,
     from_envelope,
 )
-from aip.governance.policy.load_gate import Prepared, Trial, prepare
+from aip.governance.policy.load_gate import Prepared, Trial, by_reference_only, prepare
 from aip.governance.policy.own_calls import PolicyWithOwnCalls
 from aip.governance.policy.spellings import ask_for_person
 from aip.governance.session_labels import LABELS_MAX, SessionLabels
@@ -190,6 +190,7 @@ class LocalPolicy:
         self._ruled: dict[tuple[Any, ...], Ruling] = {}
         self._elsewhere: Elsewhere | None = None
         self.number = -1
+        self.is_reference_only = False
         self._serve_with(frozenset())
         self.rules = CallRules(self, known, note)
         self.check = PolicyCheck(self._serving, self, self.oblige, self.rules)
@@ -250,9 +251,9 @@ class LocalPolicy:
         try:
             versions = await asyncio.to_thread(rollout.load_versions, rollout.folder(self._home))
             if versions.active is not None and versions.number > self.number:
-                ready = await asyncio.to_thread(self._prepared, versions.active)
+                ready = await asyncio.to_thread(self._prepared, versions.active, versions.is_reference_only)
                 self.activate(ready.engine)
-                self.number = versions.number
+                self.number, self.is_reference_only = versions.number, versions.is_reference_only
         except (AIPError, OSError) as error:
             self._note("policy.not_taken", str(rollout.folder(self._home)), {"error": str(error)[:1_000]})
         self._stamp = stamp
@@ -266,10 +267,14 @@ class LocalPolicy:
         self.check.forget()
         self._ruled = {}
 
-    def _prepared(self, version: rollout.Version) -> Prepared:
+    def _prepared(self, version: rollout.Version, is_reference_only: bool) -> Prepared:
         bundle, certificate = rollout.load_bundle(
             rollout.folder(self._home), version, rollout.trusted_keys(self._home)
         )
+        if (
+            is_reference_only
+        ):  # Each version has met the reference engine in a child process, at its activation.
+            return by_reference_only(bundle)
         # Activation ran the tests and compared the engines, and the certificate proves it: a cell repeats neither.
         return prepare(bundle, certificate, passed=True, try_out=lambda *_: Trial())
 

@@ -46,7 +46,7 @@ UNUSED_COMMANDS = ("ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.ut
 # Modules that most processes need. The others of actors import libraries that a cell does not need, and of which the code of a
 # plan may bring another version.
 ACTORS = ("cell.process", "runs.host", "audit.process", "registry.process", "nodes.agent", "shard.process")
-POLICY_ENGINES = ("regopy", "regorus")
+POLICY_ENGINE = "regopy"  # Not regorus, which `policy.engine` of aip.yaml may rule out.
 INSPECTION = ("aip.compute.inspection_server", "pydantic.main")  # For `forked_inspection.py`.
 # Ray imports these in each worker before its first task, and AIP those at the end before its first agent: a fifth of a start.
 LATE_IMPORTS = (
@@ -78,7 +78,7 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
 
     ray._raylet.setproctitle(TITLE)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel reaps the processes.
-    for module in (*(f"aip.actors.{name}" for name in ACTORS), *POLICY_ENGINES, *INSPECTION, WORKER):
+    for module in (*(f"aip.actors.{name}" for name in ACTORS), POLICY_ENGINE, *INSPECTION, WORKER):
         importlib.import_module(module)
     for module in LATE_IMPORTS:
         with contextlib.suppress(ImportError):  # Another version of Ray may lack it.

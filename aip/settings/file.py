@@ -46,6 +46,7 @@ SECTIONS: Mapping[str, str] = {
     "audit": "aip.governance.audit.settings:AuditSettings",
     "retention": "aip.settings.retention:RetentionSettings",
     "site": "aip.governance.kill.site:SiteSettings",
+    "policy": "aip.governance.policy.settings:PolicySettings",
     "opa": "aip.governance.policy.opa_client:OpaSettings",
     "memory": "aip.memory.settings:MemorySettings",
     "at_rest": "aip.at_rest.settings:AtRestSettings",

@@ -364,3 +364,14 @@ def test_a_misspelt_capability_in_a_rule_is_a_warning(typed: Type, folder: Path)
         Path(__file__).parents[1] / "journals" / "registry-2", folder / "home" / "state" / "registry"
     )
     assert "did you mean `clerk.read`?" in typed("policy reload rules.yaml").stderr
+
+
+def test_rules_alone_are_checked_without_a_comparison_of_the_engines(
+    typed: Type, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (folder / "rules.yaml").write_text("rules: [{capability: refund, when: args.usd > 500, then: deny}]")
+    assert one_json(typed("policy check rules.yaml --compare -o json"))["compared_on"] == load_gate.INPUTS
+    monkeypatch.setattr(load_gate, "_run_child", lambda order: pytest.fail("the engines were compared"))
+    checked = one_json(typed("policy check rules.yaml -o json"))
+    assert (checked["compared_on"], checked["tests"] > 0) == (0, True)
+    assert "not compared" in checked["why"]

@@ -34,7 +34,7 @@ from aip.errors import (
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import Level
 from aip.governance.policy import rollout
-from aip.governance.policy.engine import RegorusEngine
+from aip.governance.policy.engine import RegoCppEngine, RegorusEngine
 from aip.governance.policy.input import DATA_LABEL
 from aip.ids import WORKSPACE, child_key, levels_below, project_of_pool, served_key, type_of
 from aip.model_profiles.serving import Served, served
@@ -132,9 +132,8 @@ class Confinement:
         self.policy, self.has_own_policy = in_force, rehearsal.has_new_rules and side == "rehearsed"
         if self.has_own_policy:
             self.policy = LocalPolicy(home, process.feed.note, placement.isolation, known=placement.known)
-            (engine := RegorusEngine()).load(
-                rollout.configured(rollout.read(rollout.shipped()), rehearsal.config)
-            )
+            engine = RegoCppEngine() if in_force.is_reference_only else RegorusEngine()
+            engine.load(rollout.configured(rollout.read(rollout.shipped()), rehearsal.config))
             self.policy.activate(engine)
         in_force.rules.memory = NoMemory()
         in_force.rules.is_rehearsed = self.policy.rules.is_rehearsed = True

@@ -27,7 +27,7 @@ from ..framework.session import Session, current_session
 if TYPE_CHECKING:
     from ...governance.policy.bundle import Bundle
     from ...governance.policy.engine import LocalEngine, PolicyEngine
-    from ...governance.policy.load_gate import TestResult
+    from ...governance.policy.load_gate import Prepared, TestResult
 
 PATH = click.Path(path_type=Path)
 PROBLEMS_SHOWN_MAX = 20
@@ -209,8 +209,12 @@ def load(bundle: Bundle) -> LoadedPolicy:
 
 def run_tests_of(bundle: Bundle) -> tuple[str, list[TestResult]]:
     """Run the tests of a policy. Returns the engine's name and the results."""
+    from ...governance.policy import rollout
     from ...governance.policy.load_gate import run_tests
 
+    if rollout.is_reference_only(current_session().home):
+        ready = _prepare(current_session(), bundle, compare=False)
+        return f"{ready.engine.name}, {ready.why}", list(ready.tests)
     engine = _load_engine(bundle, tests=True)
     return engine.name, list(run_tests(engine, bundle))
 
@@ -219,9 +223,12 @@ def _load_engine(bundle: Bundle, *, tests: bool) -> LocalEngine:
     from ...governance.policy.decision import BundleRejected
     from ...governance.policy.engine import RegoCppEngine, RegorusEngine
     from ...governance.policy.load_gate import missing_functions
+    from ...governance.policy.rollout import is_reference_only
 
     problems: list[str] = []
-    for make in (RegorusEngine, RegoCppEngine):
+    for make in (
+        (RegoCppEngine,) if is_reference_only(current_session().home) else (RegorusEngine, RegoCppEngine)
+    ):
         try:
             engine: LocalEngine = make(tests=tests)
             if missing := list(missing_functions(bundle, engine)):
@@ -232,6 +239,30 @@ def _load_engine(bundle: Bundle, *, tests: bool) -> LocalEngine:
         else:
             return engine
     raise BundleRejected(problems[0], problems=problems)
+
+
+def _prepare(session: Session, bundle: Bundle, *, compare: bool) -> Prepared:
+    """Take a policy through the load gate, on the engines that aip.yaml names.
+
+    The comparison takes most of the time. For rules on the shipped Rego, which the reference engine is known to compile, it only
+    chooses the engine, and so it is left to the reload.
+    """
+    from ...governance.policy import rollout
+    from ...governance.policy.engine import RegorusEngine
+    from ...governance.policy.load_gate import Prepared, pass_gate, prepare, prepare_alone
+    from ...governance.policy.rules import RuleBook
+
+    shipped = rollout.read(rollout.shipped())
+    if rollout.is_reference_only(session.home):
+        return prepare_alone(bundle, shipped)
+    if compare or bundle.modules != shipped.modules or RuleBook(bundle.data).is_empty:
+        return prepare(bundle)
+    engine = RegorusEngine(tests=True)
+    return Prepared(
+        engine,
+        pass_gate(bundle, lambda: engine),
+        why="not compared with the reference engine; a reload does that",
+    )
 
 
 # Commands -------------------------------------------------------------------------------------------------------------
@@ -279,20 +310,28 @@ def test(session: Session, path: Path | None, config: Path | None) -> None:
     "--trust", type=PATH, help="The public key that must have signed it; the file's name is the key's id."
 )
 @PLANS
+@click.option(
+    "--compare",
+    is_flag=True,
+    help="Compare the engines also if the policy has only rules, and no Rego of its own.",
+)
 def check(
-    session: Session, path: Path | None, config: Path | None, trust: Path | None, plans: tuple[Path, ...]
+    session: Session,
+    path: Path | None,
+    config: Path | None,
+    trust: Path | None,
+    plans: tuple[Path, ...],
+    compare: bool,
 ) -> None:
     """Check a policy as a platform does before it uses one.
 
-    Checks the layout, limits, signature, syntax, functions and tests, and that the fast engine decides like the reference engine.
-    Exit code 3 if the policy is invalid, 8 if its signature is.
+    Checks the layout, limits, signature, syntax, functions and tests. For a policy with Rego of its own, it also checks that the
+    fast engine decides like the reference engine. Exit code 3 if the policy is invalid, 8 if its signature is.
     """
-    from ...governance.policy.load_gate import prepare
-
     bundle = read_bundle(path, config)
     signed_by = _verify_signature(bundle, trust) if trust else ""
     with rejections_shown(session):
-        ready = prepare(bundle)
+        ready = _prepare(session, bundle, compare=compare)
     refuse_unknown_names(warnings := warn_of_names(session, bundle, plans), plans)
     certificate = ready.certificate
     result = {

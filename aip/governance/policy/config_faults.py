@@ -13,6 +13,7 @@ from ...formats.json_schema import kind_of
 
 WHOLE_TEST = "test_the_configuration_of_this_bundle_is_whole"
 CONFIG, EXAMPLE = "aip/config", "aip/fixture_test/config"  # Paths below `data`.
+IS_WHOLE = "aip/shape/config_whole"  # The rule that `WHOLE_TEST` asserts.
 FAULTS_MAX = 5  # In one message.
 # Tables whose keys the author chooses.
 FREE = frozenset(

@@ -21,8 +21,8 @@ Why these two. OPA's own suite has 2,067 cases, 757 of them of the core language
 limits. OPA's own engine passes 752 (the others are the harness's). It is the oracle of `scripts/oracle` and no dependency, since
 its package needs a newer Python than ours. regorus also has a byte-code machine, which is faster still, but returns a value where
 two rules conflict: it would fail open. One person packages regorus for Python; rego-cpp's authors maintain their package.
-Both are required: rego-cpp cannot run the tests of the shipped policies, so alone it would fail the load gate with them, and it
-takes seconds to load a table that regorus loads in a tenth of one.
+rego-cpp can serve alone (`policy.engine` of aip.yaml), but it cannot run the tests of the shipped policies, and it takes seconds
+to load a table that regorus loads in a tenth of one.
 """
 
 from __future__ import annotations

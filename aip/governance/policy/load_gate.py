@@ -24,6 +24,8 @@ writes one JSON `Trial`. A child that dies or takes too long rejects the bundle.
 `with` in front of a rule that iterates is enough. Rules that it runs well should not fail for that, so a child that died is
 repeated without the tests. The certificate then counts them as `unshared`: they pass on the fast engine, and the reference
 engine was asked with the tests' own examples and with generated inputs.
+
+`prepare_alone` is the gate of a platform that never loads the fast engine (`policy.engine` of aip.yaml).
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from typing import Any
 import msgspec
 
 from ...errors import AIPError, Unavailable
-from .bundle import Bundle, Module, pack, unpack
+from .bundle import Bundle, Module, from_files, pack, unpack
 from .decision import BundleRejected, PolicyError, format_decision, is_fault, same_decision
 from .engine import LocalEngine, PolicyEngine, RegoCppEngine, RegorusEngine, decide, reference_name
 from .input_generator import generate
@@ -355,6 +357,37 @@ def prepare(
     return _warm(RegorusEngine(), bundle, tests, certificate)
 
 
+def prepare_alone(bundle: Bundle, shipped: Bundle) -> Prepared:
+    """The reference engine for this bundle, without loading the fast one. Raises `BundleRejected`.
+
+    The reference engine cannot compile the tests of the `shipped` policy, so its unchanged test modules are left out. Only one of
+    their tests reads the served configuration, and that one is evaluated here. All other tests must run and pass.
+    """
+    from .config_faults import IS_WHOLE, WHOLE_TEST
+
+    left_out = [(module, name) for module, name in tests_of(shipped) if module in bundle.modules]
+    paths = {module.path for module, _ in left_out}
+    tested = from_files({path: body for path, body in bundle.files.items() if path not in paths})
+    try:
+        _run_child(_Order(0, 0, pack(tested), is_alone=True))
+    except ChildDied as error:
+        hint = "rego-cpp cannot compile some tests that use `with`: remove those, or set `policy: {engine: both}` in aip.yaml"
+        raise ChildDied(error.message, hint=hint) from error
+    engine = RegoCppEngine(tests=True)
+    tests = pass_gate(tested, lambda: engine)
+    if any(name == WHOLE_TEST for _, name in left_out) and engine.evaluate(IS_WHOLE, {}) is not True:
+        faults = _explained(engine, WHOLE_TEST) or "see policies/aip/shape.rego"
+        raise BundleRejected(f"the configuration of bundle {bundle.revision} is not whole: {faults}")
+    why = "as `policy.engine` in aip.yaml says"
+    why += f"; {len(left_out)} tests of the shipped policy were not run" if left_out else ""
+    return _warm(RegoCppEngine(), bundle, tests, None, why)
+
+
+def by_reference_only(bundle: Bundle) -> Prepared:
+    """The reference engine for a bundle that has passed the gate before."""
+    return _warm(RegoCppEngine(), bundle, ())
+
+
 def _why_not(engine: str, certificate: Certificate | None) -> str:
     if certificate is None:
         return f"{engine} could not be compared with the reference engine"
@@ -385,7 +418,7 @@ def _warm(
     engine: PolicyEngine,
     bundle: Bundle,
     tests: tuple[TestResult, ...],
-    certificate: Certificate | None,
+    certificate: Certificate | None = None,
     why: str = "",
 ) -> Prepared:
     engine.load(bundle)
@@ -401,6 +434,7 @@ class _Order(msgspec.Struct, frozen=True):
     seed: int
     archive: bytes
     share_tests: bool = True
+    is_alone: bool = False
 
 
 def _run_child(order: _Order) -> Trial:
@@ -436,13 +470,17 @@ def _run_child(order: _Order) -> Trial:
     return trial
 
 
-def examine(bundle: Bundle, inputs: int, seed: int, *, share_tests: bool = True) -> Trial:
-    """The work of the child."""
+def examine(
+    bundle: Bundle, inputs: int, seed: int, *, share_tests: bool = True, is_alone: bool = False
+) -> Trial:
+    """The work of the child. `is_alone`: the fast engine is not loaded."""
     reference = RegoCppEngine(tests=share_tests)
     try:
         tests = pass_gate(bundle, lambda: reference, tests=share_tests)
     except BundleRejected as error:
         return Trial(tuple(_problems(error)))
+    if is_alone:
+        return Trial(tests=len(tests))
     unshared = 0 if share_tests else len(tests_of(bundle))
     try:
         fast = RegorusEngine(tests=True)
@@ -455,7 +493,13 @@ def examine(bundle: Bundle, inputs: int, seed: int, *, share_tests: bool = True)
 
 def main() -> None:
     order = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=_Order)
-    trial = examine(unpack(order.archive), order.inputs, order.seed, share_tests=order.share_tests)
+    trial = examine(
+        unpack(order.archive),
+        order.inputs,
+        order.seed,
+        share_tests=order.share_tests,
+        is_alone=order.is_alone,
+    )
     sys.stdout.buffer.write(b"\n" + msgspec.json.encode(trial) + b"\n")
 
 

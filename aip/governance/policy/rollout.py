@@ -39,7 +39,7 @@ from . import bundle as bundles
 from .bundle import Bundle, pack, unpack
 from .decision import BundleRejected
 from .lexer import heads
-from .load_gate import Certificate, Prepared, prepare
+from .load_gate import Certificate, Prepared, prepare, prepare_alone
 from .rules import RULES, config_of
 from .signature import Trust
 
@@ -72,6 +72,13 @@ class Versions(msgspec.Struct, frozen=True):
     good: tuple[Version, ...] = ()
     failed: Version | None = None  # The one that the last rollback left.
     number: int = 0  # Of activations: a cell takes a higher one and refuses a lower.
+    is_reference_only: bool = False  # From `policy.engine` of aip.yaml, a file that other nodes do not have.
+
+    def served_by(self, *, reference_only: bool) -> Versions:
+        """Choose the engines. A change counts as an activation, so that each cell loads the policy again."""
+        if reference_only == self.is_reference_only:
+            return self
+        return msgspec.structs.replace(self, is_reference_only=reference_only, number=self.number + 1)
 
     def stage(self, version: Version) -> Versions:
         return msgspec.structs.replace(self, staged=version)
@@ -85,14 +92,16 @@ class Versions(msgspec.Struct, frozen=True):
         good = self.good
         if self.active is not None and self.active != self.staged:
             good = (self.active, *(one for one in good if one not in (self.active, self.staged)))[:GOOD_MAX]
-        return Versions(active=self.staged, good=good, failed=None, number=self.number + 1)
+        return msgspec.structs.replace(
+            self, staged=None, active=self.staged, good=good, failed=None, number=self.number + 1
+        )
 
     def rollback(self) -> Versions:
         """The version before comes into force again."""
         if not self.good:
             raise UsageError("there is no earlier policy to roll back to")
-        return Versions(
-            staged=self.staged,
+        return msgspec.structs.replace(
+            self,
             active=self.good[0],
             good=self.good[1:],
             failed=self.active,
@@ -141,7 +150,10 @@ def activate(
     check(found)
     if config is None:
         refuse_unnamed_base(home, bundle_path, found)
-    ready = prepare(found, certificate_of(bundle_path if config is None else config.parent))
+    if reference_only := is_reference_only(home):
+        ready = prepare_alone(found, bundles.read(shipped()))
+    else:
+        ready = prepare(found, certificate_of(bundle_path if config is None else config.parent))
     place = folder(home)
     with _locked(place):
         versions = load_versions(place)
@@ -158,15 +170,31 @@ def activate(
         version = save_bundle(place, found, ready.certificate)
         if versions.active != version:
             versions = versions.stage(version).activate()
-        save_versions(place, versions)
+        save_versions(place, versions.served_by(reference_only=reference_only))
         remove_unused(place, versions)
     return version, ready
 
 
 def ensure_active(home: Home) -> Version:
-    """The version in force. Activates the shipped bundle where there never was one."""
-    active = load_versions(folder(home)).active
-    return active if active is not None else activate(home, shipped(), as_first=True)[0]
+    """The version in force, on the engines that aip.yaml names. Activates the shipped bundle where there never was one."""
+    versions = load_versions(place := folder(home))
+    if versions.active is None:
+        return activate(home, shipped(), as_first=True)[0]
+    if (reference_only := is_reference_only(home)) != versions.is_reference_only:
+        with _locked(place):
+            save_versions(place, load_versions(place).served_by(reference_only=reference_only))
+    return versions.active
+
+
+def is_reference_only(home: Home) -> bool:
+    """Whether aip.yaml lets only rego-cpp evaluate policies. While the file is invalid, the choice in force holds."""
+    from ...settings.file import SettingsInvalid, section  # Imported late: most commands need no pydantic.
+    from .settings import NAME, PolicySettings
+
+    try:
+        return section(home, NAME, PolicySettings).engine == "rego-cpp"
+    except SettingsInvalid:
+        return load_versions(folder(home)).is_reference_only
 
 
 def roll_back(home: Home) -> Version:
