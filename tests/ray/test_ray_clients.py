@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import random
+import subprocess
 import sys
 import threading
 import time
@@ -143,6 +144,56 @@ def unopened(request: pytest.FixtureRequest, platform: Platform, place: Place) -
 async def client(unopened: AsyncPlatform) -> AsyncIterator[AsyncPlatform]:
     async with unopened:
         yield unopened
+
+
+WEB_SERVER = """
+import asyncio, sys
+import aip
+from aip.client import Place
+
+async def main(where, key, plan):
+    async with aip.AsyncPlatform(Place(where, key) if key else where) as platform:
+        assert await platform.call("clients.mirror/1", "echo", {"result_type": 7}) == 7
+        assert len([part async for part in platform.stream("clients.mirror/1", "show", {"value": 7})]) == 2
+        turn = await platform.chat.send("clients.mirror", "hi")
+        assert [event async for event in platform.chat.events(turn["conversation"], turn["turn"])]
+        await platform.send("queue/web-server", {"order": 7})
+        await platform.result(await platform.submit(plan, {}))
+        for ask in (platform.status, platform.approvals, platform.runs, platform.types, platform.agents, platform.messages):
+            await ask()
+
+asyncio.run(main(*sys.argv[1:]))
+print(*sys.modules)
+"""
+ECHO = (
+    SERVICE.replace("clients", "web-server")
+    + "tasks: {say: {agent: mirror, capability: echo, with: {result_type: 7}}}\n"
+)
+SERVER_PACKAGES = {
+    "ray",
+    "numpy",
+    "faiss",
+    "fastapi",
+    "starlette",
+    "uvicorn",
+    "regorus",
+    "regopy",
+    "grpc",
+    "mcp",
+}
+CLIENT_MODULES_MAX = 700  # With the standard library.
+
+
+@pytest.mark.parametrize("is_remote", [False, True], ids=["local", "remote"])
+def test_a_web_server_imports_neither_ray_nor_numpy(
+    platform: Platform, place: Place, tmp_path: Path, is_remote: bool
+) -> None:
+    (tmp_path / "mirrors.py").write_text(AGENTS)
+    (plan := tmp_path / "plan.yaml").write_text(ECHO)
+    where = (place.url, place.key) if is_remote else (platform.home.root, "")
+    modules = subprocess.check_output([sys.executable, "-c", WEB_SERVER, *where, plan], text=True).split()
+    assert SERVER_PACKAGES.intersection(modules) == set()
+    assert len(modules) <= CLIENT_MODULES_MAX
 
 
 async def soon(is_so: Callable[[], Any]) -> None:
