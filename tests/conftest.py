@@ -4,14 +4,17 @@ Hypothesis draws the same examples in every run, so that a failure is the same f
 profile "search": new examples from a seed that it prints, in full what other runs sample (the fixture `thorough`), and the tests
 marked `nightly`, which `scripts/test --nightly` runs alone.
 
-Tests marked `hosts` change this machine's network and install packages, so they run only with `-m hosts`.
+Tests marked `hosts` change this machine's network and install packages, so they run only with `-m hosts`. Those marked
+`index` install from a package index, and run only with `-m index`.
 """
 
 import gc
 import os
+from functools import partialmethod
 
 import load_sensitive
 import pytest
+from click.testing import CliRunner, Result
 from hypothesis import settings
 
 settings.register_profile("ci", settings.get_profile("ci"), max_examples=50)
@@ -20,6 +23,11 @@ settings.load_profile("ci")  # Hypothesis also uses it where CI is set.
 
 # Commands go to the platforms of the tests, whatever gateway the person here is logged in to.
 os.environ["AIP_CONTEXT"] = "local"
+
+# Under click 8.1, which `scripts/installs` tries, a result has stderr apart and in its `output` only with these changes.
+if hasattr(CliRunner(), "mix_stderr"):
+    CliRunner.__init__ = partialmethod(CliRunner.__init__, mix_stderr=False)
+    Result.output = property(lambda result: result.stdout + result.stderr)
 
 # Modules and tests live as long as the process. To look for garbage among them takes a second each time.
 gc.disable()
@@ -47,10 +55,12 @@ def is_thorough(config: pytest.Config) -> bool:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     unasked = {
         "hosts": "makes hosts of network namespaces: scripts/test -m hosts",
+        "index": "installs from a package index: scripts/installs",
         "nightly": "runs every night: scripts/test --nightly",
     }
-    if "hosts" in config.getoption("markexpr"):
-        del unasked["hosts"]
+    for mark in ("hosts", "index"):
+        if mark in config.getoption("markexpr"):
+            del unasked[mark]
     if is_thorough(config):
         del unasked["nightly"]
     for item in items:

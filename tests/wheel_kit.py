@@ -1,28 +1,44 @@
-"""Builds AIP's wheel and installs it outside the checkout, without a network."""
+"""Builds AIP's wheel, installs it outside the checkout and runs the README's assistant with it, without a network."""
 
 from __future__ import annotations
 
+import json
+import re
+import resource
 import subprocess
 import sys
 import venv
+from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+sys.path += [str(Path(__file__).parent / name) for name in ("models", "ray")]
+from ray_kit import until
+from scripted_server import Say, scripted
+
 ROOT = Path(__file__).parents[1]
+WAITS_FOR_A_PERSON = 4
+FILE_BYTES_MAX = 400 * 2**20  # Above Ray's object store, and above the largest file of a package.
 PIP = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
 
 
-def build(place: Path) -> Path:
-    """The wheel of the committed files, with the changes that git knows of."""
-    source = place / "source"  # Setuptools writes beside what it packs.
-    subprocess.run(["git", "clone", "--quiet", "--shared", ROOT, source], check=True)
+def clone(source: Path, *, has_links: bool = True) -> Path:
+    """Clone the committed files, and apply the changes that git knows of."""
+    links = f"core.symlinks={str(has_links).lower()}"
+    subprocess.run(["git", "clone", "--quiet", "--shared", "--config", links, ROOT, source], check=True)
     diff = ["git", "diff", "--binary", "HEAD"]
     if changed := subprocess.run(diff, cwd=ROOT, check=True, capture_output=True).stdout:
         subprocess.run(["git", "apply"], cwd=source, input=changed, check=True)
-    options = ["--no-deps", "--no-index", "--no-build-isolation", "--wheel-dir", place]
+    return source
+
+
+def build(place: Path, source: Path | None = None) -> Path:
+    """Build the wheel of a folder or an sdist; by default of a new clone, since setuptools writes beside what it packs."""
+    source = source or clone(place / "source")
+    options = ["--no-deps", "--no-index", "--no-build-isolation", "--no-cache-dir", "--wheel-dir", place]
     subprocess.run([*PIP, "wheel", *options, source], check=True)
     (wheel,) = place.glob("*.whl")
     return wheel
@@ -40,6 +56,31 @@ def install(wheel: Path, place: Path) -> None:
         for top in tops - {"..", "__pycache__"}:
             if not (site / top).exists():
                 (site / top).symlink_to(needed.locate_file(top))
+
+
+def limit_files() -> None:
+    """Limit the size of this process's files. If Ray packed its own folder again, the test would fail before the disk is full."""
+    resource.setrlimit(resource.RLIMIT_FSIZE, (FILE_BYTES_MAX, FILE_BYTES_MAX))
+
+
+def run_assistant(aip: Callable[..., str], project: Path) -> None:
+    """Have the README's assistant refund an order after an approval. `aip` types a command in `project`, and returns its output.
+
+    The plan is moved beside the project's pyproject.toml, if there is one, so that its dependencies count.
+    """
+    aip("init", "desk", "--template", "assistant")
+    for name in ("agents.py", "plan.yaml"):
+        (project / name).write_bytes((project / "desk" / name).read_bytes())
+    plan = project / "plan.yaml"
+    with scripted(Say(calls=(("refund", {"order_id": "A17"}),)), Say("Your money is on its way.")) as model:
+        local = f'writer: {{base_url: "{model.url}", model: small, prices: {{input: 1, output: 1}}}}'
+        plan.write_text(re.sub(r"writer: .*", local, plan.read_text()))
+        aip("submit", "plan.yaml")
+        aip("chat", "desk.support", "Refund A17", code=WAITS_FOR_A_PERSON)
+        (waiting,) = until(lambda: json.loads(aip("approve", "-o", "json")))
+        aip("approve", waiting["id"])
+        aip("chat", "--continue")  # Follows the turn, unless it has ended already.
+    assert "refunded a lamp" in model.requests[1]["messages"][-1]["content"]
 
 
 def required_by(first: metadata.Distribution) -> set[str]:

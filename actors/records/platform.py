@@ -104,8 +104,8 @@ def connect_environment(platform: PlatformRecord) -> dict[str, str]:
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN_PATH": platform.token_path,
         "RAY_USAGE_STATS_ENABLED": "0",
-        # Below `uv run`, Ray would otherwise pack the driver's working folder and start each worker through uv. That folder is the
-        # platform's temporary one, so the archive would contain itself and fill the disk.
+        # Below `uv run`, Ray would otherwise pack the driver's working folder and start each worker through uv. That folder is
+        # the platform's temporary one, so the archive would contain itself and fill the disk.
         "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
         # In spite of its name, this makes 127.0.0.1 the address of the node instead of its network address. So no port can be
         # reached from outside, and a laptop can change its network while the platform runs.

@@ -1,29 +1,23 @@
-"""The README's assistant, run by an installed wheel that has neither the checkout nor any extra."""
+"""The README's assistant, run through `uv run` by an installed wheel that has neither the checkout nor any extra."""
 
 from __future__ import annotations
 
-import json
 import os
-import re
 import subprocess
-import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
-from ray_kit import until
-from scripted_server import Say, scripted
-from wheel_kit import build, install
+from uv import find_uv_bin
+from wheel_kit import build, install, limit_files, run_assistant
 
 from aip.actors.launch import launcher
 from aip.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow, pytest.mark.timeout(600)]
 
-WAITS_FOR_A_PERSON = 4
 Run = Callable[..., str]
 
 
@@ -31,6 +25,8 @@ Run = Callable[..., str]
 def run(tmp_path: Path) -> Iterator[Run]:
     """Runs a program of the new environment, and returns all that it printed."""
     install(build(tmp_path), tmp_path / "venv")
+    (tmp_path / "venv" / "bin" / "uv").symlink_to(find_uv_bin())
+    (tmp_path / "shop").mkdir()
     with tempfile.TemporaryDirectory(prefix="aip-wheel-", ignore_cleanup_errors=True) as home:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
         environment["AIP_HOME"] = home
@@ -39,12 +35,13 @@ def run(tmp_path: Path) -> Iterator[Run]:
             command = [tmp_path / "venv" / "bin" / program, *words]
             done = subprocess.run(
                 command,
-                cwd=tmp_path,
+                cwd=tmp_path / "shop",
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
                 check=False,
+                preexec_fn=limit_files,
             )
             assert done.returncode == code, f"{words}\n{done.stdout}\n{done.stderr}"
             return done.stdout
@@ -60,15 +57,7 @@ def test_the_assistant_refunds_after_an_approval(run: Run, tmp_path: Path) -> No
         f"{tmp_path}/venv/"
     )
     run("python", "-c", "import openai", code=1)
-    run("aip", "init", "desk", "--template", "assistant")
-    plan = tmp_path / "desk" / "plan.yaml"
-    with scripted(Say(calls=(("refund", {"order_id": "A17"}),)), Say("Your money is on its way.")) as model:
-        local = f'writer: {{base_url: "{model.url}", model: small, prices: {{input: 1, output: 1}}}}'
-        plan.write_text(re.sub(r"writer: .*", local, plan.read_text()))
-        run("aip", "submit", "desk/plan.yaml")
-        run("aip", "chat", "desk.support", "Refund A17", code=WAITS_FOR_A_PERSON)
-        (waiting,) = until(lambda: json.loads(run("aip", "approve", "-o", "json")))
-        run("aip", "approve", waiting["id"])
-        run("aip", "chat", "--continue")  # Follows the turn, unless it has ended already.
-    assert "refunded a lamp" in model.requests[1]["messages"][-1]["content"]
-    run("aip", "down")
+    python = str(tmp_path / "venv" / "bin" / "python")
+    aip = partial(run, "uv", "run", "--no-project", "--offline", "--python", python, "python", "-m", "aip")
+    run_assistant(aip, tmp_path / "shop")
+    aip("down")
