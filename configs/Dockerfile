@@ -2,7 +2,7 @@
 #
 #   docker build -f configs/Dockerfile -t aip:0.1.0 .
 #
-# BASE may be any Debian with Python 3.11 to 3.13 and its venv. Nodes of one cluster use one image: Ray wants the same Python everywhere.
+# BASE may be any Debian with Python 3.11 to 3.14 and its venv. Nodes of one cluster use one image: Ray wants the same Python everywhere.
 ARG BASE=python:3.11-slim-bookworm
 
 FROM ${BASE}

@@ -19,6 +19,7 @@ jobs:
         include:
           - {command: .ci/nightly, os: ubuntu-24.04, python: "3.11"}
           - {command: .ci/run, os: ubuntu-24.04, python: "3.13"}
+          - {command: .ci/run, os: ubuntu-24.04, python: "3.14"}
           - {command: .ci/run, os: ubuntu-24.04-arm, python: "3.12"}
     steps:
       - uses: actions/checkout@v5

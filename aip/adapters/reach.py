@@ -28,6 +28,7 @@ from .shared_values import parts_with_code
 
 REACHED_MAX = 2_048  # Objects of one search, the nearest first.
 _LOADS = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_DEREF")
+_CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT")  # Python 3.14 loads the level of an import by the second.
 _RUNS_TEXT = frozenset({"__import__", "eval", "exec"})
 _BY_NAME = frozenset({"getattr", "globals", "vars"})
 _AROUND_TOOLS = "wrap_tool_call"  # Only a `ToolNode` runs this hook of a middleware, so only it leads there.
@@ -192,7 +193,7 @@ def _names(code: CodeType) -> _Names:
     for one in dis.get_instructions(code):
         if one.opname == "IMPORT_NAME":
             imports.add("." * constants[0] + one.argval)
-        constants.extend([one.argval] if one.opname == "LOAD_CONST" else ())
+        constants.extend([one.argval] if one.opname in _CONSTANTS else ())
         if one.opname in _LOADS and not is_binding:
             variables.add(one.argval)
         is_binding = not one.opname.startswith("CALL") and (is_binding or one.argval == "bind_tools")

@@ -62,7 +62,7 @@ from ..errors import Corrupt, FromLater
 from ..runtime.journal.later_versions import refuse_later_home
 from ..stores.table import readable
 
-PYTHONS = ((3, 11), (3, 13))  # First and last, as in pyproject.toml.
+PYTHONS = ((3, 11), (3, 14))  # First and last, as in pyproject.toml.
 RAY_VERSION = "2.61"  # Pinned: ray_head.py knows this Ray's session folder and start hook.
 RAY_IMPORT_WARN_S = 1.2  # Every actor imports Ray once, which takes about 0.4 s on a machine of 2020.
 RAY_IMPORT_TIMEOUT_S = 60.0

@@ -543,7 +543,7 @@ def test_a_healthy_machine_has_nothing_to_complain_of() -> None:
     ("facts", "check", "status"),
     [
         ({"python": (3, 10)}, "python", "fail"),
-        ({"python": (3, 14)}, "python", "fail"),
+        ({"python": (3, 15)}, "python", "fail"),
         ({"ray_version": None}, "ray", "fail"),
         ({"ray_version": "2.6.0"}, "ray", "fail"),
         ({"ray_version": "2.60.0"}, "ray", "fail"),

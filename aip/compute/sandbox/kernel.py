@@ -33,7 +33,7 @@ _NUMBERS = {
     "x86_64": {"seccomp": 317, "pivot_root": 155, "capset": 126},
     "aarch64": {"seccomp": 277, "pivot_root": 41, "capset": 91},
 }
-_MOUNT_SETATTR = 442
+_PIDFD_OPEN, _MOUNT_SETATTR = 434, 442
 _LANDLOCK_CREATE, _LANDLOCK_ADD, _LANDLOCK_RESTRICT = 444, 445, 446
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -97,6 +97,11 @@ def _prctl(what: str, *arguments: int) -> None:
 def die_with_parent(signal: int) -> None:
     """Have the kernel send `signal` when the parent dies. A change of credentials drops this, so call it after them."""
     _prctl("PR_SET_PDEATHSIG", _PR_SET_PDEATHSIG, signal)
+
+
+def pidfd_open(pid: int) -> int:
+    """Open a descriptor of a process. A Python that was built for old kernels, such as conda-forge's, lacks `os.pidfd_open`."""
+    return _syscall(_PIDFD_OPEN, "pidfd_open", pid, 0)
 
 
 def adopt_orphans() -> None:

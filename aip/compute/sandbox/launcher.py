@@ -79,7 +79,7 @@ def _waited(pid: int) -> Event:
     """Wait for the end of the child, or kill it when the parent has ended."""
     if sys.platform != "linux":
         raise OSError("Linux only")
-    child = os.pidfd_open(pid)
+    child = kernel.pidfd_open(pid)
     both = select.poll()
     both.register(child, select.POLLIN)
     both.register(0, select.POLLIN)

@@ -14,6 +14,7 @@ import sys
 import time
 from typing import NoReturn
 
+from .. import kernel
 from . import root
 from .wire import Ended, Limit, Open, Run
 
@@ -127,7 +128,7 @@ def _watch(run: Run, pid: int, pipe: int, output: Output, usage: Usage, cell: in
     """Read the output until the shell ends, or a limit is passed."""
     if sys.platform != "linux":
         raise OSError("Linux only")
-    shell, events, now = os.pidfd_open(pid), select.poll(), time.monotonic()
+    shell, events, now = kernel.pidfd_open(pid), select.poll(), time.monotonic()
     ends_at, looks_at = now + run.time_s, now + LOOK_EVERY_S
     for descriptor in (shell, pipe, cell):
         events.register(descriptor, select.POLLIN)

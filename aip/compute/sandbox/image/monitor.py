@@ -29,7 +29,7 @@ from typing import IO
 
 import msgspec
 
-from ..kernel import machine
+from ..kernel import machine, pidfd_open
 from ..launcher import NICE, SPEC_BYTES_MAX, Event
 from ..limits import IMAGE_CORES, IMAGE_PROCESSES_MAX, SandboxLimits
 from ..seccomp import container_profile
@@ -138,7 +138,7 @@ def _follow(
     """Report `ready`, then wait until the container has ended, by itself, by its cell or by us."""
     if sys.platform != "linux":
         raise OSError("Linux only")
-    over = os.pidfd_open(podman.pid)
+    over = pidfd_open(podman.pid)
     waiting = select.poll()
     for descriptor in (0, over, reports.fileno()):
         waiting.register(descriptor, select.POLLIN)
@@ -184,7 +184,7 @@ def _read_status(reports: socket.socket, container: _Container, limits: SandboxL
         return Event("failed", "python", event.error)
     pid, _, _ = _CREDENTIALS.unpack(about[0][2])
     try:
-        container.began(os.pidfd_open(pid))
+        container.began(pidfd_open(pid))
         absent = missing(read(pid), limits, os.geteuid())
     except OSError as error:
         absent = [f"a readable state ({error})"]
