@@ -10,11 +10,10 @@ Tests marked `hosts` change this machine's network and install packages, so they
 
 import gc
 import os
-from functools import partialmethod
 
 import load_sensitive
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import CliRunner
 from hypothesis import settings
 
 settings.register_profile("ci", settings.get_profile("ci"), max_examples=50)
@@ -24,10 +23,8 @@ settings.load_profile("ci")  # Hypothesis also uses it where CI is set.
 # Commands go to the platforms of the tests, whatever gateway the person here is logged in to.
 os.environ["AIP_CONTEXT"] = "local"
 
-# Under click 8.1, which `scripts/installs` tries, a result has stderr apart and in its `output` only with these changes.
 if hasattr(CliRunner(), "mix_stderr"):
-    CliRunner.__init__ = partialmethod(CliRunner.__init__, mix_stderr=False)
-    Result.output = property(lambda result: result.stdout + result.stderr)
+    import older_click  # noqa: F401
 
 # Modules and tests live as long as the process. To look for garbage among them takes a second each time.
 gc.disable()

@@ -12,11 +12,13 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
+import httpx2
 import pytest
 from uv import find_uv_bin
 from wheel_kit import ROOT, clone, limit_files, run_assistant
 
 from aip.actors.launch import launcher
+from aip.actors.launch.ray_head import free_port
 from aip.actors.records.platform import read_record
 from aip.settings import Home
 
@@ -27,7 +29,7 @@ PYTHON = os.environ.get("AIP_PYTHON", os.path.realpath(sys.executable))
 SYSTEM_PYTHON = "/usr/bin/python3"  # Root's own interpreter may be in a folder that other users cannot enter.
 EXTRAS = ("analysis", "azure", "bedrock", "documents", "embed", "openai", "otel", "releases", "tee", "vertex")
 FRAMEWORKS = ("langgraph", "openai-agents", "pydantic-ai")
-PYTEST = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis")
+PYTEST = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis", "mcp-server-time")
 # The tests of the adapters import these. Each gets the newest version that fits the others.
 CLIENTS = ("anthropic", "langchain", "langchain-anthropic", "langchain-openai", "pillow")
 CORE_TESTS = (
@@ -36,6 +38,8 @@ CORE_TESTS = (
     "tests/protocols/test_acp_runs.py",
     "tests/ray/test_ray_clients.py",
 )
+# The test runner of click 8.1 echoes typed answers to stdout, and gives pdb no input.
+WITHOUT_TYPING = ("-k", "not test_a_single_answer_is_typed and not test_pdb_stops")
 ADAPTER_TESTS = tuple(
     f"tests/adapters/test_{name}.py"
     for name in (
@@ -106,6 +110,12 @@ class Project:
         assert list(made) == []
         self.run(*aip, "down")
 
+    def check_gateway(self, aip: Path) -> None:
+        """Open the gateway, which Ray Serve runs without the versions that its own extra demands."""
+        port = free_port()
+        self.run(aip, "up", "--gateway", f"127.0.0.1:{port}")
+        assert httpx2.get(f"http://127.0.0.1:{port}/openapi.json", trust_env=False).json()["paths"]
+
     def check_refund(self, *python: str | Path) -> None:
         """Run the README's first job, from a copy of its files."""
         for name in ("refund", "tutorial"):
@@ -150,8 +160,11 @@ def test_the_platform_works(project: Project, wheel: Path, resolution: str) -> N
     """The frameworks are left out, because they demand later versions of FastAPI and Starlette than AIP does."""
     python = project.install(wheel, EXTRAS, resolution, PYTEST)
     project.check_refund(python)
+    project.check_gateway(python.with_name("aip"))
     project.check_assistant(python.with_name("aip"))
-    project.run(python, "-m", "pytest", *CORE_TESTS, cwd=ROOT)
+    project.run(
+        python, "-m", "pytest", *CORE_TESTS, *(WITHOUT_TYPING if resolution != "highest" else ()), cwd=ROOT
+    )
 
 
 @pytest.mark.parametrize("resolution", RESOLUTIONS)
