@@ -144,10 +144,20 @@ def _data(value: Any) -> Part:
 
 def fitted(plain: Any, into: V) -> V | None:
     """Plain JSON as a value of protobuf; None if it nests deeper than `LEVELS_MAX`."""
+    tagged = protected(plain)
+    if _nests_deeper(tagged, LEVELS_MAX):  # The limit of `ParseDict` does not count lists in protobuf 5.
+        return None
     try:
-        return ParseDict(protected(plain), into, max_recursion_depth=2 * LEVELS_MAX + 2)
+        return ParseDict(tagged, into)
     except ParseError:
         return None
+
+
+def _nests_deeper(plain: Any, levels: int) -> bool:
+    if not isinstance(plain, dict | list):
+        return False
+    items = plain.values() if isinstance(plain, dict) else plain
+    return levels == 0 or any(_nests_deeper(item, levels - 1) for item in items)
 
 
 def _known(part: Any) -> Part | None:
