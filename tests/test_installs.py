@@ -206,7 +206,7 @@ def test_the_command_of_pipx_starts_it(project: Project, wheel: Path) -> None:
     project.environment |= {
         f"PIPX_{name}": str(project.place / name) for name in ("HOME", "BIN_DIR", "MAN_DIR")
     }
-    project.run(UV, "tool", "run", "pipx", "install", "--python", PYTHON, wheel)
+    project.run(UV, "tool", "run", "--from", "pipx[uv]", "pipx", "install", "--python", PYTHON, wheel)
     project.check_assistant(project.place / "BIN_DIR" / "aip")
 
 

@@ -155,7 +155,7 @@ async def main(where, key, plan):
     async with aip.AsyncPlatform(Place(where, key) if key else where) as platform:
         assert await platform.call("clients.mirror/1", "echo", {"result_type": 7}) == 7
         assert len([part async for part in platform.stream("clients.mirror/1", "show", {"value": 7})]) == 2
-        turn = await platform.chat.send("clients.mirror", "hi")
+        turn = await platform.chat.send("hi", agent="clients.mirror")
         assert [event async for event in platform.chat.events(turn["conversation"], turn["turn"])]
         await platform.send("queue/web-server", {"order": 7})
         await platform.result(await platform.submit(plan, {}))
