@@ -48,6 +48,7 @@ OTHER_PROGRAMS = {
     "echo",
     "export",
     "sed",
+    "uv",
     "git",
     "journalctl",
     "kill",
