@@ -158,17 +158,14 @@ async def main(where, key, plan):
         turn = await platform.chat.send("hi", agent="clients.mirror")
         assert [event async for event in platform.chat.events(turn["conversation"], turn["turn"])]
         await platform.send("queue/web-server", {"order": 7})
-        await platform.result(await platform.submit(plan, {}))
+        await platform.cancel(await platform.submit(plan, {}))
         for ask in (platform.status, platform.approvals, platform.runs, platform.types, platform.agents, platform.messages):
             await ask()
 
 asyncio.run(main(*sys.argv[1:]))
 print(*sys.modules)
 """
-ECHO = (
-    SERVICE.replace("clients", "web-server")
-    + "tasks: {say: {agent: mirror, capability: echo, with: {result_type: 7}}}\n"
-)
+WAITING = HEAD + "metadata: {name: web-server}\ntasks: {ask: {gate: {question: 'Pay?'}}}\n"
 SERVER_PACKAGES = {
     "ray",
     "numpy",
@@ -188,8 +185,7 @@ CLIENT_MODULES_MAX = 700  # With the standard library.
 def test_a_web_server_imports_neither_ray_nor_numpy(
     platform: Platform, place: Place, tmp_path: Path, is_remote: bool
 ) -> None:
-    (tmp_path / "mirrors.py").write_text(AGENTS)
-    (plan := tmp_path / "plan.yaml").write_text(ECHO)
+    (plan := tmp_path / "plan.yaml").write_text(WAITING)
     where = (place.url, place.key) if is_remote else (platform.home.root, "")
     modules = subprocess.check_output([sys.executable, "-c", WEB_SERVER, *where, plan], text=True).split()
     assert SERVER_PACKAGES.intersection(modules) == set()
