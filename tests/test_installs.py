@@ -40,6 +40,11 @@ CORE_TESTS = (
 )
 # The test runner of click 8.1 echoes typed answers to stdout, and gives pdb no input.
 WITHOUT_TYPING = ("-k", "not test_a_single_answer_is_typed and not test_pdb_stops")
+# PyYAML 6.0.5 refuses a very deep document before AIP does, with another message and position.
+WITHOUT_NESTING = (
+    "-k",
+    "not (test_an_invalid_plan_is_refused and lists) and not (test_a_mistake and deeper)",
+)
 ADAPTER_TESTS = tuple(
     f"tests/adapters/test_{name}.py"
     for name in (
@@ -163,7 +168,12 @@ def test_the_platform_works(project: Project, wheel: Path, resolution: str) -> N
     project.check_gateway(python.with_name("aip"))
     project.check_assistant(python.with_name("aip"))
     project.run(
-        python, "-m", "pytest", *CORE_TESTS, *(WITHOUT_TYPING if resolution != "highest" else ()), cwd=ROOT
+        python,
+        "-m",
+        "pytest",
+        *CORE_TESTS,
+        *(WITHOUT_NESTING if resolution == "highest" else WITHOUT_TYPING),
+        cwd=ROOT,
     )
 
 
