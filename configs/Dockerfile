@@ -2,7 +2,7 @@
 #
 #   docker build -f configs/Dockerfile -t aip:0.1.0 .
 #
-# BASE may be any Debian with Python 3.11 to 3.13 and its venv. Nodes of one cluster use one image: Ray wants the same Python everywhere.
+# BASE may be any Debian with Python 3.11 to 3.14 and its venv. Nodes of one cluster use one image: Ray wants the same Python everywhere.
 ARG BASE=python:3.11-slim-bookworm
 
 FROM ${BASE}
@@ -17,7 +17,7 @@ WORKDIR /home/aip
 COPY configs/locks/runtime.txt /opt/aip/
 RUN python3 -m venv /opt/aip && /opt/aip/bin/pip install --no-cache-dir --disable-pip-version-check \
     --require-hashes --no-deps --only-binary :all: -r /opt/aip/runtime.txt
-COPY --chown=aip:aip pyproject.toml setup.cfg README.md LICENSE agent_infrastructure_platform.py /tmp/source/
+COPY --chown=aip:aip pyproject.toml setup.cfg setup.py README.md LICENSE agent_infrastructure_platform.py /tmp/source/
 COPY --chown=aip:aip policies /tmp/source/policies
 COPY --chown=aip:aip aip /tmp/source/aip
 COPY --chown=aip:aip actors /tmp/source/actors

@@ -4,7 +4,8 @@ Hypothesis draws the same examples in every run, so that a failure is the same f
 profile "search": new examples from a seed that it prints, in full what other runs sample (the fixture `thorough`), and the tests
 marked `nightly`, which `scripts/test --nightly` runs alone.
 
-Tests marked `hosts` change this machine's network and install packages, so they run only with `-m hosts`.
+Tests marked `hosts` change this machine's network and install packages, so they run only with `-m hosts`. Those marked
+`index` install from a package index, and run only with `-m index`.
 """
 
 import gc
@@ -12,6 +13,7 @@ import os
 
 import load_sensitive
 import pytest
+from click.testing import CliRunner
 from hypothesis import settings
 
 settings.register_profile("ci", settings.get_profile("ci"), max_examples=50)
@@ -20,6 +22,9 @@ settings.load_profile("ci")  # Hypothesis also uses it where CI is set.
 
 # Commands go to the platforms of the tests, whatever gateway the person here is logged in to.
 os.environ["AIP_CONTEXT"] = "local"
+
+if hasattr(CliRunner(), "mix_stderr"):
+    import older_click  # noqa: F401
 
 # Modules and tests live as long as the process. To look for garbage among them takes a second each time.
 gc.disable()
@@ -47,10 +52,12 @@ def is_thorough(config: pytest.Config) -> bool:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     unasked = {
         "hosts": "makes hosts of network namespaces: scripts/test -m hosts",
+        "index": "installs from a package index: scripts/installs",
         "nightly": "runs every night: scripts/test --nightly",
     }
-    if "hosts" in config.getoption("markexpr"):
-        del unasked["hosts"]
+    for mark in ("hosts", "index"):
+        if mark in config.getoption("markexpr"):
+            del unasked[mark]
     if is_thorough(config):
         del unasked["nightly"]
     for item in items:
