@@ -20,4 +20,8 @@ def test_the_faults_of_c647e968_are_found():
     if not releases.has_commit("c647e968"):
         pytest.skip("git does not have the commit c647e968, as in a shallow clone")
     results = releases.run_on("c647e968", range(40), "payments")
-    assert {violation.row for result in results for violation in result.violations} >= {"approval", "sum", "loop"}
+    assert {violation.row for result in results for violation in result.violations} >= {
+        "approval",
+        "sum",
+        "loop",
+    }
