@@ -144,6 +144,17 @@ LOOPS = {
         "for attempt in range(4):\n try:\n  {charge}\n  {failing}\n  break\n except Declined:\n  pass",
     ),
     "retry by a result": (1, False, "for attempt in range(4):\n {charge}\n if {ship}:\n  break"),
+    "retry that continues": (
+        1,
+        False,
+        "for attempt in range(4):\n {charge}\n if not {ship}:\n  continue\n break",
+    ),
+    "months by a flag": (
+        MONTHS,
+        False,
+        "months, is_member = [], True\nwhile is_member:\n {charge}\n try:\n  {failing}\n except Declined:\n  pass\n"
+        " await ctx.sleep('30d')\n months.append(1)\n is_member = len(months) < 3",
+    ),
     "retry while not done": (1, False, "done = False\nwhile not done:\n {charge}\n done = {ship}"),
     "retry by a flag": (
         1,

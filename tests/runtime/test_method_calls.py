@@ -136,7 +136,7 @@ async def test_rules_judge_a_method_call(how, error, tmp_path):
     )
     async with platform(Shop, policy=rules) as p:
         await p.call("shop/a", "cancel_order", usd=5, how=how)
-        with pytest.raises(error, match="rules.odd"):
+        with pytest.raises(error, match=r"rules\.odd"):
             await p.call("shop/a", "cancel_order", usd=7, how=how)
     assert paid == [5]
 

@@ -151,7 +151,7 @@ def _judge(
     if has_failed and not is_handled and _goes_on_by_result(loops[-1], counted):
         return "unknown" if between.period else "retry"
     if has_failed and is_handled and not verdicts:
-        verdicts.add(_by_progress(loops[-1], tested, counted, measured))
+        verdicts.add(_by_progress(loops[-1], tested, counted, measured, between.period))
     is_at_once = start(there) <= start(here) and not (between.period or between.answer or between.lapse)
     if verdicts <= {"again"} and is_at_once and _goes_on_by_result(loops[-1], counted, after=here):
         verdicts = {"unknown" if between.pause else "retry"}
@@ -163,19 +163,18 @@ def _judge(
 
 
 def _by_progress(
-    loop: ast.AST, tested: set[str], counted: frozenset[str], measured: frozenset[str]
+    loop: ast.AST, tested: set[str], counted: frozenset[str], measured: frozenset[str], is_periodic: bool
 ) -> Verdict:
     """Judge a round in which a step has failed: it is repeated if the list that its `while` tests is as long as before."""
-    if (
-        not isinstance(loop, ast.While)
-        or not tested
-        or any(isinstance(one, ast.Await) for one in walk([loop.test]))
-    ):
-        return "again"
     lengths = {f"len({name})" for name in tested} & measured
-    if counted & (lengths | tested):
-        return "unknown" if lengths and not lengths & counted else "again"
-    return "retry" if lengths else "unknown"
+    is_stuck = bool(lengths) and not lengths & counted
+    if not isinstance(loop, ast.While):
+        return "unknown" if is_stuck and not is_periodic else "again"
+    if not tested or any(isinstance(node, ast.Await) for node in walk([loop.test])):
+        return "again"
+    if is_stuck:
+        return "unknown" if counted & tested else "retry"
+    return "again" if is_periodic or counted & (lengths | tested) else "unknown"
 
 
 def _handlers(block: ast.AST) -> list[ast.AST] | None:
@@ -241,12 +240,17 @@ def _goes_on_by_result(loop: ast.AST, counted: frozenset[str], after: ast.AST | 
 
     statements = [one for one in walk([loop]) if isinstance(one, ast.If | ast.While | ast.Assign)]
     tested = _tested([loop]) - counted
+    # A `continue` decides too, if the loop ends without it.
+    skips = ast.Continue if isinstance(getattr(loop, "body", [loop])[-1], ast.Break | ast.Return) else ()
     for one in statements:
         parts = list(walk([one] if isinstance(one, ast.Assign) else [one.test]))
         if any(decides(part) for part in parts if isinstance(part, ast.Await)) and (
             any(_sets(it, tested) for it in parts)
             or one is loop
-            or (isinstance(one, ast.If) and any(_ends(it, set(), [loop]) for it in walk([one])))
+            or (
+                isinstance(one, ast.If)
+                and any(_ends(it, set(), [loop]) or isinstance(it, skips) for it in walk([one]))
+            )
         ):
             return True
     return False
