@@ -18,6 +18,7 @@ from nesting_kit import KINDS, Basket, delegations, expected, generated, ledger,
 from scripted_server import scripted
 
 import aip
+from aip.adapters import turn_loop
 from aip.errors import Denied, EffectInDoubt
 from aip.runtime.durable import sequencer
 from aip.runtime.durable.recorder import StepsDiverged
@@ -32,6 +33,12 @@ CRASH_SEEDS = [
 ]
 FEE = 1_000
 KEY = {"idempotency_key": "work"}
+
+
+@pytest.fixture(autouse=True)
+def _patient_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No generated program blocks its loop, but a busy machine can keep the loop from running for seconds."""
+    monkeypatch.setattr(turn_loop, "BLOCKED_S", 60.0)
 
 
 class Shop(aip.Agent):

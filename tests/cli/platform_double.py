@@ -280,6 +280,9 @@ class Double:
         self.acts.append(("resolve", id, happened, result))
         return {"id": id, "happened": happened, "continues": []}
 
+    def retry_effects(self, run_id: str, task: str, *, all: bool = False, fresh: bool = False) -> Json:
+        return {"effects": [], "total": 0, "why_not_kept": ""}
+
     def retry(
         self,
         run_id: str,

@@ -17,6 +17,8 @@ def test_what_a_client_asks_for_is_what_the_platform_is_told(each: bool) -> None
     sent: list[bytes] = []
 
     def gateway(request: httpx2.Request) -> httpx2.Response:
+        if request.method == "GET":  # An older gateway cannot list the effects of a retry.
+            return httpx2.Response(404, json={"code": "user.not_found", "detail": "there is no such route"})
         sent.append(request.read())
         return httpx2.Response(200, json={})
 

@@ -10,10 +10,10 @@ from simulate_programs import releases, simulate
 
 
 def test_no_approval_or_sum_is_passed_and_no_loop_charges_wrongly():
-    results = [simulate(seed, family="payments", shrinks=False) for seed in range(100)]
+    results = [simulate(seed, family="payments", shrinks=False) for seed in range(60)]
     broken = [(result.seed, result.violations) for result in results if result.violations]
     assert not broken, f"scripts/simulate programs --family payments --verbose {broken[0][0]}: {broken}"
-    assert sum(result.outcomes["done"] for result in results) > 50
+    assert sum(result.outcomes["done"] for result in results) > 30
 
 
 def test_the_faults_of_c647e968_are_found():

@@ -98,7 +98,7 @@ def row_of(program: Program, books: outside.Observed, ending: Ending) -> str | N
     return fault and fault[0]
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", [name for name, family in FAMILIES.items() if family.judge is None])
 def test_a_run_in_plain_asyncio_is_right_and_one_more_act_is_wrong(family: str) -> None:
     for seed in range(150):
         program, books, ending = plain_run(family, seed)

@@ -78,6 +78,7 @@ OF_ERROR: dict[str, ExitCode] = {
     "platform.unavailable.no_majority": _X.NO_PLATFORM,
     "platform.unreachable": _X.NO_PLATFORM,
     "agent.failed": _X.FAILED,
+    "effect.failed": _X.FAILED,
     "effect.in_doubt": _X.FAILED,
     "effects.invalid": _X.PLAN_INVALID,
     "settings.invalid": _X.USAGE,

@@ -209,26 +209,29 @@ def load(bundle: Bundle) -> LoadedPolicy:
 
 def run_tests_of(bundle: Bundle) -> tuple[str, list[TestResult]]:
     """Run the tests of a policy. Returns the engine's name and the results."""
-    from ...governance.policy import rollout
     from ...governance.policy.load_gate import run_tests
 
-    if rollout.is_reference_only(current_session().home):
+    if _is_reference_only():
         ready = _prepare(current_session(), bundle, compare=False)
         return f"{ready.engine.name}, {ready.why}", list(ready.tests)
     engine = _load_engine(bundle, tests=True)
     return engine.name, list(run_tests(engine, bundle))
 
 
+def _is_reference_only() -> bool:
+    """Whether the home of the running command rules regorus out. A caller outside of commands has no home."""
+    from ...governance.policy.rollout import is_reference_only
+
+    return click.get_current_context(silent=True) is not None and is_reference_only(current_session().home)
+
+
 def _load_engine(bundle: Bundle, *, tests: bool) -> LocalEngine:
     from ...governance.policy.decision import BundleRejected
     from ...governance.policy.engine import RegoCppEngine, RegorusEngine
     from ...governance.policy.load_gate import missing_functions
-    from ...governance.policy.rollout import is_reference_only
 
     problems: list[str] = []
-    for make in (
-        (RegoCppEngine,) if is_reference_only(current_session().home) else (RegorusEngine, RegoCppEngine)
-    ):
+    for make in (RegoCppEngine,) if _is_reference_only() else (RegorusEngine, RegoCppEngine):
         try:
             engine: LocalEngine = make(tests=tests)
             if missing := list(missing_functions(bundle, engine)):
