@@ -26,6 +26,6 @@ def test_what_a_client_asks_for_is_what_the_platform_is_told(each: bool) -> None
         remote.retry("r-1", "read", all=each)
     assert (b"all" in sent[0]) is each, "an older gateway refuses a field that it does not know"
     told: list[bool] = []
-    platform = SimpleNamespace(retry=lambda run, task, by, all, fresh: told.append(all))
+    platform = SimpleNamespace(retry=lambda run, task, by, all, **_: told.append(all) or {})
     Retry.model_validate_json(sent[0]).perform(platform, "r-1", SimpleNamespace(person="user:ada"))
     assert told == [each]
