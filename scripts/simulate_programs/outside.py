@@ -50,6 +50,12 @@ class Order:
         self.number = number
 
 
+class Meter:
+    """This class is no part of a program, since one process has both versions of that, and a record names only one."""
+
+    __slots__ = ("units",)
+
+
 class Unordered(set[str]):
     """A set of texts in the order of one process, as with hash randomisation."""
 

@@ -116,7 +116,8 @@ class _Chosen(Books):
             return value
         # A value that the ledger shows has been chosen: trying the others would only take time.
         words = {word for act in self._observed.acts for word in act.split()}
-        is_compared = "<" in place[0]  # Then an equal value in the ledger is that of another line.
+        # If the line compares or rounds its value, an equal value in the ledger is that of another line.
+        is_compared = "<" in place[0] or "int(" in place[0]
         shown = [one for one in values if len(str(one)) > 6 and str(one) in words and not is_compared]
         return self.choose(shown or values)
 

@@ -75,7 +75,16 @@ def test_a_planted_fault_is_found_and_shrunk(fault: str, monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize(
     ("family", "seed"),
-    [("careless", 101093), ("state", 103219), ("state", 109537), ("state", 311), ("items", 644)],
+    [
+        ("careless", 101093),
+        ("state", 103219),
+        ("state", 109537),
+        ("state", 311),
+        ("items", 644),
+        ("careless", 5003261),
+        ("state", 5008057),
+        ("events", 5002822),
+    ],
 )
 def test_programs_that_once_went_wrong(family: str, seed: int) -> None:
     assert simulate(seed, family=family, shrinks=False).violations == []

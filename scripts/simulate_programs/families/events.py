@@ -170,7 +170,10 @@ class EventBroker(Broker):
         self._has_failed, append = False, self.steps.append
 
         def watched(id: str, attempt: int, number: int, entry: bytes, state: Any) -> asyncio.Future[Any]:
-            self._has_failed |= state == "failed"  # A crash may keep that outcome from its caller.
+            # A crash may keep these outcomes from their caller. Both drop the records on which nothing has acted.
+            self._has_failed |= state == "failed" or (
+                state == "interrupted" and books.is_stopped and self._stop == "cancel"
+            )
             return append(id, attempt, number, entry, state)
 
         vars(self.steps)["append"] = watched

@@ -18,9 +18,6 @@ READS = ("decide", "report", "overwrite", "queue", "read_and_write", "report_nes
 AGENT = """\
 reentrant = {reentrant}
 
-class Meter:
-    __slots__ = ("units",)
-
 async def on_start(self, ctx: aip.Context) -> None:
     saved = ctx.restored or {}
     self.balance = saved.get("balance", 100)
@@ -32,7 +29,7 @@ async def on_start(self, ctx: aip.Context) -> None:
     self.login = saved.get("login", {"token": "made-up", "uses": 0})
     self.tally = Counter(saved.get("tally", {}))
     self.recent = deque(saved.get("recent", []))
-    self.meter = self.Meter()
+    self.meter = Meter()
     self.meter.units = saved.get("units", 0)
     self.by_day = defaultdict(lambda: defaultdict(int))
     for day, row in saved.get("by_day", {"monday": {"ada": 0}}).items():
