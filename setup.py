@@ -38,7 +38,7 @@ setup(
     ],
     package_dir={
         **{f"aip.{name}": name for name in LINKED},
-        "actors": "aip/former_names",  # Older programs import the actors under this name.
+        "actors": "aip/base/former_names",  # Older programs import the actors under this name.
     },
     package_data={
         "": ["py.typed", "*.json", "*.tmpl", "*.html", "*.rego"],

@@ -1,6 +1,6 @@
 """`PublishedPlan`: a plan that its owner has published, as an agent. Each call is a run of it.
 
-A published plan is a type of agents like a deployed class (`aip/deployment/publish.py` declares it), so every client that can
+A published plan is a type of agents like a deployed class (`aip/client/deployment/publish.py` declares it), so every client that can
 call agents can start its runs: as a tool of an MCP client, through `/v1`, from the command line. The plan was checked when it was
 published, and its code packed.
 
@@ -36,8 +36,9 @@ from typing import Any, ClassVar
 import msgspec
 from pydantic import BaseModel, ConfigDict
 
-from aip import stores
 from aip.agent import Agent, Context
+from aip.base.formats.json_schema import violations
+from aip.base.ids import RUN, council_of, new_id, plain_type
 from aip.errors import (
     AIPError,
     DeadlineExceeded,
@@ -48,17 +49,16 @@ from aip.errors import (
     UsageError,
     UserError,
 )
-from aip.formats.json_schema import violations
-from aip.ids import RUN, council_of, new_id, plain_type
+from aip.governance.projects import Role
 from aip.orchestration.parse import parse, resolve_inputs
 from aip.orchestration.run_lifecycle import ENDED
-from aip.projects import Role
 from aip.protocols.mcp.long_runs import WAIT, Wait
 from aip.results.runs import GateView, RunView, TaskView
 from aip.runtime.guard.approvers import may_decide
 from aip.runtime.guard.transitions import is_decidable
 from aip.runtime.guard.waiting import of_gate
-from aip.settings import DEFAULT_LIMITS, Home
+from aip.storage import stores
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 from .clients.orchestrator import OrchestratorClient
 from .clients.run import RunClient

@@ -6,8 +6,8 @@ Each name is loaded on first use, so that a command or a cell pays only for what
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from . import former_names
-from .settings import VERSION
+from .base import former_names
+from .storage.settings import VERSION
 
 if TYPE_CHECKING:
     from .agent import Agent, AgentRef, Context, Principal, Reservation, agent_of, capability
@@ -64,6 +64,7 @@ def __getattr__(name: str) -> Any:
         found = getattr(import_module(f".{_MODULES.get(name, 'agent')}", __name__), name)
         globals()[name] = found
         return found
-    if name in ("agent", "errors", "ids"):  # Programs may name these modules after `import aip` alone.
+    # Programs may name these modules after `import aip` alone.
+    if name in ("agent", "errors", "former_names", "ids", "settings", "stores"):
         return import_module(f".{name}", __name__)
     raise AttributeError(f"module 'aip' has no attribute {name!r}")

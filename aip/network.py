@@ -25,11 +25,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from .agent import AgentCard
+from .base.ids import base_type
 from .client import Place, connect
 from .errors import NotFound, PlatformUnavailable, UsageError
-from .ids import base_type
 from .orchestrator import located
-from .settings import Home
+from .storage.settings import Home
 
 if TYPE_CHECKING:
     from .client.remote import RemotePlatform

@@ -21,14 +21,14 @@ from aip.actors.ipc.peers import Peers
 from aip.actors.records.running import find, sockets_of
 
 from .agent import Agent, Context
+from .base.formats.amounts import dollars
+from .base.ids import project_of
 from .economy.bank import USD_MICRO_MAX
 from .errors import InvalidPayload
-from .formats.amounts import dollars
-from .ids import project_of
+from .governance.projects import DEFAULT
 from .orchestration.plan import BID, USD_MICRO
-from .projects import DEFAULT
 from .runtime import codec
-from .settings import Home
+from .storage.settings import Home
 
 BIDS_MAX = 10_000  # Remembered by each agent; the oldest are forgotten first.
 

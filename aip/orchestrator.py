@@ -22,9 +22,9 @@ import yaml
 
 from .agent import Agent, agent_of, type_name
 from .client import Platform, connect, whoami
-from .deployment.build import prepare
+from .client.deployment.build import prepare
 from .errors import UsageError
-from .settings import Home
+from .storage.settings import Home
 
 
 class Orchestrator:

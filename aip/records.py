@@ -4,7 +4,7 @@
       records: {use: "aip.records:Records"}
 
 `await ctx.call("records", "run.history")` returns the history of the caller's own run. It runs on the control node, where the
-files of runs are (`aip.stored_runs`).
+files of runs are (`aip.orchestration.stored_runs`).
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing_extensions import TypedDict
 from aip.actors.records.run_spec import ownership, read_spec
 
 from .agent import Agent, Context, capability
+from .base.ids import pool_of, project_of
 from .errors import InvalidPayload, NotFound, UsageError
 from .governance.audit.erasure import Disclosure
 from .governance.audit.index import LIMIT_MAX, AuditIndex, Query
-from .ids import pool_of, project_of
-from .settings import Home
-from .stored_runs import stored_run, unknown_run
+from .orchestration.stored_runs import stored_run, unknown_run
+from .storage.settings import Home
 
 T = TypeVar("T")
 

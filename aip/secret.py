@@ -8,7 +8,7 @@ The places, in this order:
     4. the `.env` of a running `aip dev`  read where it is, and never copied
     5. on another node of a cluster       the control node, which looks in the same places
 
-Files are sealed if the home is (`aip/at_rest`).
+Files are sealed if the home is (`aip/storage/at_rest`).
 
 No message, journal, log line or error text contains a value: errors name the secret and the places.
 """
@@ -20,18 +20,18 @@ import stat
 from collections.abc import Callable
 from pathlib import Path
 
-from . import stores
-from .at_rest import check_successor, held, opened, sealed, sealing_of
-from .at_rest.sealing import OVERHEAD_BYTES
+from .base.system import KEYRING_SERVICE, from_keyring
+from .base.system.private_file import write_private
 from .errors import Denied, NotFound, UsageError
-from .settings import Home
-from .settings.secret_names import NAME as NAME
-from .settings.secret_names import PREFIX as PREFIX
-from .settings.secret_names import check_name as check_name
-from .settings.secret_names import file_of as file_of
-from .settings.secret_names import is_reference as is_reference
-from .system import KEYRING_SERVICE, from_keyring
-from .system.private_file import write_private
+from .storage import stores
+from .storage.at_rest import check_successor, held, opened, sealed, sealing_of
+from .storage.at_rest.sealing import OVERHEAD_BYTES
+from .storage.settings import Home
+from .storage.settings.secret_names import NAME as NAME
+from .storage.settings.secret_names import PREFIX as PREFIX
+from .storage.settings.secret_names import check_name as check_name
+from .storage.settings.secret_names import file_of as file_of
+from .storage.settings.secret_names import is_reference as is_reference
 
 # Where a cell on another node asks for secrets by name, because the home is on the control node. Raises `NotFound`.
 elsewhere: Callable[[str], str] | None = None
@@ -70,8 +70,8 @@ def stored(name: str, home: Home | None = None) -> str:
 
 def in_env_files(name: str, home: Home | None = None) -> dict[str, str]:
     """The values of a name or a reference in `.env` files, each with the folder of its `aip dev`."""
-    from .formats.env_file import read_env
-    from .settings.dev_records import offered
+    from .base.formats.env_file import read_env
+    from .storage.settings.dev_records import offered
 
     name, folders = name.removeprefix(PREFIX), offered(home or Home.find(), "folder")
     return {value: one for one in folders if (value := read_env(Path(one)).values.get(name))}

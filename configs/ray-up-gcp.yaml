@@ -78,7 +78,7 @@ setup_commands:
     'export RAY_TLS_SERVER_KEY="$HOME/.aip/ray/node.key"' 'export RAY_TLS_CA_CERT="$HOME/.aip/ray/ca.crt"' 'export
     RAY_gcs_rpc_server_reconnect_timeout_s="20"' >~/.aip/cluster.env
   - grep -qs aip/cluster.env ~/.bashrc || echo '. ~/.aip/cluster.env' >>~/.bashrc
-  - python -m aip.cluster.certificate ~/.aip/ray
+  - python -m aip.operations.cluster.certificate ~/.aip/ray
 head_setup_commands:
   - python -m pip install --quiet google-api-python-client cryptography
 worker_setup_commands: []

@@ -21,26 +21,26 @@ from typing import Any
 
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
+from aip.base.ids import new_id
 from aip.client.local_runs import StoredRuns
 from aip.errors import ErrorRecord
 from aip.gateway.app import application
 from aip.gateway.listen import Endpoint, listening
-from aip.ids import new_id
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.sign_in import new_code
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as msg
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.parse import parse
 from aip.orchestration.run import RunMachine
 from aip.orchestration.run_view import view
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.sign_in import new_code
+from aip.orchestration.stored_runs import VIEW_FILE
+from aip.orchestration.stored_runs.index import RunIndex
 from aip.results.runs import RunRow, RunView, TaskDetail
 from aip.runtime import codec
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
-from aip.settings import DEFAULT_LIMITS, Home
-from aip.stored_runs import VIEW_FILE
-from aip.stored_runs.index import RunIndex
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 Json = dict[str, Any]
 # What an attempt takes in seconds, its answer or error, and what it spends in micro-dollars.

@@ -18,8 +18,8 @@ import commands_main
 
 from aip.cli.framework.exit_code import of_error
 from aip.errors import AIPError
-from aip.settings.file import sample
-from aip.stores.table import table
+from aip.storage.settings.file import sample
+from aip.storage.stores.table import table
 from aip.telemetry.metrics import METRICS
 
 ROOT = Path(__file__).parents[1]
@@ -33,7 +33,7 @@ Every error has a stable `code`, a `hint` and JSON `details`, and keeps its clas
 error. A client that does not know a code uses the part before its last dot. The classes of the first table are in `aip.errors`;
 the others derive from them. [The Python API](../guides/python.md#errors) shows how to define your own.
 """
-# The headings of errors.md, each with the modules whose errors it lists. The first match counts.
+# The headings of errors.md, each with the modules whose errors it lists. The longest match counts.
 ERROR_SECTIONS = {
     "Common errors": ("aip.errors",),
     "Plans and runs": ("aip.orchestration",),
@@ -44,18 +44,22 @@ ERROR_SECTIONS = {
     "Effects": ("aip.governance.effects",),
     "Policies": ("aip.governance.policy", "aip.protocols.opa", "aip.actors.guard.local_policy"),
     "Kill switch": ("aip.governance.kill", "aip.runtime.notifications"),
-    "Audit log": ("aip.governance.audit", "aip.formats.canonical_json"),
+    "Audit log": ("aip.governance.audit", "aip.base.formats.canonical_json"),
     "Gateway and projects": (
         "aip.gateway",
-        "aip.projects",
+        "aip.governance.projects",
         "aip.client",
-        "aip.deployment.idempotency",
         "aip.actors.guard.principal",
         "aip.actors.serving.shared_port",
     ),
     "Sandboxes": ("aip.compute.sandbox", "aip.actors.sandboxed"),
-    "Releases": ("aip.deployment.releases",),
-    "Replicas, keys and councils": ("aip.consensus", "aip.threshold", "aip.at_rest", "aip.council"),
+    "Releases": ("aip.client.deployment.releases",),
+    "Replicas, keys and councils": (
+        "aip.consensus",
+        "aip.identity.threshold",
+        "aip.storage.at_rest",
+        "aip.consensus.council",
+    ),
     "Identity and external agents": ("aip.identity", "aip.protocols.a2a"),
     "Payments": (
         "aip.economy",
@@ -117,7 +121,7 @@ aip settings show                        # the values in force, and where each c
 ```
 
 A platform does not start with an invalid file. A running one keeps its previous settings and writes `settings.refused` to the
-audit log; an accepted change is `settings.changed`. The other limits in `aip/settings/` depend on each other and cannot be set.
+audit log; an accepted change is `settings.changed`. The other limits in `aip/storage/settings/` depend on each other and cannot be set.
 The [gateway](../operate/gateway.md) and [effects](../guides/effects.md) have files of their own.
 
 ## Environment variables
@@ -162,9 +166,10 @@ def error_row(error: type[AIPError]) -> str:
 
 def errors_page() -> str:
     rows: dict[str, list[str]] = {title: [] for title in ERROR_SECTIONS}
+    titles = {module: title for title, modules in ERROR_SECTIONS.items() for module in modules}
     for error in error_classes():
-        title = next(title for title, starts in ERROR_SECTIONS.items() if error.__module__.startswith(starts))
-        rows[title].append(error_row(error))
+        module = max((module for module in titles if error.__module__.startswith(module)), key=len)
+        rows[titles[module]].append(error_row(error))
     lines = [ERRORS_HEAD]
     for title, found in rows.items():
         lines += [

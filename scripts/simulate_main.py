@@ -17,8 +17,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import simulate_programs
 from simulate_programs import releases, tools
-
-from aip.simulation import consensus, council, replication, simulate
+from simulation import consensus, council, replication, simulate
 
 
 def raft(seed: int, *, verbose: bool = False) -> simulate.Result:

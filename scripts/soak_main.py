@@ -36,7 +36,7 @@ from soak_parts.verdict import Figure, Quarters, Sample  # noqa: E402
 from aip.actors.launch.ray_head import free_port  # noqa: E402
 from aip.client.interface import Place  # noqa: E402
 from aip.client.remote import RemotePlatform  # noqa: E402
-from aip.settings import Home  # noqa: E402
+from aip.storage.settings import Home  # noqa: E402
 
 RETENTION_DAYS = 300 / 86_400  # Longer than a restart: a client must still find its run.
 RETENTION = ("runs_days", "conversations_days", "code_days", "audit_days")

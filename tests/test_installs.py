@@ -20,7 +20,7 @@ from wheel_kit import ROOT, clone, limit_files, run_assistant
 from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import free_port
 from aip.actors.records.platform import read_record
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.index, pytest.mark.timeout(1_800)]
 

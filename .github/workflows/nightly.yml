@@ -40,5 +40,5 @@ jobs:
       - uses: actions/setup-python@v6
         with: {python-version: "3.12"}
       # The other tests need Linux.
-      - run: scripts/test tests/test_system.py tests/ray/test_ray_macos.py
+      - run: scripts/test tests/base/test_system.py tests/ray/test_ray_macos.py
       - run: scripts/aip submit examples/hello/plan.yaml && scripts/aip down

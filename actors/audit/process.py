@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from aip import stores
 from aip.errors import Corrupt
 from aip.governance.audit import Batch, archive, settings
 from aip.governance.audit.compressed import compress, is_compressed
@@ -44,6 +43,7 @@ from aip.governance.audit.signed_note import signer_of
 from aip.runtime.journal.disk_space import Reserve
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.tick import next_tick
+from aip.storage import stores
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process

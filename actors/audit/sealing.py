@@ -16,7 +16,7 @@ from aip.governance.audit.lookup import about_effects
 from aip.governance.audit.segments import log_path
 from aip.runtime.envelope import masked
 from aip.runtime.turns.audit_note import PERSONAL
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..ipc.platform_keys import credentials_of
 

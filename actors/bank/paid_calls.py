@@ -32,13 +32,13 @@ from aip.economy.bank import Entry, Settlement, account_of
 from aip.errors import AIPError, NotFound, UsageError
 from aip.governance.effects.proxy import Proxy
 from aip.governance.effects.vault import Vault
-from aip.projects.project import ANYONE
+from aip.governance.projects.project import ANYONE
 from aip.protocols.x402.errors import FacilitatorFailed, PaymentNeeded, SettlementInDoubt
 from aip.protocols.x402.payment import Outcome, Payment, State
 from aip.protocols.x402.settings import NAME, FacilitatorSettings
 from aip.results.bank import Doubt, Sold
 from aip.runtime.backoff import Backoff
-from aip.settings.file import FILE
+from aip.storage.settings.file import FILE
 
 from ..base.process import Process
 from ..clients.bank import BankClient

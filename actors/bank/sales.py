@@ -24,12 +24,12 @@ from typing import Any
 
 import msgspec
 
+from aip.base.formats.amounts import dollars
+from aip.base.ids import CALLS, project_account
 from aip.economy.bank import Entry, account_of
 from aip.errors import PlatformUnavailable, Refused, UsageError
-from aip.formats.amounts import dollars
-from aip.ids import CALLS, project_account
-from aip.projects import ProjectStore
-from aip.projects.project import Offer, Project
+from aip.governance.projects import ProjectStore
+from aip.governance.projects.project import Offer, Project
 from aip.results.bank import Sold
 from aip.runtime.guard.credential import Claims
 

@@ -10,7 +10,7 @@ from aip.economy.bank import account_of, folder
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.ports import Clock
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..clients.bank import RESTART_S, BankClient
 from ..clients.orchestrator import OrchestratorClient

@@ -26,14 +26,14 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from aip.base.formats.amounts import dollars
+from aip.base.formats.json_schema import UntrustedSchema
+from aip.base.ids import new_id, type_of
 from aip.economy.bank import Entry, account_of, stake_of
 from aip.errors import AgentFailed, AIPError, DeadlineExceeded, Refused
-from aip.formats.amounts import dollars
-from aip.formats.json_schema import UntrustedSchema
+from aip.governance.projects import ProjectStore
+from aip.governance.projects.project import PENALTY_TIMES, Offer
 from aip.identity.reputation import Beta, Evidence, Factor
-from aip.ids import new_id, type_of
-from aip.projects import ProjectStore
-from aip.projects.project import PENALTY_TIMES, Offer
 from aip.runtime import codec
 
 from ..base.process import Process

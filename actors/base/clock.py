@@ -14,12 +14,12 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, MutableSequence
 from typing import Any
 
+from aip.base.system import allocate
 from aip.errors import AIPError
 from aip.governance.kill.lease import boot_ns
 from aip.runtime.delivery.platform_time import OFF_S_TOLD, PlatformTime, verified_time
 from aip.runtime.ports import CellLost, Clock, NotSent
-from aip.settings import Home
-from aip.system import allocate
+from aip.storage.settings import Home
 
 from ..ipc.paths import CONTROL, NodePaths
 from ..ipc.peers import by_name

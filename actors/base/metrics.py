@@ -25,13 +25,13 @@ import msgspec
 import ray
 from ray.util.metrics import Gauge
 
+from aip.base.system import resident_bytes
 from aip.errors import AIPError
 from aip.governance.audit.feed import AuditFeed
 from aip.orchestration.breaker import Breakers, BreakerState
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.tick import next_tick
-from aip.system import resident_bytes
 from aip.telemetry.metrics import (
     Measure,
     MetricsReport,

@@ -6,10 +6,10 @@ import asyncio
 from contextlib import suppress
 
 from aip.errors import AIPError
+from aip.orchestration.stored_runs.index import RunIndex
+from aip.orchestration.stored_runs.listing import RunList
 from aip.results.runs import RunRow, RunView
 from aip.runtime.ports import CellLost, NotSent
-from aip.stored_runs.index import RunIndex
-from aip.stored_runs.listing import RunList
 
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import RunClient

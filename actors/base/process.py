@@ -28,7 +28,6 @@ import msgspec
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from aip import stores
 from aip.errors import AIPError, NotFound, PlatformUnavailable, Refused
 from aip.governance.audit import Batch
 from aip.governance.audit.feed import AuditFeed
@@ -49,6 +48,7 @@ from aip.runtime.journal.replicated import Replicas, use_replicas, within_patien
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.tick import next_tick
 from aip.runtime.turns.turn import CURRENT
+from aip.storage import stores
 from aip.telemetry.metrics import Measure
 
 from ..clients.audit import APPEND_WITHIN_S, AuditClient

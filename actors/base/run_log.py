@@ -33,7 +33,9 @@ from multiprocessing.util import Finalize, register_after_fork
 from pathlib import Path
 from typing import Any, TextIO
 
-from aip.at_rest.lines import LineWriter, has_sealed, line_opener
+from aip.base.system import NO_ROOM
+from aip.base.system.private_file import write_private
+from aip.orchestration.stored_runs import LOG_FILE, OLD_LOG_FILE, SPEC_FILE
 from aip.results.runs import LogLine
 from aip.runtime.guard.conversations import conversation_owner, owner_name
 from aip.runtime.ports import Clock
@@ -45,9 +47,7 @@ from aip.runtime.turns.context_propagation import (
     person_behind,
 )
 from aip.runtime.turns.turn import CURRENT
-from aip.stored_runs import LOG_FILE, OLD_LOG_FILE, SPEC_FILE
-from aip.system import NO_ROOM
-from aip.system.private_file import write_private
+from aip.storage.at_rest.lines import LineWriter, has_sealed, line_opener
 
 LINE_CHARS_MAX = 8_000
 LOG_BYTES_MAX = 64 * 2**20

@@ -11,12 +11,12 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
+from aip.base.ids import sender_of
 from aip.errors import AIPError, ErrorRecord, from_record
-from aip.ids import sender_of
+from aip.governance.projects import ProjectStore
 from aip.messaging import Message, NewMessage, State, approvals, views
 from aip.messaging.states import Progress
 from aip.messaging.wait_index import Audience
-from aip.projects import ProjectStore
 from aip.results.approvals import ApprovalRow, WaitPage
 from aip.results.messages import MessageDecision, MessageView, WaitingMessage
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX, Asked

@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
+from aip.base.ids import name_of_key, new_id, unversioned
 from aip.errors import AIPError, ApprovalDenied, NotFound, UsageError
-from aip.ids import name_of_key, new_id, unversioned
 from aip.messaging import Messages, NewMessage, QueueFull, State, chat_branches, chat_views, chats
 from aip.messaging.chat_branches import Place
 from aip.messaging.chat_log import OPEN, WAITS, Chat, Turn, size_of
@@ -25,7 +25,7 @@ from aip.messaging.chat_output import NAME_CHARS_MAX
 from aip.messaging.messages import KEPT_S, RETRY_AFTER_S
 from aip.messaging.states import Progress
 from aip.messaging.turn_log import Cursor
-from aip.model_input.chat_history import Exchange, exchanges
+from aip.models.input.chat_history import Exchange, exchanges
 from aip.results.chat import ConversationRow, ConversationView, Interrupt, TurnEvent, TurnView
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope

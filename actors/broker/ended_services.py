@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
-from aip.ids import type_of
+from aip.base.ids import type_of
 from aip.messaging.messages import Messages
 from aip.messaging.states import ENDED, Message, Progress, State
 from aip.runtime.transcripts.lifetime import ServiceEnded
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..base.process import check_sender
 from ..clients.broker import BrokerClient

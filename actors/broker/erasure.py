@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Collection
 from itertools import islice
 
-from aip.ids import name_of_key, sender_of
+from aip.base.ids import name_of_key, sender_of
+from aip.base.principals import is_same
 from aip.messaging.chat_log import OPEN
 from aip.messaging.chats import REMOVED_AT_ONCE_MAX
 from aip.messaging.states import ENDED, Message
-from aip.principals import is_same
 from aip.runtime.guard.conversations import is_of
 from aip.runtime.guard.credential import person_of
 

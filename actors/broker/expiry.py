@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from aip.ids import is_standing, type_of
+from aip.base.ids import is_standing, type_of
 from aip.messaging.chat_log import Chat
 from aip.messaging.messages import Messages
 from aip.messaging.states import ENDED, State

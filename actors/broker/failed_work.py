@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from aip.base.ids import type_of
 from aip.errors import AIPError, Denied, UsageError, from_record
-from aip.ids import type_of
 from aip.messaging import views
 from aip.messaging.chat_log import Turn
 from aip.messaging.failures import is_chosen

@@ -6,10 +6,10 @@ from __future__ import annotations
 
 import msgspec
 
+from aip.base.ids import sender_of
 from aip.documents.view import View, text_of
 from aip.errors import NotFound
 from aip.file import File
-from aip.ids import sender_of
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.conversations import conversation_owner

@@ -24,17 +24,17 @@ from pathlib import Path
 from typing import TypeVar
 
 from aip import documents
+from aip.compute.workspace.steps import StepLog
 from aip.documents.view import View, view_of
 from aip.errors import NotFound
 from aip.file import File, links_in
 from aip.messaging.chat_branches import place_in
 from aip.messaging.chat_log import Chat
 from aip.messaging.chats import PERSON_BYTES_MAX, ChatLimit
-from aip.model_input.chat_history import Exchange
+from aip.models.input.chat_history import Exchange
 from aip.orchestration.artifact import ArtifactRef, ArtifactStore
 from aip.runtime.guard.conversations import HASH_CHARS
 from aip.runtime.partitions import digest_of
-from aip.workspace.steps import StepLog
 
 T = TypeVar("T")
 

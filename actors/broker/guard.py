@@ -18,8 +18,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from aip.errors import AIPError, ApprovalNeeded, NotFound, PlatformUnavailable, from_record, to_record
-from aip.ids import (
+from aip.base.ids import (
     TOPIC,
     check_address,
     is_channel,
@@ -29,6 +28,7 @@ from aip.ids import (
     type_of,
     well_known,
 )
+from aip.errors import AIPError, ApprovalNeeded, NotFound, PlatformUnavailable, from_record, to_record
 from aip.message import is_message
 from aip.messaging import Message, NewMessage, addressed
 from aip.messaging.addresses import is_url

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
 
+from aip.base.ids import EVENTS, event_queue
 from aip.errors import AIPError, Denied
-from aip.ids import EVENTS, event_queue
 from aip.messaging import State
 from aip.messaging.messages import Written
 from aip.messaging.outside_events import unclaimed

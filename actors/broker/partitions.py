@@ -29,11 +29,11 @@ from typing import Any
 
 import msgspec
 
+from aip.base.system.private_file import try_lock
 from aip.messaging import views
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.waiting import WaitQuery, page
 from aip.runtime.partitions import OtherPartition, partition_of, partition_of_digest, process_of
-from aip.system.private_file import try_lock
 
 from ..base.process import Process, check_sender
 from ..clients.broker import BrokerClient

@@ -21,6 +21,7 @@ from typing import Any
 
 import msgspec
 
+from aip.base.ids import TOPIC, type_of
 from aip.errors import (
     AIPError,
     BudgetExceeded,
@@ -31,7 +32,6 @@ from aip.errors import (
 )
 from aip.file import LEFT_OUT
 from aip.governance.effects.connector import KeyedSemaphore
-from aip.ids import TOPIC, type_of
 from aip.messaging import (
     Message,
     NewMessage,
@@ -43,7 +43,7 @@ from aip.messaging.addresses import is_url
 from aip.messaging.chat_output import LEFT_OUT_MAX
 from aip.messaging.delivery import PartlyRead
 from aip.messaging.retries import probe_labels
-from aip.model_input import history_refs
+from aip.models.input import history_refs
 from aip.runtime import codec
 from aip.runtime.delivery.calls import RECEIPTS
 from aip.runtime.envelope import WAITED_S_MAX
@@ -55,7 +55,7 @@ from aip.runtime.journal.disk_space import with_room
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.transcripts.lifetime import FIRST_DUE
 from aip.runtime.waits import CANCEL
-from aip.settings import Home
+from aip.storage.settings import Home
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process

@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from operator import attrgetter
 
-from aip import stores
+from aip.base.ids import EVENTS
 from aip.errors import (
     AIPError,
     NotFound,
 )
-from aip.ids import EVENTS
+from aip.governance.projects import DEFAULT
 from aip.messaging import (
     Ahead,
     Delivery,
@@ -28,13 +28,13 @@ from aip.messaging.messages import FORM, Written, folder, progress_then
 from aip.messaging.states import Line, State
 from aip.messaging.wait_index import WaitIndex
 from aip.messaging.webhooks import Webhooks
-from aip.projects import DEFAULT
+from aip.orchestration.stored_runs import last_view
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.notifications import Delivery as Notifications
 from aip.runtime.notifications import NotDelivered, Notification, Send
-from aip.settings import Home
-from aip.stored_runs import last_view
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..base.process import Process
 from .files import PeopleFiles

@@ -19,7 +19,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from aip import stores
+from aip.base.system.private_file import sync_folder, write_private
 from aip.messaging import webhooks
 from aip.messaging.chat_log import Chat
 from aip.messaging.messages import FORM, folder
@@ -27,8 +27,8 @@ from aip.messaging.moving import MovableMessages, of_people
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.partitions import partition_of
-from aip.settings import Home
-from aip.system.private_file import sync_folder, write_private
+from aip.storage import stores
+from aip.storage.settings import Home
 
 BATCH_BYTES = 64 * 2**20  # Of conversations, which are in memory until they are stored.
 CHAT_BYTES = 2_000  # Of a conversation in memory beside its turns.

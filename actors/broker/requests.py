@@ -7,8 +7,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from aip.base.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.errors import AIPError, NotFound, UsageError
-from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.addresses import is_url
 from aip.messaging.states import Message, Progress, State

@@ -11,24 +11,24 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from aip import stores
+from aip.base.ids import sender_of
 from aip.errors import (
     AIPError,
     ErrorRecord,
     NotFound,
     to_record,
 )
-from aip.ids import sender_of
+from aip.governance.projects import DEFAULT
 from aip.messaging import (
     Message,
     NewMessage,
 )
 from aip.messaging.messages import folder
 from aip.messaging.states import Line
-from aip.projects import DEFAULT
 from aip.runtime.delivery.frame_auth import BROKER as CLIENT
 from aip.runtime.delivery.peer_identity import PEER, VISITOR, PeerIdentity
 from aip.runtime.guard.approval import Grant
+from aip.storage import stores
 
 from ..base.process import Process
 from ..clients.broker import BrokerClient

@@ -7,10 +7,10 @@ from typing import Any
 
 import msgspec
 
+from aip.base.ids import event_queue
+from aip.base.principals import trigger_id
 from aip.errors import AIPError, NotFound
-from aip.ids import event_queue
-from aip.principals import trigger_id
-from aip.projects import Role
+from aip.governance.projects import Role
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.guard.credential import Claims
 

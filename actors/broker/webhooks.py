@@ -31,13 +31,13 @@ from aip.governance.effects.http import WebClient, WebConfig
 from aip.governance.effects.proxy import Proxy
 from aip.governance.effects.vault import Vault
 from aip.governance.effects.webhook import signatures
+from aip.governance.projects import DEFAULT, ProjectStore
+from aip.governance.projects.project import origin_of
 from aip.messaging.webhooks import Form
-from aip.projects import DEFAULT, ProjectStore
-from aip.projects.project import origin_of
 from aip.runtime.backoff import ASKED_S_MAX, retry_after_s
 from aip.runtime.codec import as_json
 from aip.runtime.notifications import NotDelivered
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ANSWER_S = 10.0  # A receiver that needs longer works before it answers.
 GONE = 410  # The receiver wants no more.

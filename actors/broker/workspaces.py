@@ -1,4 +1,4 @@
-"""The stored side of workspaces (`aip/workspace`): objects among a person's files, and the steps as notes of their holder.
+"""The stored side of workspaces (`aip/compute/workspace`): objects among a person's files, and the steps as notes of their holder.
 
     the workspace of    is held by            until
     a chat              its conversation      that is deleted or expires
@@ -16,10 +16,10 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import NamedTuple
 
+from aip.compute.workspace.steps import BATCH_BYTES, BEFORE, StepLog, no_object
 from aip.errors import NotFound
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.conversations import HASH_CHARS
-from aip.workspace.steps import BATCH_BYTES, BEFORE, StepLog, no_object
 
 from ..clients.broker import BrokerClient
 from ..ipc.request import handles

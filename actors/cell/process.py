@@ -17,10 +17,11 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from aip.base.ids import is_well_known, project_of_pool
+from aip.base.system import runnable_s
 from aip.compute.working_copy import kept_copy
 from aip.errors import AIPError, NotFound
-from aip.ids import is_well_known, project_of_pool
-from aip.model_routing.model_calls import ModelCalls
+from aip.models.routing.model_calls import ModelCalls
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers, BreakerState
 from aip.orchestration.budget import BudgetCheck
 from aip.results.agents import AgentView, BreakerView
@@ -34,7 +35,6 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.trial import Tally
 from aip.runtime.turns.agent_type import PLAIN_RESULTS, AgentType
 from aip.runtime.turns.context_propagation import contain
-from aip.system import runnable_s
 from aip.telemetry.metrics import Measure
 
 from ..base.metrics import cell_measures

@@ -13,9 +13,9 @@ from typing import Any, NotRequired, TypedDict, final
 
 import msgspec
 
+from aip.base.ids import new_id
 from aip.economy.bank import Payment
 from aip.errors import AIPError, ErrorRecord, from_record
-from aip.ids import new_id
 from aip.results.bank import BalanceView, BooksCheck, Doubt, Receipt, Sold, Statement
 from aip.runtime import codec
 from aip.runtime.batcher import Batcher

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 
 import msgspec
 
+from aip.base.ids import sender_of
 from aip.errors import AIPError, ErrorRecord, PlatformUnavailable, from_record
-from aip.ids import sender_of
 from aip.runtime.batcher import Batcher
 from aip.runtime.envelope import Envelope
 from aip.runtime.failure_selection import Selection

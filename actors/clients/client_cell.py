@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 import msgspec
 
+from aip.base.ids import is_well_known, sender_of
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
@@ -33,7 +34,6 @@ from aip.errors import (
 )
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import Fence, KillCheck
-from aip.ids import is_well_known, sender_of
 from aip.runtime import codec
 from aip.runtime.delivery.calls import Listener
 from aip.runtime.delivery.peer_identity import PeerProver
@@ -48,7 +48,7 @@ from aip.runtime.new_message import NewMessage
 from aip.runtime.ports import CellLost, Checkpoints, NotSent
 from aip.runtime.state.succession import MOVES_MAX
 from aip.runtime.turns.caller_log import LogReader
-from aip.settings import Limits
+from aip.storage.settings import Limits
 
 from ..guard.principal import PrincipalCheck
 from ..ipc.link import Endpoint

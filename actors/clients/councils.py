@@ -6,8 +6,8 @@ from typing import Annotated
 
 import msgspec
 
-from aip.council.agenda import Vote
-from aip.council.messages import Number, Signature
+from aip.consensus.council.agenda import Vote
+from aip.consensus.council.messages import Number, Signature
 
 from ..ipc.request import Client, Encoded, idempotent
 

@@ -17,7 +17,7 @@ from aip.governance.kill import KillCheck
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.ports import Clock
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..ipc.peers import Peers
 from ..ipc.platform_keys import cell_stamp_key

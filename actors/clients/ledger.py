@@ -16,9 +16,9 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from aip.base.formats.amounts import unit_of
+from aip.base.ids import PROJECT_PAYS
 from aip.errors import AIPError, BudgetExceeded, ErrorRecord, NotFound, from_record, to_record
-from aip.formats.amounts import unit_of
-from aip.ids import PROJECT_PAYS
 from aip.orchestration.budget import (
     Amounts,
     BudgetLease,

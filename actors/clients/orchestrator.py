@@ -14,10 +14,10 @@ from aip.errors import ErrorRecord, PlatformUnavailable
 from ..ipc.request import Client, Request, idempotent
 
 if TYPE_CHECKING:
-    from aip.council.agenda import Question, Vote
-    from aip.model_routing.vendor_gate import Report, Share
+    from aip.consensus.council.agenda import Question, Vote
+    from aip.governance.projects.quota import Use
+    from aip.models.routing.vendor_gate import Report, Share
     from aip.orchestration.schedules import Schedule
-    from aip.projects.quota import Use
     from aip.results.approvals import BudgetStatus
     from aip.results.platform import (
         ConsensusStatus,
@@ -67,13 +67,13 @@ class OrchestratorClient(Client):
         "Drained": "aip.runtime.hosting.drain",
         "Membership": "aip.runtime.delivery.placement",
         "PoolSpec": "aip.actors.records.pool",
-        "Question": "aip.council.agenda",
-        "Report": "aip.model_routing.vendor_gate",
+        "Question": "aip.consensus.council.agenda",
+        "Report": "aip.models.routing.vendor_gate",
         "RunSpec": "aip.actors.records.run_spec",
         "Schedule": "aip.orchestration.schedules",
-        "Share": "aip.model_routing.vendor_gate",
-        "Use": "aip.projects.quota",
-        "Vote": "aip.council.agenda",
+        "Share": "aip.models.routing.vendor_gate",
+        "Use": "aip.governance.projects.quota",
+        "Vote": "aip.consensus.council.agenda",
     }
 
     # The platform

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Container
 
 from aip.errors import AIPError, ErrorRecord, from_record
-from aip.projects import QuotaExceeded
+from aip.governance.projects import QuotaExceeded
 from aip.runtime.batcher import Batcher
 
 from ..ipc.peers import Peers

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from aip.errors import AIPError, NoMajority, from_record
 from aip.runtime.ports import CellLost, NotSent
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..ipc.peers import Peers
 from ..records.platform import PlatformRecord

@@ -85,7 +85,7 @@ class RunClient(Client):
 
     @idempotent
     async def models(self) -> list[Any]:
-        """The plan's models, as `aip.model_profiles.serving.Served`."""
+        """The plan's models, as `aip.models.profiles.serving.Served`."""
 
     @idempotent
     async def add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:

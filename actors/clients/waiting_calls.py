@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from aip.base.ids import base_type
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
@@ -24,7 +25,6 @@ from aip.errors import (
     from_record,
     to_record,
 )
-from aip.ids import base_type
 from aip.runtime.envelope import Envelope
 from aip.runtime.new_message import NewMessage
 from aip.runtime.waits import doubt_in

@@ -23,7 +23,7 @@ from aip.consensus.settings import ConsensusSettings, group_of, settings_of
 from aip.errors import AIPError, ErrorRecord, NoMajority, NotFound, PlatformUnavailable, UsageError, to_record
 from aip.results.platform import ConsensusStatus, ConsensusSummary, MemberRow
 from aip.runtime.supervision.supervisor import ChildSpec, ChildState, Restart
-from aip.settings.file import SettingsInvalid
+from aip.storage.settings.file import SettingsInvalid
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import msgspec
 
-from aip import stores
-from aip.at_rest import write_file
+from aip.base.system import sync_file
+from aip.base.system.private_file import append_private, sync_folder, write_private
 from aip.compute.bundle import make_readable
 from aip.consensus.client import GroupClient
 from aip.consensus.file_table import Claim, File, FileTable
@@ -30,9 +30,9 @@ from aip.governance.audit.segments import log_path, verifier_path
 from aip.governance.audit.signed_log import verifiers
 from aip.governance.audit.signed_note import KEY_BYTES, Signer, signer_of
 from aip.governance.session_labels import SessionLabels
-from aip.settings import GROUP_RECORD, Home
-from aip.system import sync_file
-from aip.system.private_file import append_private, sync_folder, write_private
+from aip.storage import stores
+from aip.storage.at_rest import write_file
+from aip.storage.settings import GROUP_RECORD, Home
 
 MAJORITY_WITHIN_S = 60.0
 SAY_EVERY_S = 2.0

@@ -12,17 +12,17 @@ from collections.abc import Callable
 
 import msgspec
 
-from aip.council.agenda import Item, Question, Vote
-from aip.council.members import CLERK
-from aip.council.messages import encode
-from aip.council.store import CouncilStore
+from aip.consensus.council.agenda import Item, Question, Vote
+from aip.consensus.council.members import CLERK
+from aip.consensus.council.messages import encode
+from aip.consensus.council.store import CouncilStore
 from aip.errors import AIPError, Denied, NotFound
+from aip.governance.projects import DEFAULT
 from aip.orchestration.run_lifecycle import ENDED
-from aip.projects import DEFAULT
+from aip.orchestration.stored_runs import last_view
 from aip.results.platform import CouncilView, DecisionView, ProcessTree, QuestionRow, ReplicaRow
 from aip.runtime.delivery.peer_identity import VISITOR
 from aip.runtime.supervision.supervisor import ChildSpec
-from aip.stored_runs import last_view
 
 from ..base.process import Process, check_sender
 from ..base.supervisor import Branch, Child

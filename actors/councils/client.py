@@ -11,9 +11,9 @@ from typing import TypeVar
 
 import msgspec
 
-from aip.council.agenda import OPEN_MAX, Agenda, Item, Question, Vote
-from aip.council.messages import Kind, NotProven, Signer, decode, digest_of, encode
-from aip.council.proofs import Decision, Outcome
+from aip.consensus.council.agenda import OPEN_MAX, Agenda, Item, Question, Vote
+from aip.consensus.council.messages import Kind, NotProven, Signer, decode, digest_of, encode
+from aip.consensus.council.proofs import Decision, Outcome
 from aip.errors import Denied, NotFound, PlatformUnavailable, UsageError
 from aip.runtime.backoff import Backoff
 

@@ -1,4 +1,4 @@
-"""The process of one member's replica: `aip.council.pbft` with its key, a journal, a clock and the other replicas.
+"""The process of one member's replica: `aip.consensus.council.pbft` with its key, a journal, a clock and the other replicas.
 
 No message and no answer leaves before the records behind it are on disk (fsync).
 """
@@ -12,11 +12,11 @@ from typing import Annotated
 
 import msgspec
 
-from aip.council.agenda import Vote
-from aip.council.log import FORM, Log
-from aip.council.messages import Kind, Message, NotProven, decode, digest_of, encode
-from aip.council.pbft import Replica
-from aip.council.store import CouncilStore
+from aip.consensus.council.agenda import Vote
+from aip.consensus.council.log import FORM, Log
+from aip.consensus.council.messages import Kind, Message, NotProven, decode, digest_of, encode
+from aip.consensus.council.pbft import Replica
+from aip.consensus.council.store import CouncilStore
 from aip.errors import AIPError, PlatformUnavailable
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.journal.disk import DiskStorage

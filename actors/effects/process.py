@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from aip import secret
+from aip.base.ids import KEY, type_of
 from aip.errors import AIPError, NotFound
 from aip.governance.effects.commit_barrier import CommitPage
 from aip.governance.effects.configuration import (
@@ -36,13 +37,12 @@ from aip.governance.effects.proxy import Proxy
 from aip.governance.effects.request_auth import Granted, Stamp, StampVerifier, check_granted, granted
 from aip.governance.effects.vault import Vault
 from aip.governance.kill import KillCheck
-from aip.ids import KEY, type_of
 from aip.orchestration.parse import parse
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.ports import EffectGrant
 from aip.runtime.state.doubt import Doubt
-from aip.settings import Home
+from aip.storage.settings import Home
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process

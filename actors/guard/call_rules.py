@@ -25,14 +25,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
 import msgspec
 
+from aip.base.ids import base_type, plain_type
+from aip.base.principals import folded, issuer_of, kind_of, spelled_in
 from aip.errors import AIPError, ApprovalNeeded, Denied
 from aip.governance.policy import approval
 from aip.governance.policy.decision import Decision, Reason, is_fault
 from aip.governance.policy.enforcement import denied
 from aip.governance.policy.input import Input
 from aip.governance.policy.rules import WRITE_RULE, Concern, Rule, RuleBook, Verdict, config_of
-from aip.ids import base_type, plain_type
-from aip.principals import folded, issuer_of, kind_of, spelled_in
 from aip.runtime import codec
 from aip.runtime.delivery.placement import AgentFacts
 from aip.runtime.envelope import OWN, Envelope, Kind

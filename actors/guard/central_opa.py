@@ -18,7 +18,7 @@ from aip.governance.policy.decision import Decision, is_fault
 from aip.governance.policy.input import Input, read_input
 from aip.governance.policy.opa_client import NAME, OpaClient, OpaSettings, OpaUnanswered, connect
 from aip.orchestration.breaker import BreakerConfig, CircuitBreaker
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..records.live_settings import LOOK_EVERY_S, LiveSettings
 from .local_policy import LocalPolicy

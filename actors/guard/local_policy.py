@@ -43,7 +43,8 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import msgspec
 
-from aip import stores
+from aip.base.ids import base_type, owner_of_memory, person_name
+from aip.base.principals import spelled_in
 from aip.errors import AIPError, ApprovalNeeded, PlatformUnavailable, UsageError
 from aip.governance.policy import approval, rollout
 from aip.governance.policy.decision import Decision, PolicyError
@@ -67,8 +68,6 @@ from aip.governance.policy.load_gate import Prepared, Trial, by_reference_only, 
 from aip.governance.policy.own_calls import PolicyWithOwnCalls
 from aip.governance.policy.spellings import ask_for_person
 from aip.governance.session_labels import LABELS_MAX, SessionLabels
-from aip.ids import base_type, owner_of_memory, person_name
-from aip.principals import spelled_in
 from aip.runtime import codec
 from aip.runtime.delivery.placement import NO_FACTS, AgentFacts
 from aip.runtime.envelope import OWN, Envelope
@@ -76,7 +75,8 @@ from aip.runtime.guard.approval import APPROVED, claimed, digest, digest_of, giv
 from aip.runtime.guard.checks import Callee
 from aip.runtime.guard.sessions import sessions_of, state_session
 from aip.runtime.tick import next_tick
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..ipc.platform_keys import credentials_of
 from .call_rules import (
@@ -556,7 +556,7 @@ class LocalPolicy:
     def _unapproved(
         self, duty: Mapping[str, Any], run: str, mark: str, what: str, approved: Sequence[str], excluded: str
     ) -> ApprovalNeeded:
-        from aip.formats.amounts import duration_s
+        from aip.base.formats.amounts import duration_s
 
         return approval.approval_needed(
             duty,

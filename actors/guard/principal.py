@@ -4,7 +4,7 @@ A message names its sender. Within a platform, the cell that a message leaves is
 or the one principal (a run, a client) that the process is. This check covers the rest: sender and tenant must be well-formed,
 and of the reserved capabilities `aip.…` only those are allowed that start and describe an agent.
 
-Projects are isolated. An agent's address names its project (`aip.ids.project_of`), so that the message alone decides, in the
+Projects are isolated. An agent's address names its project (`aip.base.ids.project_of`), so that the message alone decides, in the
 sender's cell and again in the recipient's:
 
     sender          recipient       tenant of the message
@@ -24,8 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from aip.errors import Denied, Killed
-from aip.ids import (
+from aip.base.ids import (
     KEY,
     TYPE,
     WELL_KNOWN,
@@ -36,6 +35,7 @@ from aip.ids import (
     project_of,
     type_of,
 )
+from aip.errors import Denied, Killed
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.conversations import conversation_owner, owner_name
 from aip.runtime.guard.credential import CredentialInvalid, Credentials

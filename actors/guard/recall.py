@@ -20,8 +20,10 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
+from aip.base.formats.amounts import PER_DAY, PER_MONTH
+from aip.base.ids import unversioned
+from aip.base.principals import folded
 from aip.errors import AIPError, UsageError
-from aip.formats.amounts import PER_DAY, PER_MONTH
 from aip.governance.policy import origin
 from aip.governance.policy.origin import Demand, digest, written
 from aip.governance.policy.rule_memory import (
@@ -43,10 +45,8 @@ from aip.governance.policy.rule_memory import (
     encode,
 )
 from aip.governance.policy.rules import DENIED, EARLIER, Concern, Rule, Verdict
-from aip.ids import unversioned
 from aip.orchestration.platform_ledger import pseudonym
 from aip.orchestration.strict_conditions import value_strictly
-from aip.principals import folded
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.arguments import with_defaults

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from aip.base.formats.text_file import nearest
+from aip.base.principals import address_parts, is_address, is_same, spellings_by, unlisted_spelling
 from aip.errors import AIPError, UsageError
-from aip.formats.text_file import nearest
 from aip.governance.policy.bundle import Bundle
 from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.origin import ROLES
 from aip.governance.policy.rules import GROUPINGS, LISTS, Rule, RuleBook, Verdict, known_field
 from aip.governance.policy.spellings import texts_in
-from aip.principals import address_parts, is_address, is_same, spellings_by, unlisted_spelling
 
 SPELLINGS_MAX = 8  # Of the person's address in the arguments of one call. Each costs an evaluation.
 ROOTS, REMEMBERED = ("args", "person", "now"), ("total", *LISTS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from aip.formats.text_file import nearest
+from aip.base.formats.text_file import nearest
 from aip.governance.policy.rule_typos import KnownAgent, typos
 from aip.governance.policy.rules import GROUPINGS, Rule, RuleBook, known_field, restricts
 from aip.orchestration.conditions import compiled

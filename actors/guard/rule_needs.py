@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from aip.base.formats.spelling import identity
 from aip.errors import AIPError
-from aip.formats.spelling import identity
 from aip.governance.policy.origin import digest
 from aip.governance.policy.rule_memory import Path
 from aip.governance.policy.rules import DENIED, EARLIER, LISTS, Concern, Rule, RuleBook

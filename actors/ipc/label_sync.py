@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
+from aip.base.system.private_file import write_private
 from aip.governance.session_labels import Fact, SessionLabels
-from aip.system.private_file import write_private
 
 
 class LabelSync:

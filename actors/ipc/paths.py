@@ -14,9 +14,9 @@ import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from aip import stores
 from aip.errors import PlatformUnavailable
-from aip.settings import DEFAULT_LIMITS, Home, Limits
+from aip.storage import stores
+from aip.storage.settings import DEFAULT_LIMITS, Home, Limits
 
 CONTROL = "node-0"  # The control node, in kill orders, memberships and names.
 NODE_ROOT = "AIP_NODE_ROOT"

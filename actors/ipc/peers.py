@@ -34,7 +34,7 @@ from aip.errors import AIPError, PlatformUnavailable, UsageError, from_record, t
 from aip.runtime.backoff import Backoff
 from aip.runtime.delivery.peer_identity import PeerNotAuthenticated, PeerProver
 from aip.runtime.ports import CellLost, Clock, NotSent
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 
 from .link import Connection, client_prover
 from .paths import CONTROL

@@ -24,13 +24,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from aip.at_rest import read_file, write_file
+from aip.base.system.private_file import write_private
 from aip.errors import Denied
 from aip.governance.effects.request_auth import KEY_BYTES, cell_key
 from aip.runtime.delivery.peer_identity import VISITOR, PeerIdentity, PeerProver, peer_key
 from aip.runtime.guard.credential import Credentials
-from aip.settings import Home
-from aip.system.private_file import write_private
+from aip.storage.at_rest import read_file, write_file
+from aip.storage.settings import Home
 
 from .link import VISITOR_FILE
 

@@ -10,10 +10,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from aip.errors import PlatformUnavailable
 from aip.identity.proof import Signable, SigningKey
-from aip.settings import Home
-from aip.threshold import frost
-from aip.threshold.groups import ED25519
-from aip.threshold.records import KeyRecord
+from aip.identity.threshold import frost
+from aip.identity.threshold.groups import ED25519
+from aip.identity.threshold.records import KeyRecord
+from aip.storage.settings import Home
 
 from ..clients.keys import KeeperClient, KeyRow
 from ..clients.replicas import blocking

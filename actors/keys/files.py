@@ -13,11 +13,11 @@ from typing import Literal
 
 import msgspec
 
-from aip import at_rest
+from aip.base.system.private_file import sync_folder, write_private
 from aip.errors import Corrupt, UsageError
-from aip.settings import RECOVERY_RECORD, SHARED_KEYS, Home
-from aip.system.private_file import sync_folder, write_private
-from aip.threshold.records import KeyRecord, Recovery, name_of, read_json
+from aip.identity.threshold.records import KeyRecord, Recovery, name_of, read_json
+from aip.storage import at_rest
+from aip.storage.settings import RECOVERY_RECORD, SHARED_KEYS, Home
 
 from ..clients.keys import KeyRow
 from ..ipc.platform_keys import IDENTITY_FILE, KEY_FILE, whole_issuer_files

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 
 from aip.errors import Unavailable
-from aip.threshold.holder import Holder, HolderFolder
+from aip.identity.threshold.holder import Holder, HolderFolder
 
 from ..ipc.paths import SHARES, lasting_folder
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from aip.errors import Corrupt
 from aip.governance.effects.request_auth import KEY_BYTES
-from aip.settings import SHARED_KEYS, Home
+from aip.storage.settings import SHARED_KEYS, Home
 
 from ..ipc.platform_keys import ISSUER_FILE, RECOVERED_FILE, key_pair_in, read_private, whole_issuer_files
 

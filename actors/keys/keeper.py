@@ -23,6 +23,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from aip.base.system.private_file import shred
 from aip.consensus.settings import folder_of, settings_of
 from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from aip.governance.audit.log_writer import LogWriter
@@ -31,13 +32,12 @@ from aip.governance.audit.signed_note import COSIGNATURE, Checkpoint, Signer, Ve
 from aip.identity import credential
 from aip.identity.did import did_of
 from aip.identity.proof import Signable
+from aip.identity.threshold import requests
+from aip.identity.threshold.coordinator import DISPUTE, Coordinator
+from aip.identity.threshold.dealing import Fault
+from aip.identity.threshold.records import HOLDERS_MAX, HOLDERS_MIN, Committee, KeyRecord, encode, name_of
+from aip.identity.threshold.requests import Entry, LogProof, Request
 from aip.runtime.ports import CellLost, NotSent
-from aip.system.private_file import shred
-from aip.threshold import requests
-from aip.threshold.coordinator import DISPUTE, Coordinator
-from aip.threshold.dealing import Fault
-from aip.threshold.records import HOLDERS_MAX, HOLDERS_MIN, Committee, KeyRecord, encode, name_of
-from aip.threshold.requests import Entry, LogProof, Request
 
 from ..base.process import Process
 from ..clients.keys import HolderClient, KeeperClient, KeyRow

@@ -1,4 +1,4 @@
-"""Deals the recovery shares of a home as files, and brings its keys back with them (`aip/threshold/recovery.py`)."""
+"""Deals the recovery shares of a home as files, and brings its keys back with them (`aip/identity/threshold/recovery.py`)."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from aip import at_rest
-from aip.at_rest.conversion import open_files
-from aip.crypto import sealed_box
+from aip.base.formats import text_file
+from aip.base.system.private_file import write_private
 from aip.errors import Corrupt, NotFound, UsageError
-from aip.formats import text_file
+from aip.identity.threshold import recovery
+from aip.identity.threshold.records import Recovery
+from aip.identity.threshold.recovery import BadShare, PersonShare
+from aip.identity.threshold.requests import UNSEALING
 from aip.runtime.journal.disk import convert_journals
-from aip.settings import RECOVERY_RECORD, Home
-from aip.system.private_file import write_private
-from aip.threshold import recovery
-from aip.threshold.records import Recovery
-from aip.threshold.recovery import BadShare, PersonShare
-from aip.threshold.requests import UNSEALING
+from aip.storage import at_rest
+from aip.storage.at_rest.conversion import open_files
+from aip.storage.crypto import sealed_box
+from aip.storage.settings import RECOVERY_RECORD, Home
 
 from ..ipc.platform_keys import RECOVERED_FILE
 from . import files
@@ -120,7 +120,7 @@ class Recovered:
 def _home_key(home: Home, shares: Sequence[PersonShare]) -> str:
     sealing = at_rest.sealing_of(home)
     if (sealing is None or sealing.key == at_rest.NODES) and (record := files.record_of(home, HOME)):
-        from aip.threshold import bls
+        from aip.identity.threshold import bls
 
         return bls.sign(recovery.recover(record, shares), UNSEALING).hex()
     kept = files.recovery_record(home)

@@ -26,10 +26,10 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Protocol
 
+from aip.base.ids import pool_of
 from aip.governance.kill import PLATFORM, operations
 from aip.governance.kill.orders import PLAN
-from aip.ids import pool_of
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..ipc.peers import RUN, RUN_HOST
 from ..records.health import Health, read_all

@@ -10,7 +10,7 @@ from typing import Any
 import h11
 import msgspec
 
-from aip import secret, stores
+from aip import secret
 from aip.errors import AIPError, Undelivered
 from aip.governance.effects.destination import Url, resolve
 from aip.governance.effects.http import WebClient, WebConfig
@@ -26,7 +26,8 @@ from aip.governance.kill.site import (
     stricter_here,
     write_contact,
 )
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..records.live_settings import LOOK_EVERY_S, LiveSettings
 

@@ -26,7 +26,7 @@ from typing import Literal
 
 import msgspec
 
-from aip import secret, stores
+from aip import secret
 from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.governance.audit.feed import RECORD_TIMEOUT_S
 from aip.governance.effects.proxy import NAME as PROXY
@@ -56,6 +56,7 @@ from aip.runtime.notifications import (
 )
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.tick import next_tick
+from aip.storage import stores
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process

@@ -16,8 +16,7 @@ from typing import Any
 
 import msgspec
 
-from aip import stores
-from aip.at_rest import read_file
+from aip.base.ids import plain_type, type_of
 from aip.errors import AIPError, Corrupt, NotFound
 from aip.governance.audit.entry_fields import effects_in_doubt
 from aip.governance.audit.lookup import open_effects
@@ -25,12 +24,13 @@ from aip.governance.audit.segments import entries, log_path, unarchived_segments
 from aip.governance.kill import DRILL, PLATFORM, operations, reset, settings
 from aip.governance.kill.nodes import Node, NodeReports, node_states
 from aip.governance.kill.orders import capability_targets, names_of
-from aip.ids import plain_type, type_of
+from aip.governance.projects import ProjectStore
 from aip.orchestration.run_lifecycle import ENDED
-from aip.projects import ProjectStore
+from aip.orchestration.stored_runs import VIEW_FILE
 from aip.results.kill import KillStatus, Reach
-from aip.settings import Home
-from aip.stored_runs import VIEW_FILE
+from aip.storage import stores
+from aip.storage.at_rest import read_file
+from aip.storage.settings import Home
 
 from ..records.deployed_types import deployed_types
 from ..records.health import read_all
@@ -162,7 +162,10 @@ def _names(home: Home, at: float) -> Iterator[Collection[str] | None]:
 
 def _recent_runs(home: Home, at: float) -> list[Path]:
     """Folders of runs, newest first, among which are all that had not ended at this time."""
-    from aip.stored_runs.catalog import Ended, reading  # Imported late: a known name needs no look at runs.
+    from aip.orchestration.stored_runs.catalog import (  # Imported late: a known name needs no look at runs.
+        Ended,
+        reading,
+    )
 
     with reading(home) as catalog:
         if catalog is None:

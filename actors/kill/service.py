@@ -14,7 +14,7 @@ import msgspec
 
 from aip.governance.kill import KillOrder, Level, operations
 from aip.governance.kill.reset import LIFE_DEFAULT_S, SignedReset
-from aip.settings import Home
+from aip.storage.settings import Home
 
 if TYPE_CHECKING:
     from aip.results.kill import Enforced, KillReport, KillStatus, OrderView, ResetView

@@ -9,12 +9,12 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
-from aip import stores
 from aip.governance.notify.waiting import Waiting
-from aip.projects import DEFAULT
+from aip.governance.projects import DEFAULT
 from aip.runtime.failure_selection import Selection
 from aip.runtime.guard import waiting
 from aip.runtime.guard.waiting import Reader, WaitQuery
+from aip.storage import stores
 
 from ..base.open_runs import ASK_S, OpenRuns
 from ..base.process import Process

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from aip.errors import PlatformUnavailable
-from aip.settings import RECOVERY_RECORD, Home
+from aip.storage.settings import RECOVERY_RECORD, Home
 
 from ..records import platform as record
 from ..records.running import find

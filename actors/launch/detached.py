@@ -14,10 +14,10 @@ import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from aip.at_rest import sealing_of
+from aip.base.system.private_file import try_lock
 from aip.errors import PlatformUnavailable
-from aip.settings import Home
-from aip.system.private_file import try_lock
+from aip.storage.at_rest import sealing_of
+from aip.storage.settings import Home
 
 POLL_S = 0.1
 OUTPUT_CHARS_MAX = 1_000  # The end of what a failed start has printed.

@@ -29,9 +29,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from aip.base.system import all_processes, process_errors
 from aip.errors import PlatformUnavailable, UsageError
-from aip.settings import Home
-from aip.system import all_processes, process_errors
+from aip.storage.settings import Home
 
 from ..records import platform as record
 from ..records.platform import (

@@ -35,9 +35,9 @@ import traceback
 from pathlib import Path
 from typing import NoReturn
 
+from aip.base.system import is_linux, raise_open_files
 from aip.errors import AIPError
-from aip.settings import Home
-from aip.system import is_linux, raise_open_files
+from aip.storage.settings import Home
 
 from .worker import FORK_SERVER, TAKEN, WORKER
 

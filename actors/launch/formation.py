@@ -5,7 +5,7 @@ It runs between the start of Ray and that of the platform (`step.py`).
 A group begins with one member on the control node, and the orchestrator adds the others (`consensus/group.py`). For a restore,
 the members that the nodes have are started under a key of this process, and elect a leader. So only a majority can restore.
 
-A take-over is for a head that no person watches (`aip/pod`). It restores as soon as a majority has joined. It founds a group only
+A take-over is for a head that no person watches (`aip/operations/pod`). It restores as soon as a majority has joined. It founds a group only
 when as many nodes as replicas have joined, and none of them has data.
 """
 
@@ -20,7 +20,6 @@ from typing import Any
 import msgspec
 import ray
 
-from aip.at_rest import sealing_of
 from aip.consensus import repair
 from aip.consensus.client import GroupClient, reports_of
 from aip.consensus.member_store import FOUNDER
@@ -36,6 +35,7 @@ from aip.consensus.settings import (
     write_group,
 )
 from aip.errors import NoMajority, NotFound, PlatformUnavailable, UsageError
+from aip.storage.at_rest import sealing_of
 
 from ..base.process import spawn
 from ..consensus.folders import PREFIX, MemberFolders, on_node, pinned_to

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from aip.at_rest import NODES, another_key, memory, sealing_of
-from aip.at_rest.conversion import seal_home
-from aip.at_rest.settings import key_name
+from aip.base.system import require_linux
 from aip.consensus.settings import folder_of
 from aip.errors import UsageError
-from aip.settings import RECOVERY_RECORD, Home
-from aip.system import require_linux
+from aip.storage.at_rest import NODES, another_key, memory, sealing_of
+from aip.storage.at_rest.conversion import seal_home
+from aip.storage.at_rest.settings import key_name
+from aip.storage.settings import RECOVERY_RECORD, Home
 
 from ..ipc.paths import SHARES, last_node_with
 from ..records.platform import PlatformRecord
@@ -33,7 +33,7 @@ def with_holders(home: Home, asked: LaunchOptions, options: LaunchOptions) -> La
     if home.shared_keys or asked.restore or asked.restore_if_lost:
         nodes = max(nodes, last_node_with(home, folder_of(home), f"{SHARES}/*/share.json"))
     if needs_nodes(home) and "home" not in home.shared_keys:
-        from aip.threshold.records import HOLDERS_MIN
+        from aip.identity.threshold.records import HOLDERS_MIN
 
         nodes = max(nodes, HOLDERS_MIN)
     return replace(options, nodes=nodes)

@@ -44,10 +44,10 @@ import uuid
 from dataclasses import replace
 from pathlib import Path
 
-from aip import stores
 from aip.errors import AIPError, PlatformUnavailable
 from aip.governance.kill.nodes import NodeReports
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..records.platform import (
     LOOPBACK,
@@ -206,7 +206,7 @@ def _refuse_moved(home: Home, record: PlatformRecord) -> None:
 def _limits(home: Home) -> dict[str, float]:
     """The limits of aip.yaml. Raises `SettingsInvalid`: a platform does not start on an invalid file."""
     # Imported late: every command imports this module.
-    from aip.settings.file import check
+    from aip.storage.settings.file import check
 
     found: dict[str, float] = check(home)["limits"].model_dump(exclude_defaults=True)
     return found
@@ -231,8 +231,8 @@ def _sign_audit_log(home: Home) -> str:
 
 def _forget_key(home: Home) -> None:
     """Remove the key that the nodes gave from memory, and the documents that were opened for code."""
-    from aip.at_rest import memory  # Imported late: every command imports this module.
     from aip.compute.working_copy import remove_unused_copies
+    from aip.storage.at_rest import memory  # Imported late: every command imports this module.
 
     memory.forget(home)
     remove_unused_copies()

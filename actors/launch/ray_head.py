@@ -25,9 +25,9 @@ from pathlib import Path
 from typing import Any
 
 from aip import errors
+from aip.base.system import SOCKET_PATH_BYTES_MAX, ephemeral_port_min, usable_cpus
 from aip.errors import PlatformUnavailable
-from aip.settings import Home
-from aip.system import SOCKET_PATH_BYTES_MAX, ephemeral_port_min, usable_cpus
+from aip.storage.settings import Home
 
 from ..ipc.paths import NODE_NUMBER
 from ..records.platform import (

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
-from aip import stores
+from aip.base.system import require_linux
 from aip.consensus.settings import (
     FOUND,
     RESTORE,
@@ -22,8 +22,8 @@ from aip.consensus.settings import (
     write_group,
 )
 from aip.errors import UsageError
-from aip.settings import Home
-from aip.system import require_linux
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..ipc.paths import last_node_with, lasting_folders
 from ..records.platform import PlatformRecord

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from aip.errors import AIPError, ErrorRecord, PlatformUnavailable, from_record, to_record
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..ipc.paths import NodePaths
 from ..records.platform import PlatformRecord, driver_environment

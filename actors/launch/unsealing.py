@@ -1,7 +1,7 @@
 """Has the nodes give a home its key, for `at_rest: {key: nodes}`. The first time they make it (a step, `step.py`).
 
 No node agent runs yet, since it needs the platform's key, which is sealed. So each node's holder is an actor that ends with this
-step. The key is their BLS signature over a constant, and goes into the control node's memory (`aip/at_rest/memory.py`).
+step. The key is their BLS signature over a constant, and goes into the control node's memory (`aip/storage/at_rest/memory.py`).
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from typing import Any
 
 import ray
 
-from aip.at_rest import memory, sealing_of
-from aip.at_rest.sealing import HomeKeyNeeded
 from aip.errors import PlatformUnavailable
-from aip.settings import SHARED_KEYS
-from aip.threshold.coordinator import Coordinator, TooFewHolders
-from aip.threshold.dealing import Fault
-from aip.threshold.records import HOLDERS_MIN, Committee, KeyRecord, encode, group_named, name_of
-from aip.threshold.requests import Request
+from aip.identity.threshold.coordinator import Coordinator, TooFewHolders
+from aip.identity.threshold.dealing import Fault
+from aip.identity.threshold.records import HOLDERS_MIN, Committee, KeyRecord, encode, group_named, name_of
+from aip.identity.threshold.requests import Request
+from aip.storage.at_rest import memory, sealing_of
+from aip.storage.at_rest.sealing import HomeKeyNeeded
+from aip.storage.settings import SHARED_KEYS
 
 from ..consensus.folders import pinned_to
 from ..ipc.paths import NodePaths, lasting_folders, node_name

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from aip.consensus.home_files import Treatment, treatment_of
-from aip.settings import Home
+from aip.storage.settings import Home
 
 IN_POD = "KUBERNETES_SERVICE_HOST"  # The kubelet sets it in every container.
 PRIVATE_FOLDERS = ("keys", "secrets", "operators", "policy", "releases")

@@ -18,8 +18,8 @@ from __future__ import annotations
 import hashlib
 import os
 
-from aip.crypto import sealed_box
 from aip.errors import Denied
+from aip.storage.crypto import sealed_box
 
 CHALLENGE_BYTES = 32
 

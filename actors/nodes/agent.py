@@ -42,6 +42,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from psutil import pid_exists
 
+from aip.base.ids import pool_of, type_of
+from aip.base.system import resident_bytes
 from aip.compute.attestation.evidence import Evidence, ask_kernel
 from aip.errors import AIPError, Denied
 from aip.governance.kill import PLATFORM, Treatment, lease
@@ -50,13 +52,11 @@ from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.orders import names_of
 from aip.governance.kill.renewal import LeaseHolder
 from aip.governance.session_labels import Fact
-from aip.ids import pool_of, type_of
 from aip.runtime.delivery import platform_time
 from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.tick import next_tick
-from aip.system import resident_bytes
 from aip.telemetry.metrics import Measure
 
 from ..base.clock import ClockSync

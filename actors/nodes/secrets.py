@@ -17,7 +17,7 @@ from aip import secret
 from aip.errors import Denied, PlatformUnavailable
 from aip.runtime.delivery.peer_identity import PEER, PeerProver
 from aip.runtime.ports import CellLost, Clock, NotSent
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..clients.node import ControlClient
 from ..ipc.peers import NONCE_BYTES, by_name

@@ -30,18 +30,18 @@ from typing import Any
 
 import msgspec
 
-from aip import stores
-from aip.at_rest.lines import LineWriter
+from aip.base.ids import KEY
+from aip.base.system.private_file import write_private
 from aip.compute.bundle import make_readable
 from aip.compute.working_copy import documents_of
 from aip.errors import AIPError, NotFound, UsageError
 from aip.governance.policy import rollout
 from aip.governance.policy.rollout import VERSIONS
-from aip.ids import KEY
+from aip.orchestration.stored_runs import OLD_LOG_FILE
 from aip.runtime.ports import CellLost, NotSent
-from aip.settings import Home
-from aip.stored_runs import OLD_LOG_FILE
-from aip.system.private_file import write_private
+from aip.storage import stores
+from aip.storage.at_rest.lines import LineWriter
+from aip.storage.settings import Home
 
 from ..base.run_log import LOG_BYTES_MAX, log_path
 from ..clients.node import ControlClient, NodeClient, Piece, SyncRequest, SyncResponse

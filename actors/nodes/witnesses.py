@@ -19,14 +19,14 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
-from aip import stores
 from aip.errors import AIPError
 from aip.governance.audit.merkle_tree import Tree, consistency_proof
 from aip.governance.audit.signed_note import COSIGNATURE, Verifier, signer_of
 from aip.governance.audit.witness import Conflict, NotTheLog, Witness, WitnessFolder, WitnessRefused
 from aip.governance.kill.nodes import NodeReports
 from aip.runtime.ports import CellLost, NotSent
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..clients.node import Cosignature, NodeClient
 from ..ipc.paths import CONTROL

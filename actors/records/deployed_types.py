@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from aip.ids import base_type, plain_type, project_of
+from aip.base.ids import base_type, plain_type, project_of
 from aip.runtime.journal.log import open_copy
 from aip.runtime.journal.records import Form, Lift, Record
 from aip.runtime.journal.state_journal import replay

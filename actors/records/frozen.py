@@ -28,9 +28,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from aip.base.system import Activity, activity_of, birth_of
 from aip.runtime.tick import next_tick
-from aip.settings import Limits
-from aip.system import Activity, activity_of, birth_of
+from aip.storage.settings import Limits
 
 from ..ipc.peers import RUN, RUN_HOST
 from .health import BEAT_S, HealthPage, Pulse, read_pulses

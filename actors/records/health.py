@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
-from aip.system import allocate, birth_of
+from aip.base.system import allocate, birth_of
 
 # After the sequence counter: beat_ns, pid, generation, agents, turns, waiting, calls
 _COUNTS = struct.Struct("<QQQQQQQ")

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, TypeVar
 
-from aip.settings import Home
-from aip.settings.current import kept_at, last_good, stamp
-from aip.settings.file import FILE, Section, SettingsInvalid, flat, section
-from aip.system.private_file import write_private
+from aip.base.system.private_file import write_private
+from aip.storage.settings import Home
+from aip.storage.settings.current import kept_at, last_good, stamp
+from aip.storage.settings.file import FILE, Section, SettingsInvalid, flat, section
 
 LOOK_EVERY_S = 0.5  # Three system calls each time.
 ERROR_CHARS_MAX = 2_000

@@ -7,7 +7,7 @@ Names are tried in this order, and the newest version is used:
     greeter                  the name that a plan gives an agent, of any class
     greeter.1a2b3c4d         one configuration of a class
     greeter.1a2b3c4d@5e6f…   one version of it
-    memory                   AIP's own agent of that name, deployed or not (`aip.ids.WELL_KNOWN`)
+    memory                   AIP's own agent of that name, deployed or not (`aip.base.ids.WELL_KNOWN`)
 
 If one plan has several agents of the class, the agent that the plan calls so is used; otherwise the name is ambiguous. The
 functions are pure: `types` is the registry's list, oldest first (`deployed_types.py`).
@@ -19,8 +19,8 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from aip.base.ids import WELL_KNOWN, base_type, plain_type, project_of, well_known
 from aip.errors import NotFound, UsageError
-from aip.ids import WELL_KNOWN, base_type, plain_type, project_of, well_known
 
 SHOWN_MAX = 5
 

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import msgspec
 
-from aip.at_rest import read_file
 from aip.errors import Corrupt, FromLater
+from aip.orchestration.stored_runs import SPEC_FILE
 from aip.runtime.journal.log import open_copy
 from aip.runtime.journal.records import Form
-from aip.settings import Home
-from aip.stored_runs import SPEC_FILE
+from aip.storage.at_rest import read_file
+from aip.storage.settings import Home
 
 from .pool import PoolSpec
 from .run_spec import PoolUse

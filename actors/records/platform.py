@@ -22,9 +22,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
+from aip.base.system.private_file import try_lock
 from aip.errors import Corrupt, PlatformUnavailable, UsageError
-from aip.settings import DEFAULT_LIMITS, VERSION, Home, Limits
-from aip.system.private_file import try_lock
+from aip.storage.settings import DEFAULT_LIMITS, VERSION, Home, Limits
 
 MARKER = "AIP_PLATFORM_ID"
 LOOPBACK = "127.0.0.1"

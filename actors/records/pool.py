@@ -29,9 +29,9 @@ from typing import Any
 
 import msgspec
 
-from aip.former_names import current
+from aip.base.former_names import current
 from aip.runtime.delivery.placement import CellRecord
-from aip.settings import DEFAULT_LIMITS, Limits
+from aip.storage.settings import DEFAULT_LIMITS, Limits
 
 CELL_START_S = 1_200.0  # Limit of a start: an autoscaler may have to fetch a machine for the cell.
 INSTALL_S = 600.0  # For a runtime environment: Ray's own limit.

@@ -31,8 +31,8 @@ from dataclasses import dataclass
 
 import psutil
 
-from aip.settings import Home
-from aip.system import all_processes, process_errors, proportional_bytes, shared_memory_files
+from aip.base.system import all_processes, process_errors, proportional_bytes, shared_memory_files
+from aip.storage.settings import Home
 
 from ..ipc.paths import NODE_NUMBER
 from .platform import MARKER, POLL_S, LocalNode, PlatformRecord, nodes_of, read_record, record_path

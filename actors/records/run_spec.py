@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from aip.at_rest import read_file, write_file
+from aip.base.ids import KEY, SERVED_BY, key_of, served_key
+from aip.base.system.private_file import sync_folder
 from aip.errors import Corrupt, NotFound, UsageError
-from aip.ids import KEY, SERVED_BY, key_of, served_key
-from aip.projects import Demand, Role
-from aip.settings import DEFAULT_LIMITS, Home
-from aip.stored_runs import SPEC_FILE
-from aip.system.private_file import sync_folder
+from aip.governance.projects import Demand, Role
+from aip.orchestration.stored_runs import SPEC_FILE
+from aip.storage.at_rest import read_file, write_file
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 from .pool import PoolSpec
 
@@ -43,7 +43,7 @@ class Submitter(msgspec.Struct, frozen=True):
 
 
 class Rehearsal(msgspec.Struct, frozen=True):
-    """See `aip/deployment/rehearsal.py`."""
+    """See `aip/client/deployment/rehearsal.py`."""
 
     cases: list[str]  # Ids of transcripts.
     versions: dict[str, RunSpec]  # `rehearsed`, and `control` before it.

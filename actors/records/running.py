@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from aip.settings import Home
-from aip.system import has_argument, has_variable
+from aip.base.system import has_argument, has_variable
+from aip.storage.settings import Home
 
 from .platform import MARKER, PlatformRecord, read_record
 

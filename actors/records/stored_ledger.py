@@ -13,9 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from aip import stores
+from aip.base.ids import project_account
 from aip.errors import Corrupt
-from aip.ids import project_account
 from aip.orchestration.platform_ledger import (
     CHANGE,
     FORM,
@@ -32,7 +31,8 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import open_copy
 from aip.runtime.journal.state_journal import StateJournal, replay
 from aip.runtime.spending import DAY_S
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 FORMER = stores.FORMER_PROXY, stores.FORMER_CALLS
 

@@ -10,14 +10,14 @@ import time
 from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from aip import stores
+from aip.base.ids import ANY, project_of
 from aip.identity import outside_agents
 from aip.identity.outside_agents import FORM, HEARTBEAT_S, OutsideAgent, OutsideAgents
-from aip.ids import ANY, project_of
 from aip.results.registry import Announced, FoundAgent
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..records.deployed_types import TypeRecord, current_types
 

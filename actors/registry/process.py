@@ -25,10 +25,9 @@ from typing import Any
 
 import msgspec
 
-from aip import stores
+from aip.base.ids import ANY, base_type, pool_of, project_of, record_name, type_of
 from aip.errors import NotFound
 from aip.identity.reputation import Beta, Bounds, Evidence, summary
-from aip.ids import ANY, base_type, pool_of, project_of, record_name, type_of
 from aip.results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TypeRow
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
@@ -36,6 +35,7 @@ from aip.runtime.delivery.placement import Membership
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import CellLost, NotSent
+from aip.storage import stores
 
 from ..base.process import Process
 from ..clients.bank import BankClient

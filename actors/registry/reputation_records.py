@@ -16,12 +16,12 @@ from zlib import crc32
 
 import msgspec
 
-from aip import stores
+from aip.base.ids import project_of
 from aip.identity.reputation import FORM, REPORTED, Beta, Bounds, Evidence, Reputations, weakest
-from aip.ids import project_of
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..clients.registry import CHANGE_EVERY_S
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from aip.ids import KEY
+from aip.base.ids import KEY
 from aip.orchestration.artifact import ArtifactStore, Collected
-from aip.settings import Home
-from aip.stored_runs.catalog import CatalogWriter
+from aip.orchestration.stored_runs.catalog import CatalogWriter
+from aip.storage.settings import Home
 
 # A run holds an artifact right after it has stored it, which may be one that another run has just released.
 GRACE_S = 60.0

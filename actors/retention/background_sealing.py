@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from aip import stores
-from aip.at_rest import record_path
-from aip.at_rest.conversion import lying_open, seal_rest
+from aip.base.system.private_file import write_private
 from aip.runtime.journal.disk import convert_journals, open_journals
-from aip.settings import Home
-from aip.system.private_file import write_private
+from aip.storage import stores
+from aip.storage.at_rest import record_path
+from aip.storage.at_rest.conversion import lying_open, seal_rest
+from aip.storage.settings import Home
 
 PASS = 2  # Raise it when more is encrypted, so that an earlier note does not count. 2 has the documents of `knowledge`.
 

@@ -1,4 +1,4 @@
-"""Keeps the catalog of runs (`aip/stored_runs/catalog.py`) in step with their files.
+"""Keeps the catalog of runs (`aip/orchestration/stored_runs/catalog.py`) in step with their files.
 
     a run is accepted or continues    it is entered as open, before its process starts
     it ends                           it is filed; then its idempotency key leaves the orchestrator's journal
@@ -25,16 +25,16 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from aip.base.ids import KEY
 from aip.errors import AIPError, NotFound, PlatformUnavailable
-from aip.ids import KEY
 from aip.orchestration.artifact import ArtifactStore
 from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.stored_runs import USD, has_begun, stored_run
+from aip.orchestration.stored_runs.catalog import CatalogWriter, Entry, Progress
 from aip.results.runs import RunView
 from aip.runtime.batcher import Batcher
 from aip.runtime.journal.log import DiskFull
-from aip.settings import Home
-from aip.stored_runs import USD, has_begun, stored_run
-from aip.stored_runs.catalog import CatalogWriter, Entry, Progress
+from aip.storage.settings import Home
 
 from ..records.declarations import Declarations, Kind
 from ..records.pool import PoolSpec

@@ -24,13 +24,13 @@ from pathlib import Path
 
 import msgspec
 
-from aip import stores
-from aip.at_rest import held
+from aip.base.ids import base_type, is_standing, is_well_known, pool_of, project_of, type_of
+from aip.base.system.private_file import sync_folder
 from aip.documents.sealed import SUFFIX, file_of
 from aip.governance.kill.fence import Lineage
-from aip.ids import base_type, is_standing, is_well_known, pool_of, project_of, type_of
-from aip.settings import Home
-from aip.system.private_file import sync_folder
+from aip.storage import stores
+from aip.storage.at_rest import held
+from aip.storage.settings import Home
 
 from ..records.declarations import Kind
 from ..records.pool import PoolSpec, run_of

@@ -11,11 +11,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from aip import stores
 from aip.errors import AIPError
-from aip.settings import Home
-from aip.settings.retention import RetentionSettings, load
-from aip.stores.store import ITSELF, Copy, Encryption, Store
+from aip.storage import stores
+from aip.storage.settings import Home
+from aip.storage.settings.retention import RetentionSettings, load
+from aip.storage.stores.store import ITSELF, Copy, Encryption, Store
 
 DAY_S = 86_400.0
 RECENT_DAYS = 7.0

@@ -24,13 +24,13 @@ from typing import Any
 
 import msgspec
 
-from aip import stores
+from aip.base.ids import KEY
+from aip.base.system.private_file import sync_folder
 from aip.errors import UsageError
-from aip.ids import KEY
 from aip.orchestration.artifact import ArtifactStore
-from aip.settings import Home
-from aip.stored_runs import SPEC_FILE, VIEW_FILE, has_begun, stored_run, unknown_run
-from aip.system.private_file import sync_folder
+from aip.orchestration.stored_runs import SPEC_FILE, VIEW_FILE, has_begun, stored_run, unknown_run
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..clients.audit import AuditClient
 from ..clients.broker import BrokerClient

@@ -6,15 +6,15 @@ import asyncio
 from contextlib import closing, suppress
 from typing import Any
 
-from aip import stores
-from aip.at_rest import remove_file
+from aip.base.ids import RUN
 from aip.errors import AIPError
 from aip.governance.session_labels import SessionLabels
-from aip.ids import RUN
 from aip.orchestration.artifact import ArtifactStore, Collected
-from aip.settings.retention import RetentionSettings, load
-from aip.stored_runs.catalog import Ended
-from aip.stores.removal import older_files
+from aip.orchestration.stored_runs.catalog import Ended
+from aip.storage import stores
+from aip.storage.at_rest import remove_file
+from aip.storage.settings.retention import RetentionSettings, load
+from aip.storage.stores.removal import older_files
 
 from ..clients.orchestrator import Amount, OrchestratorClient, SweepReport
 from .artifacts import sweep_artifacts

@@ -10,12 +10,12 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from aip import stores
 from aip.errors import AIPError, PlatformUnavailable
 from aip.runtime.journal.disk_space import Reserve
 from aip.runtime.ports import CellLost, NotSent
-from aip.settings import Home
-from aip.settings.retention import write_defaults
+from aip.storage import stores
+from aip.storage.settings import Home
+from aip.storage.settings.retention import write_defaults
 
 from ..base.process import Process, only_clients
 from ..base.supervisor import Branch

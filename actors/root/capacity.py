@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import yaml
 
 from aip.errors import Unavailable
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..nodes.cluster import slots_of
 from ..records.platform import autoscaler_file, read_record

@@ -18,9 +18,11 @@ from typing import Protocol
 
 import msgspec
 
+from aip.base.formats.amounts import UNPRICED_USD_MICRO
+from aip.base.ids import CALLS, PROJECT_PAYS, pool_of, project_account, project_of_pool
 from aip.errors import AIPError, ErrorRecord, to_record
-from aip.formats.amounts import UNPRICED_USD_MICRO
-from aip.ids import CALLS, PROJECT_PAYS, pool_of, project_account, project_of_pool
+from aip.governance.projects import DEFAULT
+from aip.governance.projects.quota import DAY_S, exceeded
 from aip.orchestration import platform_ledger as core
 from aip.orchestration.budget import AMOUNT_MAX, Amounts, check_amounts
 from aip.orchestration.platform_ledger import (
@@ -34,13 +36,11 @@ from aip.orchestration.platform_ledger import (
     Used,
     pseudonym,
 )
-from aip.projects import DEFAULT
-from aip.projects.quota import DAY_S, exceeded
 from aip.results.approvals import BudgetStatus
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, VISITOR
 from aip.runtime.spending import Charge
-from aip.settings import Home
+from aip.storage.settings import Home
 from aip.telemetry.metrics import Measure
 
 from ..clients.ledger import CellChange, Grant, PayerClient, PlatformLedgerClient, Release, Reserve, cell_of

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psutil
 
-from aip.system import release_free_memory
+from aip.base.system import release_free_memory
 
 from ..base.supervisor import Branch
 from ..records.frozen import GATEWAY

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from aip.base.ids import pool_of
 from aip.errors import AIPError
-from aip.ids import pool_of
 from aip.runtime.delivery.placement import CellRecord, Membership
 from aip.runtime.ports import CellLost, NotSent
 

@@ -33,11 +33,11 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import ray
 
-from aip import stores
 from aip.errors import AIPError
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.site import headquarters_status
 from aip.governance.policy import rollout
+from aip.orchestration.stored_runs import is_asleep
 from aip.results.platform import PlatformStatus, ProcessTree, SlotBid
 from aip.runtime.hosting.drain import Drain, Drained, Role, Step, Work
 from aip.runtime.journal.disk import DiskStorage
@@ -48,7 +48,7 @@ from aip.runtime.partitions import process_of
 from aip.runtime.supervision.runner import Living
 from aip.runtime.supervision.supervisor import ChildSpec, Strategy, SupervisorSpec
 from aip.runtime.tick import next_tick
-from aip.stored_runs import is_asleep
+from aip.storage import stores
 from aip.telemetry.metrics import Measure
 
 from ..audit.process import AuditLog

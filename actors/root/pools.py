@@ -14,11 +14,11 @@ from typing import Any
 import msgspec
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from aip.base.ids import is_well_known, pool_of, project_of, project_of_pool
 from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from aip.governance.kill import ENDING, LEVEL_RULES, KillCheck, KillOrder, Treatment
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import PLAN
-from aip.ids import is_well_known, pool_of, project_of, project_of_pool
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.supervision.runner import Living

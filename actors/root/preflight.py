@@ -16,12 +16,12 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from aip.agent import Context, Turn
+from aip.base.ids import project_of_pool
 from aip.compute.working_copy import kept_copy
 from aip.errors import AIPError, ErrorRecord, PlanInvalid, from_record, to_record
-from aip.ids import project_of_pool
 from aip.runtime.agent_error import agent_error, own_line
 from aip.runtime.turns.agent_type import AgentType
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..records.pool import INSTALL_S, PoolSpec
 

@@ -28,12 +28,9 @@ from typing import Any
 
 import msgspec
 
-from aip.at_rest import read_file
+from aip.base.ids import pool_of, project_account, project_of_pool
 from aip.errors import AIPError, ErrorRecord, NotFound, to_record
-from aip.ids import pool_of, project_account, project_of_pool
-from aip.orchestration.budget import AMOUNT_MAX
-from aip.orchestration.run_lifecycle import ENDED
-from aip.projects import (
+from aip.governance.projects import (
     DEFAULT,
     Demand,
     LiveAgents,
@@ -43,12 +40,15 @@ from aip.projects import (
     Quota,
     QuotaExceeded,
 )
-from aip.projects.quota import DAY_S, USD, Use, exceeded
+from aip.governance.projects.quota import DAY_S, USD, Use, exceeded
+from aip.orchestration.budget import AMOUNT_MAX
+from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.stored_runs import VIEW_FILE
+from aip.orchestration.stored_runs.catalog import reading
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
-from aip.settings import Home
-from aip.stored_runs import VIEW_FILE
-from aip.stored_runs.catalog import reading
+from aip.storage.at_rest import read_file
+from aip.storage.settings import Home
 
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.request import handles

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import cached_property
 
-from aip import stores
+from aip.base.ids import pool_of, project_of_pool
 from aip.governance.policy.rule_memory import (
     CHANGE,
     FORM,
@@ -21,12 +21,12 @@ from aip.governance.policy.rule_memory import (
     encode,
     parts_of,
 )
-from aip.ids import pool_of, project_of_pool
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, VISITOR
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.state_journal import StateJournal
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..clients.rule_memory import RuleMemoryClient
 from ..ipc.request import handles

@@ -1,4 +1,4 @@
-"""The queue of accepted runs that wait for slots. Projects take fair turns (`aip/projects/fair_scheduler.py`).
+"""The queue of accepted runs that wait for slots. Projects take fair turns (`aip/governance/projects/fair_scheduler.py`).
 
 The orchestrator enqueues each accepted run, also after a restart. In its turn a run is passed on to `slot_markets.py`, which
 starts it; at once if it needs no ordinary slots: its agents live on the control node or on nodes of a kind, or it is part of
@@ -17,10 +17,10 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import ray
 
-from aip.projects import FairScheduler, ProjectStore, RunQueued
-from aip.projects.project import DEFAULT
-from aip.projects.quota import PoolAgents
-from aip.settings import Home
+from aip.governance.projects import FairScheduler, ProjectStore, RunQueued
+from aip.governance.projects.project import DEFAULT
+from aip.governance.projects.quota import PoolAgents
+from aip.storage.settings import Home
 
 from ..records.run_spec import Ownership, folder, ownership
 from .autoscaler_hints import LINE

@@ -23,7 +23,7 @@ from aip.runtime.journal.log import journal_files
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.supervision.runner import Living, OnChange
 from aip.runtime.supervision.supervisor import ChildSpec, Restart, SupervisorSpec
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..base.process import Process
 from ..base.supervisor import Branch, Child, RayProcesses

@@ -27,17 +27,17 @@ from typing import Any
 
 import msgspec
 
-from aip import stores
-from aip.at_rest import read_file
 from aip.errors import AIPError, Corrupt, NotFound, UsageError, UserError
+from aip.governance.projects import QuotaExceeded
 from aip.orchestration import schedules as core
 from aip.orchestration.run_lifecycle import ENDED
 from aip.orchestration.schedules import Progress, Schedule
-from aip.projects import QuotaExceeded
+from aip.orchestration.stored_runs import VIEW_FILE, last_view
 from aip.results.platform import ScheduleView
 from aip.runtime.outages import outside_cause
-from aip.settings import Home
-from aip.stored_runs import VIEW_FILE, last_view
+from aip.storage import stores
+from aip.storage.at_rest import read_file
+from aip.storage.settings import Home
 
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.request import handles

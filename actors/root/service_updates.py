@@ -16,7 +16,7 @@ from aip.compute.bundle import renewed
 from aip.compute.inspection import inspect_code
 from aip.errors import AIPError, Denied, NotFound, PlatformUnavailable, UsageError
 from aip.governance.kill.orders import PLAN
-from aip.projects import DEFAULT
+from aip.governance.projects import DEFAULT
 from aip.runtime.ports import CellLost, NotSent
 
 from ..base.process import Process

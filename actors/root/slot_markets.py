@@ -1,4 +1,4 @@
-"""Runs that wait for slots on nodes of a kind, and their payments. `aip/projects/slot_market.py` decides.
+"""Runs that wait for slots on nodes of a kind, and their payments. `aip/governance/projects/slot_market.py` decides.
 
 A run comes here when it has its ordinary slots (`run_queue.py`). It starts at once unless runs bid for the slots of its kind of
 node. Once a second the waiting runs that fit are started. The money of a run that bids is held before it starts; if that fails,
@@ -17,11 +17,11 @@ from typing import Any, Protocol
 
 from aip.economy.bank import NoFunds
 from aip.errors import AIPError
-from aip.projects import ProjectStore, RunQueued
-from aip.projects.project import DEFAULT
-from aip.projects.slot_market import Bidder, SlotMarket, affordable, cost
+from aip.governance.projects import ProjectStore, RunQueued
+from aip.governance.projects.project import DEFAULT
+from aip.governance.projects.slot_market import Bidder, SlotMarket, affordable, cost
 from aip.results.platform import SlotBid
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..records.run_spec import Ownership, folder, ownership
 

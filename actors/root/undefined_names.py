@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from aip.errors import PlanInvalid
 from aip.runtime.durable.introspection import parse
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..records.pool import is_sandboxed
 from ..records.run_spec import RunSpec

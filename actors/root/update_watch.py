@@ -19,12 +19,12 @@ from typing import Any
 
 import msgspec
 
-from aip import stores
 from aip.errors import AgentLost, AIPError
 from aip.runtime.failure_selection import Selection
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.update_trial import Outcomes, fails, summed
 from aip.runtime.tick import next_tick
+from aip.storage import stores
 
 from ..base.process import Process
 from ..clients.broker import BrokerClient

@@ -1,4 +1,4 @@
-"""The orchestrator's vendor gates (`aip/model_routing/vendor_gate.py`): their requests and metrics."""
+"""The orchestrator's vendor gates (`aip/models/routing/vendor_gate.py`): their requests and metrics."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 
-from aip.model_routing.vendor_gate import SILENT_S, Report, Share, VendorGates
+from aip.models.routing.vendor_gate import SILENT_S, Report, Share, VendorGates
 from aip.results.runs import Waiting
 from aip.telemetry.metrics import Measure
 

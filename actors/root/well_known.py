@@ -1,11 +1,11 @@
-"""The pool of AIP's agents with well-known addresses (`aip.ids.WELL_KNOWN`). A project has one, from the first message on."""
+"""The pool of AIP's agents with well-known addresses (`aip.base.ids.WELL_KNOWN`). A project has one, from the first message on."""
 
 from __future__ import annotations
 
 from importlib import import_module
 from typing import Any
 
-from aip.ids import WELL_KNOWN, type_of, well_known
+from aip.base.ids import WELL_KNOWN, type_of, well_known
 
 from ..records.pool import PoolSpec
 

@@ -10,8 +10,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable
 
+from aip.base.formats.amounts import UNPRICED_USD_MICRO
 from aip.errors import AIPError, ErrorRecord, NotFound, to_record
-from aip.formats.amounts import UNPRICED_USD_MICRO
 from aip.orchestration import run_messages as msg
 from aip.orchestration.budget import MESSAGE_COST, Amounts, account_of, task_of
 from aip.orchestration.plan import Plan

@@ -38,7 +38,7 @@ from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.waits import CANCEL
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 
 from ..clients.resolver import RegistryResolver
 from ..clients.run import RunClient

@@ -9,17 +9,17 @@ from typing import Any, Protocol
 
 import msgspec
 
-from aip.council.agenda import Question
-from aip.council.messages import decode
-from aip.council.proofs import Decision
-from aip.council.store import CouncilStore
+from aip.base.ids import COUNCIL, council_of
+from aip.consensus.council.agenda import Question
+from aip.consensus.council.messages import decode
+from aip.consensus.council.proofs import Decision
+from aip.consensus.council.store import CouncilStore
 from aip.errors import AIPError, PlatformUnavailable
 from aip.governance.audit.feed import AuditFeed
-from aip.ids import COUNCIL, council_of
+from aip.governance.projects import DEFAULT
 from aip.orchestration import run_messages as msg
 from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_lifecycle import TaskState
-from aip.projects import DEFAULT
 
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import RunClient

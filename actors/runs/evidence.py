@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from aip.base.ids import record_name
 from aip.errors import AIPError
 from aip.identity.evidence import Address, marks_of
 from aip.identity.outside_agents import record_of
 from aip.identity.reputation import NO_EVIDENCE, Evidence, Marks
-from aip.ids import record_name
 from aip.orchestration import run_events as ev
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.agents import REMOTE_AGENT
 from aip.orchestration.plan import Plan
 from aip.orchestration.stored_journal import events_in, loader
+from aip.orchestration.stored_runs import VIEW_FILE
 from aip.runtime.journal.log import journal_files
-from aip.settings import DEFAULT_LIMITS, Home
-from aip.stored_runs import VIEW_FILE
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 from ..records.run_spec import Addresses, folder, read_spec, submitter_of
 

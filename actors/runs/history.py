@@ -13,16 +13,16 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from aip.at_rest import read_file
 from aip.errors import AIPError
 from aip.orchestration import run_events as ev
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 from aip.orchestration.planner import Measured, measure, weights
+from aip.orchestration.stored_runs import VIEW_FILE
+from aip.orchestration.stored_runs.catalog import reading
 from aip.runtime.journal import log as journal
-from aip.settings import DEFAULT_LIMITS, Home
-from aip.stored_runs import VIEW_FILE
-from aip.stored_runs.catalog import reading
+from aip.storage.at_rest import read_file
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 RUNS_MAX = 3  # The newest count most, and a thousand steps take about 30 ms to read.
 LOOKED_AT_MAX = 50  # Runs of other plans in between.

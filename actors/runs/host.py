@@ -15,12 +15,12 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 
+from aip.base.system import open_files_max
 from aip.errors import AIPError, PlatformUnavailable
 from aip.runtime.delivery.peer_identity import PeerIdentity
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.hosting.cell import SWEEP_S
 from aip.runtime.hosting.drain import NAMED_MAX, Step, Work
-from aip.system import open_files_max
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process, check_sender

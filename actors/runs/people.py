@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
+from aip.base.principals import spelled_in
 from aip.governance.policy.approval import ROLE
-from aip.principals import spelled_in
-from aip.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.runtime.guard.credential import (
     CALL,
     MAY,
@@ -24,7 +24,7 @@ from aip.runtime.guard.credential import (
     condition,
     end_after,
 )
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..records.run_spec import RunSpec, submitter_of
 

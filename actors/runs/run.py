@@ -21,14 +21,13 @@ from typing import Any
 
 import msgspec
 
-from aip.at_rest import remove_file, write_file
+from aip.base.formats.amounts import unit_name
+from aip.base.ids import record_name
 from aip.errors import AIPError, BudgetExceeded, NotFound, Unavailable, UsageError, from_record
-from aip.formats.amounts import unit_name
 from aip.governance.kill import ENDING, KillOrder
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import PLAN
-from aip.ids import record_name
-from aip.model_profiles.serving import served
+from aip.models.profiles.serving import served
 from aip.orchestration import run_messages as msg
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import account_of
@@ -38,6 +37,7 @@ from aip.orchestration.plan import Plan
 from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_lifecycle import BY_KILL_ORDER, RunState
 from aip.orchestration.run_view import short_view, view
+from aip.orchestration.stored_runs import VIEW_FILE, stored_run
 from aip.results.runs import RunView, Waiting
 from aip.runtime import codec
 from aip.runtime.delivery.mailbox import PASSED_ON
@@ -50,8 +50,8 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.ports import CellLost, NotSent
-from aip.settings import DEFAULT_LIMITS
-from aip.stored_runs import VIEW_FILE, stored_run
+from aip.storage.at_rest import remove_file, write_file
+from aip.storage.settings import DEFAULT_LIMITS
 
 from ..base.run_log import begin_new_log, log_path
 from ..base.waker import Waker

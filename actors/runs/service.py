@@ -22,6 +22,7 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 
 from aip.agent import Agent, Context
+from aip.base.ids import base_type, plain_type, project_of
 from aip.errors import (
     AgentLost,
     AIPError,
@@ -33,7 +34,6 @@ from aip.errors import (
     Upgraded,
     UsageError,
 )
-from aip.ids import base_type, plain_type, project_of
 from aip.runtime import codec
 from aip.runtime.delivery.frame_auth import BROKER
 from aip.runtime.delivery.mailbox import PASSED_ON

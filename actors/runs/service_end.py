@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from aip import stores
 from aip.errors import AIPError
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..clients.broker import BrokerClient
 from ..ipc.peers import Peers

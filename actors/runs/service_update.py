@@ -18,8 +18,8 @@ from pathlib import Path
 
 import msgspec
 
-from aip.ids import WORKSPACE, is_well_known
-from aip.settings import Home
+from aip.base.ids import WORKSPACE, is_well_known
+from aip.storage.settings import Home
 
 from ..records.run_spec import RunSpec, address_of, renamed
 

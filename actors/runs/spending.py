@@ -13,9 +13,9 @@ from aip.errors import AIPError
 from aip.governance.kill import settings as kill_settings
 from aip.governance.kill.settings import KillSettings
 from aip.runtime.ports import CellLost, NotSent
-from aip.settings import Home
-from aip.settings.current import last_good, stamp
-from aip.settings.file import FILE, SettingsInvalid
+from aip.storage.settings import Home
+from aip.storage.settings.current import last_good, stamp
+from aip.storage.settings.file import FILE, SettingsInvalid
 
 from ..clients.kill import KillClient
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from aip.base.formats.amounts import unit_name
 from aip.errors import (
     AgentFailed,
     AIPError,
@@ -26,18 +27,17 @@ from aip.errors import (
     NotFound,
     from_record,
 )
-from aip.formats.amounts import unit_name
+from aip.governance.projects import Demand
+from aip.governance.projects.quota import USD
+from aip.governance.projects.slot_market import most
 from aip.orchestration.parse import parse, resolve_inputs
 from aip.orchestration.plan import OnExceeded, Plan
 from aip.orchestration.run_lifecycle import ENDED
-from aip.projects import Demand
-from aip.projects.quota import USD
-from aip.projects.slot_market import most
+from aip.orchestration.stored_runs import last_view
 from aip.results.runs import RunView
 from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.runtime.ports import CellLost, NotSent
-from aip.settings import DEFAULT_LIMITS, Home
-from aip.stored_runs import last_view
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 from ..clients.run import RunClient
 from ..ipc.peers import Peers

@@ -7,7 +7,7 @@ from typing import Any
 from aip.orchestration import run_events as ev
 from aip.orchestration.artifact import ArtifactRef
 from aip.runtime import codec
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 
 from .room import across_full_disk
 from .shared import Shared

@@ -23,9 +23,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from aip.base.system import require_linux
 from aip.errors import PlatformUnavailable
-from aip.settings import Home
-from aip.system import require_linux
+from aip.storage.settings import Home
 
 from ..launch import launcher, worker
 from ..launch.ray_head import import_path

@@ -32,7 +32,6 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from aip import stores
 from aip.agent import Agent, Context
 from aip.errors import AIPError, ApprovalNeeded, PlatformUnavailable, Refused
 from aip.governance.audit import Batch
@@ -48,7 +47,8 @@ from aip.runtime.guard.credential import CALL, OWNER_ROLE, Claims, condition, en
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.state.checkpoint import MemoryCheckpoints
 from aip.runtime.turns.agent_type import AgentType
-from aip.settings import Home, Limits
+from aip.storage import stores
+from aip.storage.settings import Home, Limits
 
 from ..clients.audit import APPEND_WITHIN_S, AuditClient
 from ..clients.cell import CellClient, PeerTransport

@@ -17,8 +17,8 @@ from itertools import count
 import msgspec
 import psutil
 
+from aip.base.system import process_errors
 from aip.errors import ErrorRecord, UsageError
-from aip.system import process_errors
 
 from ..clients.program import ProgramClient
 from ..clients.proxy_ledger import Account

@@ -18,7 +18,7 @@ import psutil
 
 from aip.errors import AIPError, BudgetExceeded, Cancelled, PlatformUnavailable, to_record
 from aip.protocols.mcp.guard import FREE, Call
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from ..clients.program import ProgramClient
 from ..clients.proxy_ledger import SharedBudget

@@ -26,11 +26,12 @@ from typing import Any, NamedTuple
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from aip import stores
+from aip.base.ids import base_type, check_address, project_of, record_name
 from aip.errors import NotFound
 from aip.governance.kill import Fence
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import LEVEL_RULES, KillOrders, Treatment
+from aip.governance.projects import DEFAULT
 from aip.identity import credential
 from aip.identity.card import Card, card
 from aip.identity.credential import Issuers, Kind
@@ -39,15 +40,14 @@ from aip.identity.proof import SigningKey
 from aip.identity.reputation import FORM as REPUTATION_FORM
 from aip.identity.reputation import Reputations, summary
 from aip.identity.status import Issued, IssuedCredentials, entry, list_credential
-from aip.ids import base_type, check_address, project_of, record_name
-from aip.projects import DEFAULT
 from aip.runtime.envelope import Envelope
 from aip.runtime.envelope import Kind as MessageKind
 from aip.runtime.journal.disk import DiskStorage, JournalHeld
 from aip.runtime.journal.log import Journal, journal_files, open_copy
 from aip.runtime.journal.replicated import PATIENCE_S
 from aip.runtime.journal.state_journal import SNAPSHOT_RECORDS, replay
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 from ..ipc.platform_keys import agents_seed
 from ..keys.issuing import is_spread, issuing_key

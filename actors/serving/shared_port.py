@@ -20,9 +20,9 @@ from typing import NamedTuple
 
 import psutil
 
+from aip.base.system import process_errors, tcp_listeners
 from aip.errors import UsageError, UserError
-from aip.settings import Home
-from aip.system import process_errors, tcp_listeners
+from aip.storage.settings import Home
 
 from ..records.platform import MARKER, read_record
 from ..records.processes import owned_processes

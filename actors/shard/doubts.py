@@ -17,11 +17,11 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
+from aip.base.ids import project_of
 from aip.errors import AIPError
 from aip.governance.audit.entry_fields import unended_effects
 from aip.governance.audit.lookup import about_effects
 from aip.governance.audit.segments import log_path
-from aip.ids import project_of
 from aip.runtime import codec
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER

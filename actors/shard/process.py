@@ -18,9 +18,8 @@ import asyncio
 from collections.abc import Sequence
 from operator import methodcaller
 
-from aip import stores
+from aip.base.ids import is_guarded, project_of
 from aip.errors import AIPError, to_record
-from aip.ids import is_guarded, project_of
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, VISITOR
 from aip.runtime.delivery.placement import Membership
@@ -31,6 +30,7 @@ from aip.runtime.journal.state_journal import StateJournal
 from aip.runtime.ports import Activated, CellLost, NotSent
 from aip.runtime.state.checkpoint import FORM, Record, ShardState, encode_record
 from aip.runtime.state.succession import ALL, Upgrade
+from aip.storage import stores
 
 from ..base.process import Process
 from ..clients.broker import BrokerClient

@@ -23,9 +23,10 @@ from typing import Any
 
 import msgspec
 
-from aip import stores
+from aip.base.system import NO_ROOM
 from aip.errors import AIPError, Corrupt, NotFound, to_record
 from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.stored_runs import last_view, last_view_changed
 from aip.runtime.batcher import MESSAGE_BYTES_MAX
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER
@@ -60,9 +61,8 @@ from aip.runtime.transcripts.step_log import (
     joined,
 )
 from aip.runtime.transcripts.transcript import Work
-from aip.settings import DEFAULT_LIMITS, Home
-from aip.stored_runs import last_view, last_view_changed
-from aip.system import NO_ROOM
+from aip.storage import stores
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient

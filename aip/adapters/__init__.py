@@ -2,7 +2,7 @@
 
     researcher = aip.adapters.pydantic_ai.agent_of(pydantic_agent, tools=["library.book.find"])
 
-Only the module named after a framework imports it.
+Begin with `adapted_agent.py`, the base of all adapters. Only the modules named after a framework import it.
 """
 
 from .adapted_agent import OwnModel

@@ -31,13 +31,13 @@ from pydantic import BaseModel, ConfigDict, Field
 from ..agent import Agent, Approval, Context, add_functions, capability, turn_of
 from ..agent.files import attached, report_left_out
 from ..agent.folders import FOLDER, HAS_WORKSPACE
+from ..base.formats.amounts import money_limit, per_million
 from ..errors import UsageError
 from ..file import File
-from ..formats.amounts import money_limit, per_million
-from ..model_input.chat_history import alternating, state_of, without_chat
-from ..model_input.model_tools import Found, offered, references
-from ..model_input.tool_list import ToolList
-from ..model_input.workspace_tools import attach, without_undone
+from ..models.input.chat_history import alternating, state_of, without_chat
+from ..models.input.model_tools import Found, offered, references
+from ..models.input.tool_list import ToolList
+from ..models.input.workspace_tools import attach, without_undone
 from ..runtime import codec
 from ..runtime.guard.conversations import conversation_owner
 from .errors import Table, Unpriced, translated

@@ -1,4 +1,4 @@
-"""The workspace (`aip/workspace`) as the backend of a deep agent.
+"""The workspace (`aip/compute/workspace`) as the backend of a deep agent.
 
     from aip.adapters.deepagents import WorkspaceBackend, share
 
@@ -47,9 +47,9 @@ from deepagents.backends.sandbox import BaseSandbox
 from deepagents.middleware.filesystem import FilesystemMiddleware
 from langchain_core.tools import StructuredTool
 
+from ..base.ids import WORKSPACE
 from ..errors import AIPError, Denied, NotFound, UsageError
-from ..ids import WORKSPACE
-from ..model_input.model_tools import PICTURE_MIMES, error_text, result_text
+from ..models.input.model_tools import PICTURE_MIMES, error_text, result_text
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT
 from .recorded_call import OF_AN_AGENT, OF_WORKSPACE
 from .turn_limits import NO_TOOLS, TurnLimits, governed_turn

@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, Any
 
 from ..agent import Approval, Context, capability
 from ..agent.folders import workspace_of
+from ..base.ids import WORKSPACE
 from ..errors import UsageError
-from ..ids import WORKSPACE
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.transcripts.transcript import REHEARSAL
 from .adapted_agent import AdaptedAgent, OwnModel, Report, adapted_class

@@ -27,7 +27,7 @@ from contextlib import contextmanager, suppress
 from types import ModuleType
 from typing import Any
 
-from ..model_input.model_tools import digest
+from ..models.input.model_tools import digest
 from ..runtime.durable.asked import NODE, READ_IN_STEPS
 from ..runtime.durable.recorder import StepsDiverged
 from . import langgraph_by_hand as by_hand

@@ -25,9 +25,9 @@ from langchain_core.tools import BaseTool, StructuredTool
 from langchain_core.utils.function_calling import convert_to_json_schema, convert_to_openai_tool
 from pydantic import Field
 
+from ..base.ids import WORKSPACE
 from ..errors import UsageError
-from ..ids import WORKSPACE
-from ..model_input.model_tools import Tool
+from ..models.input.model_tools import Tool
 from .chat_completions import arguments_of
 from .errors import Interrupted
 from .hosted_search import CALL, annotations_of, search_call_of

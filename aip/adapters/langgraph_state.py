@@ -28,7 +28,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from pydantic import BaseModel
 
 from ..errors import InvalidPayload
-from ..model_input.model_tools import digest
+from ..models.input.model_tools import digest
 from .turn_limits import TurnLimits
 
 NO_STEP = -2  # LangGraph's number of a thread before its input.

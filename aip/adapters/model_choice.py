@@ -1,4 +1,4 @@
-"""Finds the model of the plan that answers for a model that the author's code names (`aip/model_profiles/serving.py`).
+"""Finds the model of the plan that answers for a model that the author's code names (`aip/models/profiles/serving.py`).
 
 In durable work the plan's models are a recorded step, so a replay chooses as the first attempt did, also after an update of its
 service. Each scope records them once: a replay skips the tools and nodes that have finished, with the steps within them.
@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 
 from ..agent import turn_of
 from ..errors import AIPError, InvalidPayload
-from ..model_profiles.serving import MODELS, Served, by_name, by_pattern, own_address, usual_model
+from ..models.profiles.serving import MODELS, Served, by_name, by_pattern, own_address, usual_model
 from .errors import aip_error_in
 from .ungoverned import is_refusing
 

@@ -10,7 +10,7 @@ import inspect
 from types import ModuleType
 from typing import Any
 
-from ..model_input.model_tools import digest
+from ..models.input.model_tools import digest
 from .context_changes import is_recordable
 from .context_snapshots import RECORDED
 from .recorded_call import AGAIN, TYPED

@@ -25,7 +25,7 @@ from types import ModuleType
 from typing import Any
 
 from ..agent import turn_of
-from ..model_input.model_tools import digest
+from ..models.input.model_tools import digest
 from ..runtime.terms import Function
 from . import openai_agents_callbacks as callbacks
 from .chat_completions import openai_client

@@ -17,10 +17,10 @@ import msgspec
 
 from ..agent import Context, turn_of
 from ..errors import AIPError
-from ..model_input.model_tools import Tool, error_text, result_text
-from ..model_input.reading_tools import Library
-from ..model_input.tool_list import ends_the_ask
-from ..model_input.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
+from ..models.input.model_tools import Tool, error_text, result_text
+from ..models.input.reading_tools import Library
+from ..models.input.tool_list import ends_the_ask
+from ..models.input.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
 from ..runtime.durable.turn_keys import Scope
 
 SMALL_BYTES = 8_192  # A smaller request is cut only after a refusal, and needs no record of the room.

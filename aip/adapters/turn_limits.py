@@ -45,12 +45,12 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 
 from ..agent import Context, turn_of
+from ..base.ids import WORKSPACE, capability_name
 from ..errors import AIPError, Denied, NotFound, UsageError
-from ..ids import WORKSPACE, capability_name
-from ..model_input.chat_history import Exchange, History, model_messages
-from ..model_input.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
-from ..model_input.reading_tools import Library
-from ..model_input.tool_list import ends_the_ask
+from ..models.input.chat_history import Exchange, History, model_messages
+from ..models.input.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
+from ..models.input.reading_tools import Library
+from ..models.input.tool_list import ends_the_ask
 from ..runtime.durable.asked import BY_HAND, CALLBACK, LIKE
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, StepsDiverged
 from ..runtime.durable.turn_keys import Scope

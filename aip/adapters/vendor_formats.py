@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NoReturn
 
 from ..errors import InvalidPayload
-from ..model_input.model_tools import digest
+from ..models.input.model_tools import digest
 from .chat_completions import arguments_of, chunks, completion
 
 Json = dict[str, Any]

@@ -1,4 +1,4 @@
-"""The classes for authors of agents: `Agent`, `@capability`, `Context`.
+"""The classes for authors of agents: `Agent`, `@capability`, `Context`. Begin with `base.py`, then `context.py`.
 
     class Greeter(aip.Agent):
         \"\"\"Greets people.\"\"\"
@@ -25,7 +25,7 @@ says `open_ended = True` and takes what it has not declared in `handle`.
 A plain function can be an agent too: `agent_of(function)` wraps it as a type with one capability of the function's name.
 """
 
-from ..ids import type_name
+from ..base.ids import type_name
 from ..message import Message
 from ..runtime.terms import Approval, Terms
 from .base import Agent, AgentCard, configuration, manifest, unknown_capability

@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
+from ..base.ids import type_name
 from ..errors import UnknownCapability, UsageError
-from ..ids import type_name
 from ..runtime.codec import validated
 from ..runtime.terms import PLAIN, Terms
 from .context import Context

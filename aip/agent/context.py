@@ -30,10 +30,10 @@ from typing import (
     overload,
 )
 
+from ..base.ids import event_queue, memory_address, type_name
+from ..base.principals import issuer_of, kind_of
 from ..errors import EventTimeout, InvalidPayload, UsageError
-from ..ids import event_queue, memory_address, type_name
 from ..message import MESSAGE_FIELD, Message, text_message
-from ..principals import issuer_of, kind_of
 from ..runtime.codec import validated
 from ..runtime.terms import Approval, Function, seconds_of, timer_of
 
@@ -495,7 +495,7 @@ class Context:
             InputDeclined: The caller declined, or cannot answer.
             UsageError: The schema is unusable, or no caller waits, as in `on_start` or after a `tell`.
         """
-        from ..formats.json_schema import SchemaUnusable, UntrustedSchema
+        from ..base.formats.json_schema import SchemaUnusable, UntrustedSchema
         from ..runtime.guard.question import Question, form, with_defaults
 
         self._turn.keys.history.answers += 1

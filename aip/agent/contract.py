@@ -12,8 +12,8 @@ from collections.abc import (
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
+from ..base.ids import check_capability
 from ..errors import AgentFailed, InvalidPayload, UsageError
-from ..ids import check_capability
 from ..runtime.codec import validated
 from ..runtime.terms import PLAIN, Approval, Terms
 from .context import Context
@@ -280,7 +280,7 @@ def _offered_as(
     if kind == "stream":
         raise cannot_stream(f"{where}: a resource cannot stream its answer")
     try:
-        from ..formats.uri_template import UriTemplate  # Few agents have resources.
+        from ..base.formats.uri_template import UriTemplate  # Few agents have resources.
 
         variables = UriTemplate.parse(mark.resource).variables
     except UsageError as error:

@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Mapping
 from typing import Any
 
-from ..ids import SERVED_BY
+from ..base.ids import SERVED_BY
 
 # In their schemas: tells these fields from an author's own of the same names.
 FOLDER: dict[str, Any] = {"x-aip-folder": True}

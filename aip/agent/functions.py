@@ -11,8 +11,8 @@ from collections.abc import (
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from ..base.ids import CAPABILITY, capability_name
 from ..errors import UsageError
-from ..ids import CAPABILITY, capability_name
 from .base import Agent
 from .contract import FUNCTIONS, Capability, Mark, cannot_stream
 

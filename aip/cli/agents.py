@@ -281,8 +281,8 @@ def _show_parts(session: Session, parts: Iterator[Any]) -> None:
 def erase(session: Session, whom: str, project: str) -> None:
     """Erase a person's conversations at the gateway: their agents, the messages to these, and their transcripts."""
     from ..client.conversations import erase_conversations
-    from ..projects import ProjectStore
-    from ..projects.project import check_member
+    from ..governance.projects import ProjectStore
+    from ..governance.projects.project import check_member
 
     with session.local_platform() as platform:
         tenant = ProjectStore(session.home).page().project(project).tenant
@@ -466,7 +466,7 @@ def _new_code(target: str, source: str | None) -> tuple[Path | str, str]:
     """The folder or the URL of the new code, and `module:Class` if only that is meant."""
     entry = target if ":" in target else ""
     if source is not None:
-        from ..deployment.releases import url_of
+        from ..client.deployment.releases import url_of
 
         if target and not entry:
             raise UsageError("--from and a folder exclude each other", hint="name one of them")

@@ -21,7 +21,7 @@ from .framework.output import show_value
 from .framework.session import Session, person
 
 if TYPE_CHECKING:
-    from ..backup.report import Report
+    from ..operations.backup.report import Report
 
 KEYS_SHOWN_MAX = 20
 
@@ -46,7 +46,7 @@ def backup(session: Session, file: str, without_keys: bool, without_data: bool, 
     secrets, and only you can read it. FILE may be - for standard output. Exit code 8 if the file was written, but the audit log
     does not verify.
     """
-    from ..backup.create import back_up
+    from ..operations.backup.create import back_up
 
     is_stream = file == "-"
     if is_stream and (session.machine or sys.stdout.isatty()):
@@ -82,7 +82,7 @@ def restore(session: Session, file: Path, dry_run: bool) -> None:
     start resumes the backup's runs and messages: effects done since then may happen again, and later kill orders are gone.
     FILE may be - for standard input.
     """
-    from ..backup.restore import restore as restore_home
+    from ..operations.backup.restore import restore as restore_home
 
     with _interrupted_by_sigterm(), _as_file(session, file) as path:
         report = restore_home(session.home, path, person(), dry_run=dry_run)
@@ -108,7 +108,7 @@ def _as_file(session: Session, file: Path) -> Iterator[Path]:
     import shutil
     import tempfile
 
-    from ..backup.report import disk_errors
+    from ..operations.backup.report import disk_errors
 
     if sys.stdin.isatty():
         raise UsageError("standard input is a terminal", hint="name a file, or use: aip restore - < FILE")

@@ -175,7 +175,7 @@ def check(session: Session) -> None:
 def _account(project: str) -> str:
     from ..economy.bank import account_of
     from ..economy.slots import SLOTS
-    from ..projects import ProjectStore
+    from ..governance.projects import ProjectStore
 
     if project.startswith(SLOTS):
         return project  # What runs have paid for slots on a kind of node.

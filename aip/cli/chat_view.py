@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from ..formats.amounts import dollars
+from ..base.formats.amounts import dollars
 from .framework import text
 from .framework.session import Json, Session
 

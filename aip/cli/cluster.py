@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from ..base.system.private_file import write_private
 from ..errors import AIPError, NotFound, UsageError
-from ..system.private_file import write_private
 from .framework.command import CommandGroup
 from .framework.output import show_value
 from .framework.session import Session
 
 if TYPE_CHECKING:
-    from ..cluster import ClusterSpec
+    from ..operations.cluster import ClusterSpec
 
 F = TypeVar("F", bound=Callable[..., Any])
 FILE = click.Path(path_type=Path, dir_okay=False)
@@ -96,7 +96,7 @@ def _spec_options(function: F) -> F:
 
 
 def _spec(session: Session, file: Path | None, options: dict[str, Any]) -> ClusterSpec:
-    from ..cluster import read, warnings_of
+    from ..operations.cluster import read, warnings_of
 
     changes: dict[str, Any] = {}
     for name, value in options.items():
@@ -140,8 +140,8 @@ def _text(file: Path) -> str:
 @click.option("--to", type=FILE, help="Write it to this file (default: stdout).")
 def render(session: Session, file: Path | None, kind: str, to: Path | None, **options: Any) -> None:
     """Write the file that `ray up` or KubeRay reads."""
-    from ..cluster import Provider
-    from ..cluster import render as rendered
+    from ..operations.cluster import Provider
+    from ..operations.cluster import render as rendered
 
     spec = _spec(session, file, options)
     if kind != "cluster" and spec.provider is not Provider.KUBERAY:
@@ -182,7 +182,7 @@ def check(session: Session, file: Path, definitions: tuple[Path, ...]) -> None:
 
 
 def _check(text: str, name: str, definitions: list[str]) -> None:
-    from ..cluster import problems_of
+    from ..operations.cluster import problems_of
 
     problems = problems_of(text, definitions)
     if problems:
@@ -204,8 +204,8 @@ def launch(session: Session, file: Path | None, yes: bool, **options: Any) -> No
     For a running cluster this changes its size. If `max` is lower than the current number of workers, Ray ends nodes at once,
     even busy ones.
     """
-    from ..cluster import Provider
-    from ..cluster import render as rendered
+    from ..operations.cluster import Provider
+    from ..operations.cluster import render as rendered
 
     spec = _spec(session, file, options)
     if spec.provider is Provider.KUBERAY:
@@ -282,7 +282,7 @@ def pod(
     This is the command of configs/kubernetes/deployment.yaml. The pod that holds the Lease is the head, and the others are its
     nodes. It logs to stderr, and ends in good order on SIGTERM.
     """
-    from ..pod.supervisor import Pod, run
+    from ..operations.pod.supervisor import Pod, run
 
     run(Pod(name, ip, port, lease, slots, session.home, settings, await_restore))
 
@@ -298,7 +298,7 @@ def make_secrets(session: Session, folder: Path, spec: ClusterSpec) -> None:
         write_private(token, secrets.token_hex(32).encode())
         session.say(f"made {token}")
     if spec.tls:
-        from ..cluster import certificate
+        from ..operations.cluster import certificate
 
         if not (folder / certificate.AUTHORITY).exists():
             certificate.make_authority(folder, spec.name)

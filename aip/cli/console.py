@@ -61,7 +61,7 @@ def console(
         return
     with session.started_platform():
         pass  # The page joins the platform when somebody looks at it.
-    from ..settings.dev_records import offered
+    from ..storage.settings.dev_records import offered
 
     developing = next(offered(session.home, "gateway"), "") if port is None else ""
     if url := gateway_url(session) or developing:
@@ -102,8 +102,8 @@ async def _serve(session: Session, port: int | None, view: RunAddress | str | No
 
 
 def local_code(session: Session) -> str:
-    from ..projects import DEFAULT, ProjectStore, Role
-    from ..projects.sign_in import new_code
+    from ..governance.projects import DEFAULT, ProjectStore, Role
+    from ..governance.projects.sign_in import new_code
     from .audit.log import recorder
 
     with ProjectStore(session.home).changed(recorder(session)) as page:

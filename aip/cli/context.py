@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import click
 
 from ..errors import Unavailable, UsageError
-from ..settings import VERSION
+from ..storage.settings import VERSION
 from .framework import text
 from .framework.command import Command, CommandGroup
 from .framework.output import Column, show_rows, show_value

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ..formats.amounts import dollars
+from ..base.formats.amounts import dollars
 from .chat import last_conversation
 from .chat_view import show_turn
 from .framework import text

@@ -16,7 +16,7 @@ from .framework.platforms import GatewayClient
 from .framework.session import Json, Session
 
 if TYPE_CHECKING:
-    from ..council.members import Council
+    from ..consensus.council.members import Council
 
 NUMBER = click.IntRange(1, 10**15 - 1)
 
@@ -68,8 +68,8 @@ def council() -> None:
 @click.option("--needed", type=int, help="Votes that approve a question (default: 3 of 4, 5 of 7).")
 def make(session: Session, name: str, members: str, needed: int | None) -> None:
     """Make a council, with a new key for each member. It cannot be changed afterwards."""
-    from ..council.store import CouncilStore
-    from ..projects import ProjectStore
+    from ..consensus.council.store import CouncilStore
+    from ..governance.projects import ProjectStore
     from .audit.log import recorder
 
     page = ProjectStore(session.home).page()
@@ -173,7 +173,7 @@ def export(session: Session, name: str, number: int | None) -> None:
 )
 def verify(session: Session, file: str, keys: str | None) -> None:
     """Verify the signatures of a decision or an equivocation. With --council this needs no platform."""
-    from ..council.proofs import Decision, read_council, read_proof
+    from ..consensus.council.proofs import Decision, read_council, read_proof
 
     proof = read_proof(_read(file))
     known = read_council(_read(keys) if keys else msgspec.json.encode(_council(session, proof.council)))
@@ -192,7 +192,7 @@ def verify(session: Session, file: str, keys: str | None) -> None:
 
 
 def _read(path: str) -> bytes:
-    from ..council.proofs import DOCUMENT_BYTES_MAX
+    from ..consensus.council.proofs import DOCUMENT_BYTES_MAX
 
     try:
         with click.open_file(path, "rb") as file:
@@ -207,7 +207,7 @@ def _councils(session: Session) -> Sequence[Json]:
     if isinstance(session.client, GatewayClient):
         with session.platform() as platform:
             return platform.councils()
-    from ..council.store import CouncilStore
+    from ..consensus.council.store import CouncilStore
 
     return [msgspec.to_builtins(one) for one in CouncilStore(session.home).all()]
 

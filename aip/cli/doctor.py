@@ -31,9 +31,7 @@ from aip.actors.records import frozen, processes, running
 from aip.actors.records.platform import PlatformRecord, read_record, version_difference, versions_here
 from aip.actors.records.stored_ledger import stored_ledger
 from aip.actors.retention import growth
-from aip.at_rest import NODES, seal_of, sealing_of
-from aip.at_rest.conversion import lying_open
-from aip.at_rest.settings import key_name
+from aip.base.system import SHARED_MEMORY, all_processes, is_linux, open_files_max, process_errors
 from aip.client.approvals import how_to_raise
 from aip.compute.sandbox import DEFAULT, Demand, HostFeature, HostFeatures, Podman, podman_here, probe
 from aip.errors import AIPError
@@ -44,23 +42,25 @@ from aip.governance.kill import settings as kill_settings
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.site import headquarters_status
 from aip.governance.policy import opa_client
+from aip.governance.projects import names
 from aip.memory import reranker
 from aip.memory import settings as memory_settings
 from aip.memory.embedding import load
-from aip.projects import names
 from aip.results.approvals import BudgetStatus
 from aip.runtime.guard.waiting import budget_warning
 from aip.runtime.journal.disk import open_journals
 from aip.runtime.transcripts.index import agent_name
 from aip.runtime.turns.ungoverned import PASSED, cure
-from aip.settings import Home
-from aip.settings.file import SettingsInvalid, check, section
-from aip.system import SHARED_MEMORY, all_processes, is_linux, open_files_max, process_errors
+from aip.storage.at_rest import NODES, seal_of, sealing_of
+from aip.storage.at_rest.conversion import lying_open
+from aip.storage.at_rest.settings import key_name
+from aip.storage.settings import Home
+from aip.storage.settings.file import SettingsInvalid, check, section
 
-from .. import stores
 from ..errors import Corrupt, FromLater
 from ..runtime.journal.later_versions import refuse_later_home
-from ..stores.table import readable
+from ..storage import stores
+from ..storage.stores.table import readable
 
 PYTHONS = ((3, 11), (3, 14))  # First and last, as in pyproject.toml.
 RAY_VERSION = "2.61"  # Pinned: ray_head.py knows this Ray's session folder and start hook.

@@ -27,7 +27,7 @@ from .framework.session import Json, Session
 if TYPE_CHECKING:
     from ..client import Platform
     from ..governance.effects.configuration import EffectsConfig
-    from ..settings import Home
+    from ..storage.settings import Home
 
 AWAY = (NotSent, CellLost, PlatformUnavailable)
 REQUEST_BYTES_MAX = 8 * 2**20  # The gateway's limit.

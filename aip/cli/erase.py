@@ -52,7 +52,7 @@ def erase(
     """
     from ..client.erasure import NOT_REACHED, Erasure
     from ..client.namesakes import refusal
-    from ..projects.project import check_member
+    from ..governance.projects.project import check_member
 
     whom = check_member(f"user:{name.removeprefix('user:')}")
     with session.started_local_platform() as platform:

@@ -39,13 +39,13 @@ from aip.actors.records.platform import PlatformRecord, locked, read_record
 from aip.actors.records.processes import Stopped, is_alive, owned_processes
 from aip.actors.records.running import find
 
+from ..base.system import activity_of
+from ..base.system.private_file import try_lock
 from ..client import Platform, connect
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..gateway.opening import Opening, open_gateway, reopen_gateway
 from ..governance.audit.segments import log_path
-from ..settings import Home
-from ..system import activity_of
-from ..system.private_file import try_lock
+from ..storage.settings import Home
 from .audit.log import LogReader
 from .framework import text
 from .framework.session import Json, Session

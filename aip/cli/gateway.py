@@ -78,7 +78,7 @@ def up(
     """
     from ..gateway.listen import Endpoint
     from ..gateway.opening import Opening, open_gateway
-    from ..projects.names import CURE, names_file
+    from ..governance.projects.names import CURE, names_file
     from ..protocols.mcp import sdk_version  # noqa: F401
 
     if client_ca and not cert:

@@ -46,7 +46,7 @@ def gc(session: Session, dry_run: bool, older_than_s: float | None, yes: bool) -
     A running platform also does this by itself, once an hour. Data that is still needed stays. Starts the platform if none is
     running. Exit code 1 if a kind of data could not be removed.
     """
-    from ..settings.retention import load
+    from ..storage.settings.retention import load
 
     load(session.home)  # An invalid file starts no platform.
     if older_than_s is not None and not (dry_run or yes):

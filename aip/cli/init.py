@@ -88,7 +88,7 @@ def _plan_name(folder: Path, kind: str) -> str:
 
 
 def _model(session: Session, given: str | None) -> str:
-    from ..model_profiles.names import PROVIDERS, provider_in
+    from ..models.profiles.names import PROVIDERS, provider_in
 
     if given is None:
         return next((one for one in MODELS if not _needed(session, one)), MODELS[0])
@@ -103,7 +103,7 @@ def _model(session: Session, given: str | None) -> str:
 def _needed(session: Session, model: str) -> str:
     """One line on what the model needs before it answers; "" if its key is set."""
     from .. import secret
-    from ..model_profiles.names import PROVIDERS, how_to_get_a_model, how_to_serve
+    from ..models.profiles.names import PROVIDERS, how_to_get_a_model, how_to_serve
 
     provider, _, name = model.partition(":")
     if not (key := PROVIDERS[provider].key):

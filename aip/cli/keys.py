@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from ..errors import AIPError, UsageError
-from ..settings import RECOVERY_RECORD, Home
+from ..storage.settings import RECOVERY_RECORD, Home
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, show_rows, show_value
@@ -143,7 +143,7 @@ def recovery(session: Session, people: tuple[str, ...], need: int, out: Path, ye
     from aip.actors.keys.recovery import deal_shares
     from aip.actors.records.running import find
 
-    from ..threshold.records import Recovery
+    from ..identity.threshold.records import Recovery
 
     home = session.home
     if not yes and (home.root / RECOVERY_RECORD).exists():
@@ -220,10 +220,10 @@ def seal(session: Session) -> None:
     """
     from aip.actors.launch.keys import seal as seal_secrets
 
-    from ..at_rest.conversion import seal_rest
-    from ..at_rest.settings import key_name
     from ..compute.knowledge import seal_all_documents
     from ..runtime.journal.disk import convert_journals
+    from ..storage.at_rest.conversion import seal_rest
+    from ..storage.at_rest.settings import key_name
 
     def seal_all(home: Home) -> int:
         count = seal_secrets(home) + seal_rest(home) + convert_journals(home)
@@ -245,9 +245,9 @@ def seal(session: Session) -> None:
 @keys.command("open", examples="aip keys open")
 def open_() -> None:
     """Decrypt all that `aip keys seal` has encrypted. Remove `at_rest` from aip.yaml first."""
-    from ..at_rest.conversion import open_home
     from ..compute.knowledge import restore_documents
     from ..runtime.journal.disk import convert_journals
+    from ..storage.at_rest.conversion import open_home
 
     def open_all(home: Home) -> int:
         count = open_home(home, convert_journals)

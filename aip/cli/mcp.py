@@ -178,7 +178,7 @@ def logins(session: Session, name: str, revoke: str | None) -> None:
     """List a person's logins at servers with `login: personal`; by default yours."""
     import asyncio
 
-    from ..projects.names import names_file
+    from ..governance.projects.names import names_file
     from ..protocols.mcp.personal_login import logins_of
     from .audit.log import recorder
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ..base.ids import key_of
 from ..errors import UsageError
-from ..ids import key_of
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
@@ -190,7 +190,7 @@ def _suggest_model(session: Session, question: str) -> None:
 
     if is_foreign(question):
         from ..memory.settings import NAME, OTHER_LANGUAGES, STATIC, MemorySettings
-        from ..settings.file import section
+        from ..storage.settings.file import section
 
         if section(session.home, NAME, MemorySettings).embedding == STATIC:
             session.say(f"hint: {OTHER_LANGUAGES}")

@@ -9,10 +9,10 @@ from typing import Any
 
 import click
 
+from ..base.system.private_file import private_file
 from ..errors import InvalidPayload, UsageError
 from ..memory import importing
 from ..memory.files import COLUMNS, csv_lines, text_of
-from ..system.private_file import private_file
 from .framework import text
 from .framework.output import progress_bar, show_value
 from .framework.session import Format, Json, Session

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ..base.ids import is_channel
 from ..errors import AIPError, UsageError
-from ..ids import is_channel
 from ..runtime.waits import how_to_resolve
 from .framework import text
 from .framework.arguments import DURATION, TIME, collect_inputs, input_option, parse_arguments

@@ -256,8 +256,8 @@ def _report_end(session: Session, stopped: Stopped) -> None:
 
 def _end_consoles(session: Session) -> None:
     """Revoke the keys with which browsers opened the console."""
-    from ..projects import ProjectStore
-    from ..projects.sign_in import end_all, is_open
+    from ..governance.projects import ProjectStore
+    from ..governance.projects.sign_in import end_all, is_open
 
     store = ProjectStore(session.home)
     if is_open(store.page(), session.clock()):

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from ..base.formats.amounts import spending
 from ..errors import NotFound, UsageError
-from ..formats.amounts import spending
 from .audit.log import recorder
 from .framework import text
 from .framework.arguments import AMOUNT, DOLLARS, DURATION, budget_of
@@ -17,7 +17,7 @@ from .framework.output import Column, show_rows, show_value
 from .framework.session import Json, Session, person
 
 if TYPE_CHECKING:
-    from ..projects import Project, ProjectStore
+    from ..governance.projects import Project, ProjectStore
 
 KEY_LIFE_S = 90 * 86_400.0  # Forgotten keys expire.
 ALL_USERS = "limit the sum of all users with `limits.budget.per_day` in the plan of each offered service"
@@ -156,7 +156,7 @@ def show(session: Session, name: str) -> None:
 
 def _use(session: Session, tenant: str) -> Json:
     """The use that counts against the quota. Without a running platform it is read from files, since no agent is in memory."""
-    from ..deployment.project_use import stored_by, use_of
+    from ..client.deployment.project_use import stored_by, use_of
 
     with session.platform_if_any() as platform:
         if platform is None:
@@ -191,7 +191,7 @@ def quota(
 
     The limits apply to new runs, and to calls at once.
     """
-    from ..projects import Quota
+    from ..governance.projects import Quota
 
     changes: dict[str, int | None] = {_unit(unit): amount for unit, amount in amounts}
     changes |= {_unit(unit): None for unit in without}
@@ -237,9 +237,9 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     rehearse without reading them; or secret:NAME, cloud:NAME, connector:NAME, origin:URL, agent:module:Name,
     image:NAME@sha256:DIGEST or workspace.
     """
-    from ..principals import is_same
-    from ..projects import Role
-    from ..projects.project import check_member, check_use
+    from ..base.principals import is_same
+    from ..governance.projects import Role
+    from ..governance.projects.project import check_member, check_use
 
     is_person = what.startswith("user:")
     if is_person is not (role is not None or take_back) and not (take_back and not is_person):
@@ -326,8 +326,8 @@ def key(
     names_users: bool = False,
 ) -> None:
     """Create a key for the gateway, which is shown only once, or revoke one."""
-    from ..projects import Role
-    from ..projects.project import PROXY_SCOPE, check_member, mint
+    from ..governance.projects import Role
+    from ..governance.projects.project import PROXY_SCOPE, check_member, mint
     from ..runtime.guard.credential import CALL, condition
 
     if revoke:
@@ -449,9 +449,9 @@ def offer(
     withdraw: bool,
 ) -> None:
     """Sell calls of a project's agents to other projects, or to anyone (docs/advanced/economy.md)."""
+    from ..base.ids import CAPABILITY, TYPE
     from ..gateway.settings import load
-    from ..ids import CAPABILITY, TYPE
-    from ..projects.project import ANYONE, PENALTY_TIMES, Offer, check_name
+    from ..governance.projects.project import ANYONE, PENALTY_TIMES, Offer, check_name
 
     agent, _, capability = what.partition(".")
     if not withdraw and not (TYPE.match(agent) and CAPABILITY.match(capability)):
@@ -489,7 +489,7 @@ def offer(
 
 
 def _store(session: Session) -> ProjectStore:
-    from ..projects import ProjectStore
+    from ..governance.projects import ProjectStore
 
     return ProjectStore(session.home)
 

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ..base.formats.amounts import dollars
 from ..errors import UsageError
-from ..formats.amounts import dollars
-from ..rehearsals.reporting import growth, report, violations
+from ..orchestration.rehearsals.reporting import growth, report, violations
 from ..runtime.durable.blocked_io import BLOCKED_HINT
 from .framework import text
 from .framework.arguments import (

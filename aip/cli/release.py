@@ -19,7 +19,7 @@ from .framework.session import Session, current_session
 if TYPE_CHECKING:
     from securesystemslib.signer import Signer
 
-    from ..deployment.releases.repository import Repository
+    from ..client.deployment.releases.repository import Repository
 
 SOON_S = 30 * 86_400.0  # Time to find those who sign.
 FILE = click.Path(path_type=Path, dir_okay=False)
@@ -78,11 +78,11 @@ def release() -> None:
 )
 def key(session: Session, path: Path, passphrase: bool) -> None:
     """Create a key that signs releases (Ed25519), and write the public key beside it."""
-    from ..crypto.key_pair import create
-    from ..deployment.releases import require_tuf
+    from ..client.deployment.releases import require_tuf
+    from ..storage.crypto.key_pair import create
 
     require_tuf()
-    from ..deployment.releases.keys import label, public_key
+    from ..client.deployment.releases.keys import label, public_key
 
     public = create(path, _passphrase(path, twice=True) if passphrase else "")
     result = {"key": str(path), "public": str(public), "id": label(public_key(public))}
@@ -200,8 +200,8 @@ def root(
     """
     changes = bool(signers or threshold or root_signers or publishers or expires)
     with _repository(folder, new=changes) as found:
-        from ..deployment.releases.keys import public_key
-        from ..deployment.releases.repository import Keys
+        from ..client.deployment.releases.keys import public_key
+        from ..client.deployment.releases.repository import Keys
 
         change = Keys(
             *(list(map(public_key, signers)), threshold or 0),
@@ -215,17 +215,17 @@ def root(
 
 @contextmanager
 def _repository(folder: Path, *, new: bool = False) -> Iterator[Repository]:
-    from ..deployment.releases import require_tuf
+    from ..client.deployment.releases import require_tuf
 
     require_tuf()
-    from ..deployment.releases.repository import repository
+    from ..client.deployment.releases.repository import repository
 
     with repository(folder, datetime.fromtimestamp(current_session().clock(), UTC), new=new) as found:
         yield found
 
 
 def _signer(path: Path) -> Signer:
-    from ..deployment.releases.keys import signer
+    from ..client.deployment.releases.keys import signer
 
     return signer(path, lambda: _passphrase(path))
 

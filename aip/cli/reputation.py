@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from ..ids import base_type
+from ..base.ids import base_type
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value

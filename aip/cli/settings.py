@@ -13,7 +13,7 @@ from .framework.output import Column, show_rows, show_value
 from .framework.session import Json, Session
 
 if TYPE_CHECKING:
-    from ..settings.file import Document, Section
+    from ..storage.settings.file import Document, Section
 
 COLUMNS = (
     Column("SETTING", lambda row: row["setting"]),
@@ -49,7 +49,7 @@ def show(session: Session) -> None:
     Limits are read when the platform starts; later changes of the file are shown beside them. All other settings follow the
     file. If the file is invalid, the last valid values stay in force.
     """
-    from ..settings.file import SECTIONS, SettingsInvalid, check, read
+    from ..storage.settings.file import SECTIONS, SettingsInvalid, check, read
 
     try:
         document = read(session.home)
@@ -66,7 +66,7 @@ def show(session: Session) -> None:
 @settings.command("check", examples="aip settings check")
 def check_file(session: Session) -> None:
     """Check AIP_HOME/aip.yaml, and list every mistake with its line."""
-    from ..settings.file import FILE, check, flat
+    from ..storage.settings.file import FILE, check, flat
 
     found = check(session.home)
     path = session.home.root / FILE
@@ -90,13 +90,13 @@ def check_file(session: Session) -> None:
 )
 def sample(session: Session) -> None:
     """Print a file with every setting, its default and its meaning, commented out, as a template."""
-    from ..settings.file import sample as written
+    from ..storage.settings.file import sample as written
 
     show_value(session, {"text": written()}, lambda: session.write(written().rstrip("\n")))
 
 
 def _rows(session: Session, name: str, document: Document | None) -> Sequence[Json]:
-    from ..settings.file import FILE, SettingsInvalid, flat, model_of, section
+    from ..storage.settings.file import FILE, SettingsInvalid, flat, model_of, section
 
     model = model_of(name)
     try:
@@ -124,8 +124,8 @@ def _in_force(session: Session, name: str, configured: Section | None) -> tuple[
     """The section in force, and its origin if the file has changed since."""
     from aip.actors.launch import launcher
 
-    from ..settings.current import last_good
-    from ..settings.file import model_of
+    from ..storage.settings.current import last_good
+    from ..storage.settings.file import model_of
 
     model = model_of(name)
     if name == "limits" and (running := launcher.find(session.home)) is not None:

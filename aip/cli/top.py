@@ -87,7 +87,7 @@ def _agent(agent: Mapping[str, Any]) -> dict[str, Any]:
 
 def _runs(platform: Platform) -> Iterator[dict[str, Any]]:
     """Active runs, newest first."""
-    from ..stored_runs.listing import run_list
+    from ..orchestration.stored_runs.listing import run_list
 
     active = [row["run"] for row in run_list(platform).unfinished()]
     for run_id in active[:RUNS_SHOWN_MAX]:

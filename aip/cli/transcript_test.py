@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
+from ..base.ids import is_guarded
 from ..errors import AIPError, UsageError
-from ..ids import is_guarded
 from .framework.command import Command
 from .framework.output import show_value
 from .framework.session import Json, Session

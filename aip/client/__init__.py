@@ -5,8 +5,9 @@
         for view in platform.watch(run):
             print(view["state"])
 
-`local` is the client on the platform's own machine, `remote` the one over HTTP; `interface` is what both have. They are loaded
-on first use, since each command of `aip` reads the address of its platform (`Place`) and only some connect to it.
+Begin with `interface.py`, the methods of every client. `local.py` is the client on the platform's own machine, and `remote.py`
+the one over HTTP. The folder `deployment` checks and packs a plan, and starts its pools. The clients are loaded on first use,
+since each command of `aip` reads the address of its platform (`Place`) and only some connect to it.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ from ..runtime.guard.waiting import (
     page,
 )
 from ..runtime.waits import DOUBT
-from ..settings import Home
+from ..storage.settings import Home
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from aip.actors.clients.broker import BrokerClient
     from aip.actors.clients.shard import ShardClient
 
+    from ..orchestration.stored_runs.listing import RunList
     from ..results.approvals import (
         ApprovalRow,
         BudgetStatus,
@@ -47,7 +48,6 @@ if TYPE_CHECKING:
     from ..results.messages import FailureRow
     from ..results.runs import RunRow
     from ..runtime.state.doubt import Doubt
-    from ..stored_runs.listing import RunList
     from .local_runs import LiveRuns
 
 T = TypeVar("T")
@@ -129,7 +129,7 @@ def waiting(platform: WaitSource, reader: Reader, query: WaitQuery) -> WaitPage:
 def _of_runs(
     platform: WaitSource, reader: Reader, is_approver: IsApprover, *, has_budgets: bool
 ) -> list[ApprovalRow]:
-    from ..stored_runs.listing import run_list
+    from ..orchestration.stored_runs.listing import run_list
 
     runs = run_list(platform).unfinished(reader.project)
     budgets = platform._budgets(reader.project) if runs and has_budgets else []
@@ -179,7 +179,7 @@ def _approver_check(home: Home, by: str, role: str) -> IsApprover:
         from aip.actors.runs.people import roles_of
 
         from ..governance.policy import rollout
-        from ..projects import ProjectStore
+        from ..governance.projects import ProjectStore
 
         members = _members(home, rollout.load_versions(rollout.folder(home)).active)
         owner, of_call = credentials_of(home).owner, approvers if is_of_call else ()

@@ -18,7 +18,7 @@ from typing import Any, Concatenate, Self
 from typing_extensions import TypeVar
 
 from ..errors import InputNeeded, UsageError
-from ..settings import Home
+from ..storage.settings import Home
 from .async_transports import Local, Remote, finished
 from .chat import ChatAPI
 from .interface import Call, P, Place, PlatformAPI, TranscriptSource, questions_for

@@ -17,9 +17,9 @@ from aip.actors.clients.rule_memory import RuleMemoryClient
 from aip.actors.clients.shard import ShardClient
 from aip.actors.records.deployed_types import TypeRecord, current_types
 
+from ..base.ids import new_id
 from ..errors import InvalidPayload, NotFound, UsageError
 from ..file import File, Files, opened, with_links
-from ..ids import new_id
 from ..messaging.chats import is_for_chat
 from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from ..runtime import codec

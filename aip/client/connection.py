@@ -10,8 +10,8 @@ from aip.actors.clients.shard import ShardClient
 from aip.actors.ipc.peers import Peers
 from aip.actors.records.platform import PlatformRecord
 
-from ..settings import Home
-from ..stored_runs.listing import RunList
+from ..orchestration.stored_runs.listing import RunList
+from ..storage.settings import Home
 
 T = TypeVar("T")
 

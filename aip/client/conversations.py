@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from .. import stores
+from ..base.principals import folded, is_address, is_same
 from ..errors import PlatformUnavailable
-from ..principals import folded, is_address, is_same
-from ..projects import ProjectStore
-from ..projects.names import names_file
-from ..settings import Home
+from ..governance.projects import ProjectStore
+from ..governance.projects.names import names_file
+from ..storage import stores
+from ..storage.settings import Home
 
 if TYPE_CHECKING:
     from .interface import Json

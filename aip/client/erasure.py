@@ -19,23 +19,23 @@ from aip.actors.base.run_log import erase_lines
 from aip.actors.records.run_spec import ownership
 from aip.actors.retention.artifacts import GRACE_S
 
-from .. import stores
+from ..base.ids import ANY, person_name, well_known
+from ..base.principals import is_same
 from ..errors import AIPError
 from ..governance.audit.content import has_plain_content
 from ..governance.audit.erasure import Vault
 from ..governance.audit.feed import FLUSH_EVERY_S
 from ..governance.audit.segments import entries, lines, log_path
-from ..ids import ANY, person_name, well_known
+from ..governance.projects import ProjectStore
+from ..governance.projects.names import names_file
 from ..memory.store import folders
 from ..orchestration.artifact import ArtifactStore
 from ..orchestration.run_lifecycle import ENDED
-from ..principals import is_same
-from ..projects import ProjectStore
-from ..projects.names import names_file
-from ..settings import Home
-from ..stored_runs.transcript_reader import TranscriptReader
-from ..stores.removal import remove_person
-from ..stores.table import not_reached
+from ..orchestration.stored_runs.transcript_reader import TranscriptReader
+from ..storage import stores
+from ..storage.settings import Home
+from ..storage.stores.removal import remove_person
+from ..storage.stores.table import not_reached
 from .conversations import erase_under, spellings_of
 from .mentions import Mentioned, in_audit_log
 from .namesakes import known_people, namesakes_of

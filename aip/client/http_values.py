@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from ..runtime import codec
-from ..settings import Limits
+from ..storage.settings import Limits
 
 JSON, MSGPACK, EVENT = "application/json", "application/vnd.msgpack", "msgpack"
 UNHANDLED = "AIP-Unhandled"  # The header of a refusal after which any request may be sent again.

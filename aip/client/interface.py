@@ -3,7 +3,7 @@
     interface       for                  implemented by
     RunReader       records of runs      the others
     TaskReader      their tasks too      `local_runs.StoredRuns`, which reads files, and every platform
-    TranscriptSource  transcripts       the same, and `aip.stored_runs.transcript_reader`
+    TranscriptSource  transcripts       the same, and `aip.orchestration.stored_runs.transcript_reader`
     RunWatcher      runs at work         every platform, and `aip submit --address` for the run of a Ray job
     PlatformAPI     a running platform   `local.Platform`, `remote.RemotePlatform`
     KillSwitch      kill orders          `aip.actors.kill.service.KillService`, which works on files, and `remote.RemotePlatform`
@@ -583,7 +583,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Args:
             idempotency_key: A repeated send with this key returns the first event's id, and delivers nothing.
         """
-        from ..ids import event_queue
+        from ..base.ids import event_queue
 
         return self._send(Sent(event_queue(name), {"data": data}, "", idempotency_key))
 

@@ -39,11 +39,11 @@ from aip.actors.ipc.request import TIMEOUT_S
 from aip.actors.records.platform import PlatformRecord, check_client_version
 from aip.actors.records.running import find, sockets_of
 
-from .. import stores
+from ..base.ids import is_channel
 from ..errors import AIPError, PlatformUnavailable
-from ..ids import is_channel
 from ..runtime.failure_selection import Selection
-from ..settings import Home
+from ..storage import stores
+from ..storage.settings import Home
 from .interface import Call, Json, KillSwitch, PlatformAPI, Sent, TranscriptSource, forwarded
 from .interface import whoami as whoami
 
@@ -60,6 +60,7 @@ if TYPE_CHECKING:
 
     from ..orchestration.plan import Isolation
     from ..orchestration.schedules import Schedule
+    from ..orchestration.stored_runs.listing import RunList
     from ..results.agents import AgentView, BreakerView
     from ..results.approvals import ApprovalRow, BudgetStatus, Decided, Resolved, WaitPage
     from ..results.bank import Receipt, Statement
@@ -83,7 +84,6 @@ if TYPE_CHECKING:
     from ..results.runs import RetryEffects, RunRow, RunView
     from ..runtime.guard.waiting import Reader, WaitQuery
     from ..runtime.state.doubt import Doubt
-    from ..stored_runs.listing import RunList
     from ..telemetry.metrics import Measure
     from .chat import ChatAPI
     from .local_calls import Caller
@@ -389,7 +389,7 @@ class Platform(PlatformAPI):
     def _spec_of(self, plan_path: Path, inputs: Json | None, by: str = "", **more: Any) -> RunSpec:
         from aip.actors.launch.forked_inspection import forked_inspections
 
-        from ..deployment.build import prepare, read_plan
+        from .deployment.build import prepare, read_plan
         from .http_values import carried
 
         source, folder = read_plan(plan_path), plan_path.resolve().parent
@@ -398,19 +398,19 @@ class Platform(PlatformAPI):
             return prepare(self.home, source, str(plan_path), folder, carried(inputs), **more)
 
     def _rehearse(self, plan_path: Path, inputs: Json | None, options: Json) -> str:
-        from ..deployment.rehearsal import rehearsal_of
+        from .deployment.rehearsal import rehearsal_of
 
         spec = self._spec_of(plan_path, inputs, is_confined=not options.get("allow_side_effects"))
         return self.submit_spec(rehearsal_of(self.home, spec, options))
 
     def rehearsal_cases(self, run_id: str) -> list[RehearsalCase]:
-        from ..deployment.rehearsal import cases_of
+        from .deployment.rehearsal import cases_of
 
         return list(cases_of(self.home, run_id))
 
     def _submit(self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool) -> str:
-        from ..deployment.idempotency import first_run
-        from ..deployment.unreplicated_data import data_warnings
+        from .deployment.idempotency import first_run
+        from .deployment.unreplicated_data import data_warnings
 
         spec = self._spec_of(plan_path, inputs, by, idempotency_key=key, rank_by=rank_by)
         self._warn(data_warnings(self.home, spec))
@@ -421,7 +421,7 @@ class Platform(PlatformAPI):
     def submit_spec(self, spec: RunSpec, *, update: bool = False, of_others: bool = True) -> str:
         """Submit a prepared run. Without `of_others`, an update is limited to services of the same person."""
         if not spec.rehearsal and (spec.plans or any(not use.spec.code_root for use in spec.pools)):
-            from ..deployment.own_agents import continue_own_agents
+            from .deployment.own_agents import continue_own_agents
 
             continue_own_agents(self, spec)
         if update:
@@ -438,7 +438,7 @@ class Platform(PlatformAPI):
 
     @property
     def _run_list(self) -> RunList:
-        """Pages and counts of runs, which do not read them all. Others get it by `aip.stored_runs.listing.run_list`."""
+        """Pages and counts of runs, which do not read them all. Others get it by `aip.orchestration.stored_runs.listing.run_list`."""
         return self._runs._run_list
 
     run = forwarded(PlatformAPI.run, "_runs")
@@ -547,7 +547,7 @@ class Platform(PlatformAPI):
         self, plan_path: Path | str, inputs: Json, schedule: Schedule, *, by: str = ""
     ) -> ScheduleView:
         """Check a plan and ship its code now; the schedule submits it. Raises `PlanInvalid`, `UsageError`."""
-        from ..deployment.build import prepare_schedule
+        from .deployment.build import prepare_schedule
 
         density = self.record.in_force.density
         spec, declared = prepare_schedule(
@@ -583,19 +583,19 @@ class Platform(PlatformAPI):
 
     def publish_plan(self, plan_path: Path | str, *, by: str = "") -> PublishedRow:
         """Check a plan and ship its code now; clients call it as an agent. Raises `PlanInvalid`, `UsageError`."""
-        from ..deployment.publish import publish
+        from .deployment.publish import publish
 
         return publish(self, Path(plan_path), by or whoami(), self.record.in_force.density)
 
     def unpublish_plan(self, name: str) -> PublishedRow:
         """Withdraw a published plan. Its runs continue."""
-        from ..deployment.publish import unpublish
+        from .deployment.publish import unpublish
 
         return unpublish(self, name)
 
     def published_plans(self) -> list[PublishedRow]:
         """The published plans, with the schemas of their inputs."""
-        from ..deployment.publish import published
+        from .deployment.publish import published
 
         return published(self)
 
@@ -741,7 +741,7 @@ class Platform(PlatformAPI):
         return self.get(self.bank.statement(project or "default", since, until))
 
     def councils(self) -> list[CouncilRow]:
-        from ..council.store import CouncilStore
+        from ..consensus.council.store import CouncilStore
 
         return [msgspec.to_builtins(one) for one in CouncilStore(self.home).all()]
 
@@ -751,7 +751,7 @@ class Platform(PlatformAPI):
     def council_vote(
         self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
     ) -> QuestionRow:
-        from ..council.agenda import Vote
+        from ..consensus.council.agenda import Vote
 
         vote = Vote(approve=approve, by=by or whoami(), comment=comment)
         return self.get(self.orchestrator.council_vote(name, number, member or "default", vote))
@@ -769,8 +769,8 @@ class Platform(PlatformAPI):
             target: `module:Class` in that folder, or `module:Class/key` for another key than `any`.
             isolation: Where its agents run, as `isolation` in a plan; by default in a cell that they share with others.
         """
-        from ..deployment.build import single
         from ..orchestration.plan import Isolation
+        from .deployment.build import single
 
         entry, _, key = target.partition("/")
         spec, manifests = single(self.home, Path(folder), entry, isolation or Isolation.CELL)
@@ -805,9 +805,9 @@ class Platform(PlatformAPI):
             state: After a rollback the agents keep their state (`now`), or get the one from `before` the upgrade.
             project: Upgrade the agents of this project instead of the platform owner's.
         """
-        from ..deployment import upgrade
-        from ..deployment.releases.source import code_of
-        from ..projects import DEFAULT
+        from ..governance.projects import DEFAULT
+        from .deployment import upgrade
+        from .deployment.releases.source import code_of
 
         before, project = state == "before", "" if project == DEFAULT else project
         if back:

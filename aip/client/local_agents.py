@@ -26,14 +26,14 @@ from aip.actors.launch.detached import start_detached
 from aip.actors.records.deployed_types import TypeRecord, current_types, deployed_types
 from aip.actors.records.platform import PlatformRecord, check_client_version
 
-from .. import stores
+from ..base.ids import base_type, check_address
 from ..compute.inspection import find_entries
 from ..errors import AIPError, PlatformUnavailable, UsageError
-from ..ids import base_type, check_address
 from ..runtime.delivery.calls import Listener
 from ..runtime.guard.credential import OWNER_ROLE, Claims
 from ..runtime.turns.caller_log import LogReader
-from ..settings import Home
+from ..storage import stores
+from ..storage.settings import Home
 from .local_calls import join_cell
 
 if TYPE_CHECKING:
@@ -214,8 +214,8 @@ def _prepared(
             hint="name the folder: --folder DIR, such as ~/hello",
         )
     # Imported late: a client waits for each import, and most name no class.
-    from ..deployment.build import single
     from ..orchestration.plan import Isolation
+    from .deployment.build import single
 
     home.make()
     return single(home, folder, entry, Isolation.CELL)

@@ -15,12 +15,12 @@ from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.running import sockets_of
 
-from .. import stores
+from ..base.ids import is_channel, project_of
 from ..errors import AIPError, NotFound
 from ..governance.kill import Fence
-from ..ids import is_channel, project_of
 from ..runtime.guard.credential import OWNER_ROLE, Claims
-from ..settings import Home
+from ..storage import stores
+from ..storage.settings import Home
 from .interface import Call, Sent, whoami
 
 if TYPE_CHECKING:

@@ -12,8 +12,7 @@ from aip.actors.records.running import find
 
 from ..errors import PlatformUnavailable, UsageError
 from ..orchestration.run_lifecycle import ENDED
-from ..settings import Home
-from ..stored_runs import (
+from ..orchestration.stored_runs import (
     has_begun,
     last_view,
     last_view_changed,
@@ -24,15 +23,16 @@ from ..stored_runs import (
     stored_run,
     with_warnings,
 )
+from ..storage.settings import Home
 from .interface import TaskReader, TranscriptSource, forwarded
 
 if TYPE_CHECKING:
     from aip.actors.clients.run import RunClient
 
+    from ..orchestration.stored_runs.index import RunIndex
+    from ..orchestration.stored_runs.listing import RunList
+    from ..orchestration.stored_runs.transcript_reader import TranscriptReader
     from ..results.runs import LogLine, RunEvent, RunRow, RunView, TaskDetail
-    from ..stored_runs.index import RunIndex
-    from ..stored_runs.listing import RunList
-    from ..stored_runs.transcript_reader import TranscriptReader
     from .connection import Connection
 
 LONG_POLL_S = 10.0
@@ -51,14 +51,14 @@ class StoredRuns(TaskReader):
         self._home = home
 
     def runs(self) -> list[RunRow]:
-        from ..stored_runs.index import RunIndex
+        from ..orchestration.stored_runs.index import RunIndex
 
         return RunIndex(self._home).rows()
 
     @property
     def _run_list(self) -> RunList:
-        from ..stored_runs.index import RunIndex
-        from ..stored_runs.listing import RunList
+        from ..orchestration.stored_runs.index import RunIndex
+        from ..orchestration.stored_runs.listing import RunList
 
         return RunList(self.runs, self._home, RunIndex(self._home).rows_of)
 
@@ -84,7 +84,7 @@ class StoredRuns(TaskReader):
 
     @property
     def _transcripts(self) -> TranscriptReader:
-        from ..stored_runs.transcripts import transcript_reader
+        from ..orchestration.stored_runs.transcripts import transcript_reader
 
         return transcript_reader(self._home)
 
@@ -156,7 +156,7 @@ class LiveRuns(StoredRuns):
 
     @property
     def _run_list(self) -> RunList:
-        from ..stored_runs.listing import RunList
+        from ..orchestration.stored_runs.listing import RunList
 
         return RunList(self.runs, self._home, self._rows_of)
 
@@ -169,7 +169,7 @@ class LiveRuns(StoredRuns):
 
     @cached_property
     def _index(self) -> RunIndex:
-        from ..stored_runs.index import RunIndex
+        from ..orchestration.stored_runs.index import RunIndex
 
         return RunIndex(self._home, keeps=True)
 
@@ -270,13 +270,13 @@ class LiveRuns(StoredRuns):
             raise UsageError(f"run {run_id} has ended: {view['state']}", hint=hint)
         fresh = None
         if current_code:
-            from ..deployment.upgrade import with_current_code
+            from .deployment.upgrade import with_current_code
 
             density = self._platform.record.in_force.density
             fresh = with_current_code(self._home, view, details.get("task", ""), density)
         usd_micro = None
         if raised := details.get("budget"):
-            from ..formats.amounts import usd_a_day
+            from ..base.formats.amounts import usd_a_day
 
             if usd_a_day(raised) is not None:
                 usd_micro = usd_a_day({**view["spend"]["limits"], **raised})
@@ -302,7 +302,7 @@ class LiveRuns(StoredRuns):
 
     def _revive(self, run_id: str, verb: str, usd_micro: int | None) -> None:
         """Start the run's process if it has none. It may have to wait in the queue for slots."""
-        from ..projects import RunQueued
+        from ..governance.projects import RunQueued
 
         deadline, is_bound = time.monotonic() + TIMEOUT_S, self._platform.is_bound
         while True:

@@ -20,20 +20,20 @@ from typing import TYPE_CHECKING
 from aip.actors.base.run_log import remove_lines
 from aip.actors.clients.broker import Naming, Who
 
-from .. import stores
+from ..base.ids import EVENTS, person_name
+from ..base.principals import is_same, kind_of
 from ..errors import NotFound
 from ..governance.audit.content import ANYBODY, CONTENT, holder_of
 from ..governance.audit.erasure import Vault
 from ..governance.audit.segments import lines, log_path
-from ..ids import EVENTS, person_name
 from ..memory.persons import Mentions
 from ..messaging.states import ENDED
-from ..principals import is_same, kind_of
+from ..orchestration.stored_runs.transcript_reader import TranscriptReader
 from ..runtime.guard.conversations import owner_name
 from ..runtime.transcripts import lifetime
 from ..runtime.transcripts.step_log import Log
 from ..runtime.turns.audit_note import PERSONAL
-from ..stored_runs.transcript_reader import TranscriptReader
+from ..storage import stores
 from .conversations import tenants_with_messages
 
 if TYPE_CHECKING:

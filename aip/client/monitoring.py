@@ -7,8 +7,8 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .. import stores
 from ..errors import NotFound, PlatformUnavailable
+from ..storage import stores
 
 if TYPE_CHECKING:
     from aip.actors.clients.cell import CellClient

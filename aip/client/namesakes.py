@@ -11,16 +11,16 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from ..base.ids import name_of_key, person_name
+from ..base.principals import folded
 from ..errors import Denied
-from ..ids import name_of_key, person_name
+from ..governance.projects import ProjectStore
 from ..messaging import messages
-from ..principals import folded
-from ..projects import ProjectStore
+from ..orchestration.stored_runs.index import RunIndex
+from ..orchestration.stored_runs.transcript_reader import TranscriptReader
 from ..runtime.journal.log import open_copy
 from ..runtime.journal.state_journal import replay
-from ..settings import Home
-from ..stored_runs.index import RunIndex
-from ..stored_runs.transcript_reader import TranscriptReader
+from ..storage.settings import Home
 from .conversations import tenants_with_messages
 
 if TYPE_CHECKING:

@@ -26,13 +26,13 @@ import httpx2
 import msgspec
 
 from ..compute.bundle import packed
-from ..deployment.build import read_plan
 from ..errors import AIPError, ErrorRecord, Unavailable, Undelivered, from_record
 from ..governance.kill.reset import LIFE_DEFAULT_S, SignedReset
 from ..runtime import codec
 from ..runtime.batcher import REQUESTS_MAX
 from . import patient_http
 from .chat import ChatAPI
+from .deployment.build import read_plan
 from .http_values import EVENT, JSON, MSGPACK, encode_body
 from .interface import Call, Json, Place, PlatformAPI, Sent
 from .remote_chat import RemoteChat

@@ -20,10 +20,10 @@ from ..orchestration import run_events as ev
 from ..orchestration.run_state import Run
 from ..orchestration.run_values import default_key
 from ..orchestration.stored_journal import events_in, journaled_run
+from ..orchestration.stored_runs import has_begun
 from ..orchestration.task_detail import task_of
 from ..results.runs import MadeEffect, RetryEffects
-from ..settings import Home
-from ..stored_runs import has_begun
+from ..storage.settings import Home
 
 LISTED_MAX = 1_000  # `total` counts the further ones too.
 # The id of a single message (`Cell.new_id`). It is the key of a call that has none, so each attempt has another.

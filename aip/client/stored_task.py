@@ -12,10 +12,10 @@ from typing import Any
 from aip.actors.records.run_spec import folder, read_spec
 
 from ..orchestration.stored_journal import journaled_drawing, journaled_task, journaled_values
+from ..orchestration.stored_runs import has_begun
 from ..orchestration.task_detail import TaskValues
 from ..results.runs import TaskDetail
-from ..settings import Home
-from ..stored_runs import has_begun
+from ..storage.settings import Home
 
 Json = dict[str, Any]
 

@@ -1,1 +1,8 @@
-"""Agents' code: bundles by digest, the manifests of their agents, sandboxes for untrusted code, and attestation of machines."""
+"""The compute layer: the code of agents, and the places where it runs. Begin with `bundle.py`.
+
+bundle.py        the code beside a plan, stored by its digest
+inspection.py    reads the manifests of agents in a child process
+sandbox          confines untrusted code
+workspace        files on which a model runs commands, in a sandbox
+attestation      checks the hardware evidence of a node
+"""

@@ -30,10 +30,10 @@ from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, NamedTuple
 
-from ..crypto.key_pair import PRIVATE_HEAD
+from ..base.system.sized_cache import SizedCache
 from ..errors import InvalidPayload, UsageError
-from ..settings import DEFAULT_LIMITS, Home, Limits
-from ..system.sized_cache import SizedCache
+from ..storage.crypto.key_pair import PRIVATE_HEAD
+from ..storage.settings import DEFAULT_LIMITS, Home, Limits
 
 if TYPE_CHECKING:
     from .ignore import IgnoreFile
@@ -318,7 +318,7 @@ def pack(
 
 def _documents_apart(root: Path, files: list[Path], place: Path) -> dict[str, bytes]:
     """The documents of `knowledge`, if the bundle is for an encrypted home."""
-    from ..at_rest import sealed_home_of
+    from ..storage.at_rest import sealed_home_of
 
     if sealed_home_of(place) is None:
         return {}
@@ -330,7 +330,7 @@ def _documents_apart(root: Path, files: list[Path], place: Path) -> dict[str, by
 
 def renewed(place: Path) -> bool:
     """Whether the bundle is there. Its age then counts from now, so that retention leaves it (`actors/retention/code.py`)."""
-    from ..at_rest import held
+    from ..storage.at_rest import held
 
     try:
         with held(place.parent):

@@ -19,8 +19,8 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+from ..base.system.private_file import write_private
 from ..errors import ErrorRecord, PlanInvalid, UsageError, from_record, to_record
-from ..system.private_file import write_private
 
 FILES_MAX = 1_000  # Files in which `find_entries` looks for agents.
 # Of manifests. The same code has other ones after a change of `aip.agent.manifest`, so caches of earlier versions are not used.

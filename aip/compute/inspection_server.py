@@ -17,7 +17,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 
-from ..system import is_linux
+from ..base.system import is_linux
 from . import inspection
 
 IMPORTED = ("aip.agent", "aip.runtime.turns.activation", "aip.models.llm_agent", "pydantic.json_schema")

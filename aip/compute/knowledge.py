@@ -21,10 +21,10 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from ..at_rest import cipher_at, held
+from ..base.system.private_file import try_lock, write_private
 from ..documents.sealed import BUNDLE, SUFFIX, file_of, read_documents, write_documents
-from ..settings import DEFAULT_LIMITS, Home
-from ..system.private_file import try_lock, write_private
+from ..storage.at_rest import cipher_at, held
+from ..storage.settings import DEFAULT_LIMITS, Home
 
 SETTING = "knowledge"
 IN_USE = (

@@ -28,10 +28,10 @@ import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from ..at_rest import held, sealed_home_of
+from ..base.system import SHARED_MEMORY, is_linux
+from ..base.system.private_file import is_own
 from ..errors import Unavailable
-from ..system import SHARED_MEMORY, is_linux
-from ..system.private_file import is_own
+from ..storage.at_rest import held, sealed_home_of
 
 _LINK = "bundle"
 _EXECUTABLE = b"\x7fELF", b"#!"

@@ -1,5 +1,7 @@
 """Replicas of a home: a Raft group keeps a copy of its files, and what a majority has survives the loss of the control node.
 
+Begin with `raft.py`. The folder `council` has the other kind of consensus: PBFT among projects that do not trust each other.
+
     journals and files of the home ─► watcher.py ─► replicator.py ─► client.py ─► member.py ─► raft.py
            (home_files.py says which)                                                └─► member_store.py ─► file_table.py
 

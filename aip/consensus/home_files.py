@@ -1,12 +1,12 @@
-"""How the files of a home are replicated, by their paths within it and the declarations of `aip/stores`."""
+"""How the files of a home are replicated, by their paths within it and the declarations of `aip/storage/stores`."""
 
 from __future__ import annotations
 
 import re
 from enum import Enum
 
-from ..stores.lookup import copy_of
-from ..stores.store import Copy
+from ..storage.stores.lookup import copy_of
+from ..storage.stores.store import Copy
 
 
 class Treatment(Enum):

@@ -19,9 +19,9 @@ from typing import Protocol
 
 import msgspec
 
+from ..base.system import sync_data
+from ..base.system.private_file import sync_folder
 from ..runtime.journal.log import Journal, Storage
-from ..system import sync_data
-from ..system.private_file import sync_folder
 from .file_table import FileTable, decode_table
 from .log import Compacted, LogBroken, size_bytes
 from .messages import Entry, HardState, MemberIds, Snapshot

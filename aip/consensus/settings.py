@@ -8,11 +8,11 @@ from typing import Annotated
 import msgspec
 from pydantic import AfterValidator, Field
 
-from .. import stores
+from ..base.system.private_file import write_private
 from ..errors import Corrupt
-from ..settings import Home
-from ..settings.file import Section, section
-from ..system.private_file import write_private
+from ..storage import stores
+from ..storage.settings import Home
+from ..storage.settings.file import Section, section
 from .file_table import Claim
 
 NAME = "consensus"

@@ -25,7 +25,7 @@ from stat import S_ISREG
 from inotify_simple import INotify, flags
 
 from ..errors import Unavailable
-from ..settings import GROUP_RECORD
+from ..storage.settings import GROUP_RECORD
 from .home_files import Treatment, resting_folder, treatment_of
 from .replicator import Changed, OpenFile
 

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import msgspec
 
-from aip.at_rest import read_file, write_file
 from aip.errors import Corrupt
+from aip.storage.at_rest import read_file, write_file
 
 SUFFIX = ".documents"
 BUNDLE = re.compile(r"[0-9a-f]{64}\Z")

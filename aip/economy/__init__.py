@@ -1,1 +1,4 @@
-"""Money between projects: the bank's books."""
+"""The economic layer: money between projects.
+
+Begin with `bank.py`, the books of the bank. `slots.py` has the payments for scarce nodes.
+"""

@@ -27,11 +27,11 @@ from pathlib import Path
 
 import msgspec
 
-from .. import stores
+from ..base.formats.amounts import dollars
 from ..errors import NotFound, Refused, UsageError
-from ..formats.amounts import dollars
 from ..runtime.journal.records import FIRST, Record
-from ..settings import Home
+from ..storage import stores
+from ..storage.settings import Home
 
 ACCOUNT = re.compile(
     r"(?:(?:project|outside|slots):[A-Za-z0-9][\w.-]{0,63}|stake:[a-z][a-z0-9-]{0,23}/[a-z][a-z0-9-]{0,23})\Z",

@@ -1,4 +1,4 @@
-"""Payments for slots on nodes of a kind (`aip.projects.slot_market` has the prices).
+"""Payments for slots on nodes of a kind (`aip.governance.projects.slot_market` has the prices).
 
 Money is held for the time until the run's deadline, and what it has used of that time is paid when it ends or rests. If it still
 runs at its deadline, all is paid, and nothing for the time after it. A run has one hold at a time, so it never pays twice for the

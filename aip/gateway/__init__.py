@@ -1,4 +1,4 @@
-"""The gateway: one ASGI app over a running platform, behind one authentication.
+"""The gateway: one ASGI app over a running platform, behind one authentication. Begin with `app.py`.
 
 app               the routes behind the authentication
 auth              the caller of a request: a key, a token or a certificate, a project and a role

@@ -40,9 +40,9 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from aip.actors.records.name_resolution import unknown
 
+from ..base.ids import base_type
 from ..errors import NotFound
-from ..ids import base_type
-from ..projects import Role
+from ..governance.projects import Role
 from ..protocols.a2a.card import LEGACY, PATH, SCOPE, VERSION, WELL_KNOWN, agent_card, sign_card
 from ..protocols.a2a.integers import protected_body, restored_body
 from ..protocols.message_bodies import Draft

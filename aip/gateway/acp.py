@@ -13,6 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from ..base.ids import new_id
 from ..errors import (
     AIPError,
     ApprovalNeeded,
@@ -26,9 +27,8 @@ from ..errors import (
     UserError,
     to_record,
 )
-from ..ids import new_id
+from ..governance.projects import Role
 from ..messaging import addressed, joined
-from ..projects import Role
 from ..protocols.message_bodies import Draft
 from ..runtime.guard.conversations import conversation_key
 from .a2a import place_of

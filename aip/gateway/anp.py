@@ -22,12 +22,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from ..base.ids import ANY
 from ..errors import AIPError, Denied, InvalidPayload, NotFound, UnknownCapability, UsageError, plain
+from ..governance.projects import QuotaExceeded, Role
+from ..governance.projects.project import KeyRefused
 from ..identity import proof
 from ..identity.did import did_of, method_of
-from ..ids import ANY
-from ..projects import QuotaExceeded, Role
-from ..projects.project import KeyRefused
 from ..protocols.anp import rpc
 from ..protocols.anp.description import (
     DESCRIPTION,

@@ -22,8 +22,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from aip.actors.records.frozen import GATEWAY, watched
 
 from ..errors import AIPError, BulkheadFull, NotFound, UsageError
-from ..settings import Home
-from ..settings.dev_records import offer
+from ..storage.settings import Home
+from ..storage.settings.dev_records import offer
 from . import console, hooks, protocols, settings, sign_on
 from .auth import OPEN_PATHS, AuthMiddleware, Tokens, refusal_of
 from .cors import CrossOriginMiddleware

@@ -16,18 +16,18 @@ from aip.actors.clients.broker import Origin
 from aip.actors.records.pool import service_pool_name
 from aip.actors.records.run_spec import read_spec
 
+from ..base.ids import type_of
 from ..client.stored_task import stored_task
 from ..errors import ApprovalNeeded
-from ..ids import type_of
 from ..orchestration.parse import parse
+from ..orchestration.stored_runs.transcript_reader import LISTED_MAX, TranscriptReader, Viewer
+from ..orchestration.stored_runs.transcript_view import view
+from ..orchestration.stored_runs.transcripts import transcript_reader
 from ..results.runs import RunRow
 from ..results.transcripts import StepView, TranscriptView
 from ..runtime import codec
 from ..runtime.transcripts.transcript import EMBED
-from ..settings import DEFAULT_LIMITS, Home
-from ..stored_runs.transcript_reader import LISTED_MAX, TranscriptReader, Viewer
-from ..stored_runs.transcript_view import view
-from ..stored_runs.transcripts import transcript_reader
+from ..storage.settings import DEFAULT_LIMITS, Home
 
 STEPS_MAX = 100  # The last ones.
 TASKS_MAX = 10  # Of those that a task needs: each is read from the run's journal.

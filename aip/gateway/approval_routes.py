@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from ..client.approvals import is_of_message, not_waiting, resolve
-from ..projects import Role
+from ..governance.projects import Role
 from ..runtime.guard.waiting import WaitQuery
 from .auth import Caller
 from .openapi import Operation, Parameter

@@ -49,10 +49,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from aip.actors.records.run_spec import Submitter
 
+from ..base.principals import AS_SENT, person_of_issuer
 from ..errors import AIPError, Denied, PlatformUnavailable, UsageError
-from ..principals import AS_SENT, person_of_issuer
-from ..projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
-from ..projects.project import MEMBER, id_of, is_key, proven, user_of
+from ..governance.projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
+from ..governance.projects.project import MEMBER, id_of, is_key, proven, user_of
 from . import end_users
 from .http_server import CLIENT_CERTIFICATE
 from .overload import is_urgent

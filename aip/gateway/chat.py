@@ -16,8 +16,8 @@ from ..client.chat import LISTED, TURNS, Maps
 from ..client.chat_client import ChatClient, How, chat_agents
 from ..errors import NotFound
 from ..file import File
+from ..governance.projects import Role
 from ..messaging.chats import is_for_chat, parameters
-from ..projects import Role
 from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from .auth import Caller
 from .end_users import is_offered, shown

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ..errors import BulkheadFull
-from ..projects import Role
+from ..governance.projects import Role
 from .auth import Caller
 from .settings import Limits
 

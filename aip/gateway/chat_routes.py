@@ -13,7 +13,7 @@ from ..client.chat import LISTED, TURNS
 from ..documents import FILE_BYTES_MAX
 from ..errors import NotFound, UsageError
 from ..file import SCHEME, File
-from ..projects import Role
+from ..governance.projects import Role
 from .body import read_bytes
 from .chat import CallersChat
 from .inbox_routes import OCTETS, attachment, file_of_any_wait

@@ -3,7 +3,7 @@
     GET  /console             one page for every view; the view is in the query (`?run=…&task=…`)
     GET  /console/FILE        its modules and styles, as they lie in `static/`
     POST /v1/console/codes    a one-time code for the caller: `aip --context NAME console`
-    POST /v1/console/keys     a key for this code, which ends after 12 hours (`aip.projects.sign_in`)
+    POST /v1/console/keys     a key for this code, which ends after 12 hours (`aip.governance.projects.sign_in`)
     DELETE /v1/console/session    revokes that key
     GET  /console/callback    the same page, to which `sign_on.py` and `login_routes.py` have browsers sent back
 
@@ -26,9 +26,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from ..errors import UsageError
-from ..projects import KeyRefused, Role
-from ..projects.project import origin_of
-from ..projects.sign_in import end, exchange, new_code
+from ..governance.projects import KeyRefused, Role
+from ..governance.projects.project import origin_of
+from ..governance.projects.sign_in import end, exchange, new_code
 from .auth import Refusal
 from .mount import LOCAL, check_host
 from .openapi import Operation

@@ -11,10 +11,10 @@ from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from ..council.agenda import Vote
-from ..council.store import CouncilStore
+from ..consensus.council.agenda import Vote
+from ..consensus.council.store import CouncilStore
 from ..errors import Denied, NotFound
-from ..projects import Role
+from ..governance.projects import Role
 from .openapi import Operation
 from .requests import RequestBody, caller_of, json_response, read_body, service_of
 

@@ -17,13 +17,13 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ..client.documents import fetch_document
+from ..governance.projects import ProjectStore, Role
+from ..governance.projects.project import AccessKey, mint
+from ..governance.projects.project_store import KEYS_MAX, Record
 from ..identity.credential import MAY, Verified, verify_presentation
 from ..identity.did import ProofRefused, keys_of
 from ..identity.proof import Json, read_document
 from ..identity.status import is_revoked
-from ..projects import ProjectStore, Role
-from ..projects.project import AccessKey, mint
-from ..projects.project_store import KEYS_MAX, Record
 from ..runtime.guard.credential import CALL, condition, is_named
 from .auth import plain_claims
 from .rate_limits import TooOften

@@ -19,12 +19,12 @@ from ..errors import NotFound
 from ..messaging.states import Decided
 from ..orchestration import run_events as ev
 from ..orchestration.stored_journal import events_in
+from ..orchestration.stored_runs.transcript_reader import LISTED_MAX
+from ..orchestration.stored_runs.transcripts import transcript_reader
 from ..runtime.guard.approval import DIGEST_CHARS, Asked
 from ..runtime.guard.waiting import asked_in
 from ..runtime.transcripts.transcript import Outcome, StepEnded, decode_entry
-from ..settings import Home
-from ..stored_runs.transcript_reader import LISTED_MAX
-from ..stored_runs.transcripts import transcript_reader
+from ..storage.settings import Home
 
 
 def of_run(home: Home, run: str, gate: str, digest: str, until_s: float) -> Decided | None:

@@ -15,6 +15,8 @@ from typing import Any, TypedDict
 
 from aip.actors.records.run_spec import ownership
 
+from ..base.ids import name_in_plan, plain_type
+from ..base.principals import is_same
 from ..client.approvals import is_of_message
 from ..errors import NotFound, UsageError
 from ..governance.audit.content import CONTENT
@@ -25,14 +27,12 @@ from ..governance.audit.segments import log_path
 from ..governance.audit.signed_log import SignedLog, verifiers
 from ..governance.audit_export import receipt
 from ..governance.audit_export.receipt import DECIDED, VOID, Entry
-from ..ids import name_in_plan, plain_type
+from ..governance.projects import Role
 from ..messaging.states import Decided
 from ..orchestration.run_tasks import QUESTION_SUFFIX
-from ..principals import is_same
-from ..projects import Role
 from ..runtime import codec
 from ..runtime.guard.waiting import row_of, shown
-from ..settings import Home
+from ..storage.settings import Home
 from .auth import Caller
 
 LISTED = 50

@@ -16,8 +16,8 @@ from typing import Any, Protocol, TypeVar, cast
 
 from starlette.routing import compile_path
 
-from ..ids import base_type, plain_type
-from ..projects import Project, Role
+from ..base.ids import base_type, plain_type
+from ..governance.projects import Project, Role
 
 Shown = TypeVar("Shown", bound=Mapping[str, Any])
 

@@ -14,7 +14,7 @@ from aip.actors.records.triggers import find
 
 from .. import secret
 from ..errors import AIPError, NotFound, PlatformUnavailable
-from ..projects import DEFAULT
+from ..governance.projects import DEFAULT
 from ..protocols.signed_webhooks import SignatureRefused, is_news, shows_answer, verified_event
 from ..runtime import codec
 from .auth import Refusal

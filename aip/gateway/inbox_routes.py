@@ -27,7 +27,7 @@ from ..governance.audit_export.receipt import Entry
 from ..messaging.states import Decided
 from ..results.approvals import ApprovalRow
 from ..runtime.guard.waiting import WaitQuery
-from ..settings import Home
+from ..storage.settings import Home
 from . import approval_context, decided_requests
 from .auth import Caller
 from .decisions import LISTED, LISTED_MAX, Decisions

@@ -18,7 +18,7 @@ from aip.actors.kill.service import KillService
 
 from ..governance.kill.reset import DOCUMENT_BYTES_MAX as RESET_BYTES_MAX
 from ..governance.kill.reset import LIFE_DEFAULT_S, LIFE_MAX_S, decode_reset
-from ..projects import DEFAULT, Role
+from ..governance.projects import DEFAULT, Role
 from .auth import NotAllowed
 from .body import read_bytes
 from .openapi import ANY_OBJECT, Operation

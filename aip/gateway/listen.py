@@ -22,7 +22,7 @@ from starlette.types import ASGIApp
 
 from aip.actors.serving import shared_port
 
-from ..settings import Home
+from ..storage.settings import Home
 from .http_server import serving
 
 BACKLOG = 4_096  # Linux's default limit.

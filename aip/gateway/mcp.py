@@ -33,11 +33,11 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from aip.actors.ipc.platform_keys import request_state_key
 from aip.actors.records.name_resolution import unknown
 
+from ..base.ids import ANY
 from ..errors import UsageError, to_record
-from ..ids import ANY
-from ..projects import Role
+from ..governance.projects import Role
 from ..runtime.turns.caller_log import LogReader
-from ..settings import DEFAULT_LIMITS, VERSION
+from ..storage.settings import DEFAULT_LIMITS, VERSION
 from .auth import Caller
 from .disconnect import while_connected
 from .late_answer import LateAnswer

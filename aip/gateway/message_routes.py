@@ -8,11 +8,11 @@ from pydantic import Field, StrictStr
 from starlette.requests import Request
 from starlette.responses import Response
 
+from ..base.ids import event_queue
 from ..errors import AIPError, UsageError
 from ..governance.effects.destination import URL_CHARS_MAX
 from ..governance.effects.webhook import signing_key
-from ..ids import event_queue
-from ..projects import Role
+from ..governance.projects import Role
 from ..protocols.message_bodies import Draft, SettleBody, SubscribeBody, TakeBody
 from ..runtime.failure_selection import Selection
 from . import acp

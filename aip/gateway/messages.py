@@ -10,10 +10,10 @@ from functools import cached_property
 from typing import Any
 
 from aip.actors.clients.client_cell import Rights
-from aip.ids import sender_of
+from aip.base.ids import sender_of
 
+from ..base.ids import is_channel
 from ..errors import AIPError, NotFound
-from ..ids import is_channel
 from ..protocols.message_bodies import Draft, SettleBody, SubscribeBody, TakeBody
 from ..results.messages import (
     FailureRow,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from ..projects.project import PROXY_SCOPE
+from ..governance.projects.project import PROXY_SCOPE
 from .auth import Caller, NotAllowed
 from .mount import Mount
 from .proxy_http import pass_on, vendor_error

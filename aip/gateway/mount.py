@@ -31,7 +31,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ..errors import AIPError, PlatformUnavailable
-from ..settings import DEFAULT_LIMITS
+from ..storage.settings import DEFAULT_LIMITS
 from .auth import Caller, NotAllowed, refusal_of
 from .body import BODY_S, check_nesting, read_bytes
 from .problem import ForeignHost, problem_response, shown_error

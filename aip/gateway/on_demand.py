@@ -17,7 +17,7 @@ from aip.actors.records.running import find
 
 from ..client import Platform
 from ..errors import AIPError, PlatformUnavailable
-from ..settings import Home
+from ..storage.settings import Home
 from .app import application
 from .console import FILES
 from .problem import problem_response

@@ -19,7 +19,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from ..settings import VERSION
+from ..storage.settings import VERSION
 from .problem import status_of
 
 Json = dict[str, Any]

@@ -14,10 +14,10 @@ import msgspec
 
 from aip.actors.serving import deployment as serving
 
-from .. import stores
+from ..base.system.private_file import sync_folder, write_private
 from ..errors import Corrupt, UsageError
-from ..settings import Home
-from ..system.private_file import sync_folder, write_private
+from ..storage import stores
+from ..storage.settings import Home
 from .listen import Endpoint
 from .settings import APP, load
 

@@ -10,8 +10,8 @@ from contextvars import ContextVar
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from ..base.system import open_files_max, raise_open_files
 from ..errors import AIPError, PlatformUnavailable
-from ..system import open_files_max, raise_open_files
 from .problem import unhandled
 from .settings import Limits
 

@@ -14,9 +14,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Scope
 
+from ..base.formats.amounts import dollars
 from ..errors import AIPError, NotFound
-from ..formats.amounts import dollars
-from ..projects.project import ANYONE
+from ..governance.projects.project import ANYONE
 from ..protocols.x402.errors import FacilitatorFailed, PaymentMalformed, PaymentNeeded, SettlementInDoubt
 from ..protocols.x402.payment import REQUIRED, RESPONSE, SIGNATURE, Payment, Terms, read, required, response
 from .auth import Refusal, Stranger

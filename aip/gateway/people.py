@@ -1,4 +1,4 @@
-"""Gives the gateway's callers their names (`aip/projects/names.py`)."""
+"""Gives the gateway's callers their names (`aip/governance/projects/names.py`)."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING
 
 from aip.actors.records.stored_ledger import stored_ledger
 
+from ..base.principals import APP, folded, is_address, issuer_of, kind_of
 from ..client.conversations import tenants_with_messages
 from ..errors import AIPError, PlatformUnavailable
 from ..governance.audit import log_path
 from ..governance.audit.lookup import lines_of_kinds
 from ..governance.audit.segments import lines
-from ..principals import APP, folded, is_address, issuer_of, kind_of
-from ..projects import DEFAULT, ProjectStore, Role
-from ..projects.earlier_names import Evidence, Session, Trusted
-from ..projects.names import Names, names_file
-from ..projects.project_store import Page
-from ..settings import Home
+from ..governance.projects import DEFAULT, ProjectStore, Role
+from ..governance.projects.earlier_names import Evidence, Session, Trusted
+from ..governance.projects.names import Names, names_file
+from ..governance.projects.project_store import Page
+from ..storage.settings import Home
 from .settings import Issuer
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from ..projects import Role
+from ..governance.projects import Role
 from ..results.messages import MessageView
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.conversations import conversation_owner, is_of_another, owner_name

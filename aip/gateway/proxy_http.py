@@ -17,8 +17,8 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from ..errors import AIPError, BudgetExceeded, NotFound, from_record, to_record
-from ..projects.project import KeyRefused
-from ..settings import DEFAULT_LIMITS
+from ..governance.projects.project import KeyRefused
+from ..storage.settings import DEFAULT_LIMITS
 from .body import read_bytes
 from .disconnect import while_connected
 from .problem import headers_of, problem_response, status_of

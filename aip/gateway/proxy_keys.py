@@ -12,18 +12,18 @@ from aip.actors.serving.model_proxy import KINDS, ModelProxy
 from aip.actors.serving.proxy_transcript import ProxyTranscript
 
 from .. import secret
+from ..base.ids import GUARDED
 from ..errors import NotFound, Unavailable
-from ..ids import GUARDED
-from ..model_profiles.names import PROVIDERS
+from ..governance.projects.project import AccessKey
 from ..models.api_key import ApiKey, Token
 from ..models.prices import Prices
+from ..models.profiles.names import PROVIDERS
 from ..models.proxy.exchange import Reply
 from ..models.proxy.request import ProxyRequest
 from ..models.proxy.upstream import Upstream
-from ..projects.project import AccessKey
 from ..runtime.spending import DAY_S, DAYS_MAX
 from ..runtime.transcripts.transcript import Work
-from ..settings import Home
+from ..storage.settings import Home
 from .auth import Caller
 from .service import rights_of
 from .settings import Proxy, Vendor

@@ -22,7 +22,7 @@ from starlette.types import Receive, Scope, Send
 
 from ..client.http_values import EVENT, JSON, MSGPACK, carried
 from ..errors import AIPError, InvalidPayload, UsageError, plain
-from ..projects import Role
+from ..governance.projects import Role
 from ..protocols.message_bodies import RequestBody as RequestBody
 from ..runtime import codec
 from .auth import Caller

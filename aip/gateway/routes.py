@@ -17,17 +17,17 @@ from aip.actors.ipc.platform_keys import identity_key
 from aip.actors.keys.issuing import issuing_key
 from aip.actors.serving.issuer import LIST_PATH
 
+from ..base.formats.spreadsheet import csv_row, formula_safe
+from ..base.principals import is_same
 from ..errors import NotFound, UsageError
-from ..formats.spreadsheet import csv_row, formula_safe
 from ..governance.effects.configuration import FILE_NAME, parse_yaml
 from ..governance.effects.identity import discovery, key_set
+from ..governance.projects import Role
+from ..governance.projects.project import check_member
 from ..identity.did import DOCUMENT_PATH, ProofRefused, did_document, web_did
 from ..identity.outside_agents import CARD_BYTES_MAX
 from ..identity.proof import DOCUMENT_BYTES_MAX
-from ..principals import is_same
-from ..projects import Role
-from ..projects.project import check_member
-from ..settings import Home
+from ..storage.settings import Home
 from . import paid_calls
 from .approval_routes import APPROVAL_ROUTES
 from .auth import DISCOVERY, KEY_SET, Refusal

@@ -12,15 +12,15 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from ..client import Platform
+from ..client.deployment.unreplicated_data import data_warnings
 from ..client.stored_task import stored_drawing, stored_values
 from ..client.view_patches import Patch, ViewPatches
-from ..deployment.unreplicated_data import data_warnings
 from ..errors import AIPError
-from ..projects import Role
-from ..projects.quota import USD
+from ..governance.projects import Role
+from ..governance.projects.quota import USD
+from ..orchestration.stored_runs.index import RunFilter
 from ..results.runs import RunView
-from ..settings import DEFAULT_LIMITS
-from ..stored_runs.index import RunFilter
+from ..storage.settings import DEFAULT_LIMITS
 from .auth import Caller, NotAllowed
 from .openapi import Operation, Parameter
 from .requests import (

@@ -12,7 +12,7 @@ from starlette.responses import Response
 
 from .. import secret
 from ..errors import NotFound
-from ..projects import Role
+from ..governance.projects import Role
 from .auth import Caller, NotAllowed
 from .openapi import Operation
 from .requests import RequestBody, caller_of, json_response, read_body, service_of

@@ -38,22 +38,24 @@ from aip.actors.records.run_spec import RunSpec, ownership
 from aip.actors.records.running import sockets_of
 from aip.actors.serving.issuer import Issuer
 
-from .. import stores
+from ..base.ids import ANY, CALLS, check_address, project_account, project_of, type_of
 from ..client import Platform, approvals, connect
 from ..client.chat_client import ChatClient
 from ..client.conversations import erase_conversations
-from ..deployment.build import prepare
-from ..deployment.idempotency import first_run
-from ..deployment.own_agents import continue_own_agents
-from ..deployment.project_use import StoredBytes
-from ..deployment.upload import Upload
+from ..client.deployment.build import prepare
+from ..client.deployment.idempotency import first_run
+from ..client.deployment.own_agents import continue_own_agents
+from ..client.deployment.project_use import StoredBytes
+from ..client.deployment.upload import Upload
 from ..errors import AIPError, BulkheadFull, NotFound, PlatformUnavailable
 from ..governance.audit.entry import batch_by
 from ..governance.kill import Fence
-from ..ids import ANY, CALLS, check_address, project_account, project_of, type_of
-from ..projects import DEFAULT, Project, ProjectStore, QuotaExceeded, Role
-from ..projects.project import AccessKey
-from ..projects.quota import check_stored
+from ..governance.projects import DEFAULT, Project, ProjectStore, QuotaExceeded, Role
+from ..governance.projects.project import AccessKey
+from ..governance.projects.quota import check_stored
+from ..orchestration.stored_runs import last_logs
+from ..orchestration.stored_runs.index import RunFilter
+from ..orchestration.stored_runs.listing import run_list
 from ..protocols.x402.payment import Payment
 from ..results.agents import AgentView
 from ..results.approvals import ApprovalRow, WaitPage
@@ -65,10 +67,8 @@ from ..runtime.guard.conversations import conversation_key
 from ..runtime.guard.credential import Claims, Credential, attributes_of
 from ..runtime.guard.waiting import Reader, WaitQuery
 from ..runtime.turns.caller_log import LogReader
-from ..settings import VERSION, Home
-from ..stored_runs import last_logs
-from ..stored_runs.index import RunFilter
-from ..stored_runs.listing import run_list
+from ..storage import stores
+from ..storage.settings import VERSION, Home
 from . import privacy
 from .auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
 from .chat_load import ChatLoad

@@ -13,11 +13,11 @@ from starlette.responses import Response
 from aip.actors.records.run_spec import RunSpec, read_spec
 
 from ..errors import NotFound
+from ..governance.projects import Role
 from ..orchestration.run_lifecycle import ENDED
-from ..projects import Role
+from ..orchestration.stored_runs.service_activity import PERIOD, PERIODS, activity, health
 from ..results.runs import RunRow
-from ..settings import Home
-from ..stored_runs.service_activity import PERIOD, PERIODS, activity, health
+from ..storage.settings import Home
 from .openapi import Operation, Parameter
 from .requests import bool_parameter, caller_of, json_response, service_of
 

@@ -13,11 +13,11 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
-from ..principals import ISSUER, RESERVED
+from ..base.principals import ISSUER, RESERVED
 from ..protocols.x402.payment import ADDRESS, NETWORK, Terms
 from ..secret import is_reference
-from ..settings import Home
-from ..settings.file import SettingsInvalid, read_whole
+from ..storage.settings import Home
+from ..storage.settings.file import SettingsInvalid, read_whole
 
 FILE_NAME = "gateway.yaml"
 APP = "aip.gateway.app:replica"  # Each replica builds it.

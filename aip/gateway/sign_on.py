@@ -25,10 +25,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from ..errors import NotFound, PlatformUnavailable, Refused
-from ..projects import DEFAULT, KeyRefused, Role
-from ..projects.project import check_member
-from ..projects.project_store import Page
-from ..projects.sign_in import exchange, new_code
+from ..governance.projects import DEFAULT, KeyRefused, Role
+from ..governance.projects.project import check_member
+from ..governance.projects.project_store import Page
+from ..governance.projects.sign_in import exchange, new_code
 from ..secret import resolve
 from .auth import KeySet, NotAllowed, Refusal, claim_in, fetch_json, plain_claims
 from .console import CALLBACK_BYTES_MAX, Callback, callback_url, guarded

@@ -33,13 +33,13 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from ..errors import AIPError
 from ..governance.effects.connector import EffectFailed
 from ..governance.effects.connector import NotAllowed as AddressRefused
+from ..governance.projects import Role
+from ..governance.projects.project import AccessKey, mint
 from ..identity.did import DID_KEY, Keys, ProofRefused, keys_of
 from ..identity.did_wba import authentication_keys, document_url
 from ..identity.http_signature import INPUT, SignedRequest, read
 from ..identity.proof import DOCUMENT_BYTES_MAX, Json, read_document
-from ..projects import Role
-from ..projects.project import AccessKey, mint
-from ..settings import DEFAULT_LIMITS, Home
+from ..storage.settings import DEFAULT_LIMITS, Home
 from .auth import NotAllowed, Refusal, Refusals, bearer_of
 from .body import read_bytes
 from .credentials import KEY_S

@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from aip.actors.records.stored_ledger import stored_ledger
 
-from ..projects import Role
+from ..governance.projects import Role
 from ..runtime.spending import DAYS, DAYS_MAX
 from .auth import NotAllowed
 from .openapi import Operation, Parameter

@@ -9,14 +9,14 @@ from typing import Any
 from starlette.requests import Request
 from starlette.responses import Response
 
-from ..deployment.rehearsal import cases_of, rehearsal_of
+from ..client.deployment.rehearsal import cases_of, rehearsal_of
 from ..errors import UsageError
-from ..projects import Role
-from ..rehearsals.reporting import KINDS, report
+from ..governance.projects import Role
+from ..orchestration.rehearsals.reporting import KINDS, report
+from ..orchestration.stored_runs.transcript_reader import LISTED, LISTED_MAX, STATES, TranscriptReader, Viewer
+from ..orchestration.stored_runs.transcript_tree import tree
+from ..orchestration.stored_runs.transcripts import transcript_reader
 from ..results.rehearsals import RehearsalCase
-from ..stored_runs.transcript_reader import LISTED, LISTED_MAX, STATES, TranscriptReader, Viewer
-from ..stored_runs.transcript_tree import tree
-from ..stored_runs.transcripts import transcript_reader
 from .auth import Caller
 from .openapi import Operation, Parameter
 from .requests import bool_parameter, caller_of, int_parameter, json_response, read_body, service_of

@@ -15,15 +15,15 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+from ..base.ids import WORKSPACE_CLASS
 from ..errors import NotFound, UsageError
-from ..ids import WORKSPACE_CLASS
+from ..governance.projects import Project
+from ..governance.projects.project import origin_of
 from ..orchestration.parse import Problem
 from ..orchestration.parse.vocabulary import CLOUD_KEYS
 from ..orchestration.plan import AgentSpec, Isolation, Plan
-from ..projects import Project
-from ..projects.project import origin_of
 from ..secret import resolve
-from ..settings import Home
+from ..storage.settings import Home
 
 OWN_AGENTS = frozenset(
     {

@@ -29,9 +29,9 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 
+from ..base.system import shared_words, sync_data
+from ..base.system.private_file import append_whole, write_private
 from ..errors import Corrupt
-from ..system import shared_words, sync_data
-from ..system.private_file import append_whole, write_private
 
 if TYPE_CHECKING:
     from .label_index import LabelIndex, Mark

@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from ..base.ids import base_type, check_address, project_of
 from ..errors import Refused, UsageError
-from ..ids import base_type, check_address, project_of
 
 DID_KEY, DID_WEB = "did:key:", "did:web:"
 ED25519 = b"\xed\x01"  # Of the multicodec table: an Ed25519 public key.

@@ -19,8 +19,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from ..base.ids import record_name
 from ..errors import AIPError, Corrupt, DeadlineExceeded
-from ..ids import record_name
 from ..orchestration import run_events as ev
 from ..orchestration import vote
 from ..orchestration.plan import Plan, Role

@@ -31,7 +31,7 @@ import msgspec
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from ..formats.canonical_json import NotCanonical, canonical
+from ..base.formats.canonical_json import NotCanonical, canonical
 from .did import Keys, ProofRefused, from_multibase, to_multibase
 
 Json = dict[str, Any]

@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from ..ids import base_type, project_of
+from ..base.ids import base_type, project_of
 from ..runtime.journal.records import Form, Record
 
 if TYPE_CHECKING:

@@ -1,4 +1,8 @@
-"""Memory: agents that remember texts and relations, and find them again by words, meaning, relation and time."""
+"""The memory layer: agents that remember texts and relations, and find them by words, meaning, relation and time.
+
+Begin with `agent.py`, which has `Memory`. `store.py` keeps a memory on disk, and `search.py` searches it. `knowledge.py` and
+`skills.py` offer a folder of documents or of skills to a model.
+"""
 
 from typing import TYPE_CHECKING, Any
 

@@ -22,12 +22,12 @@ import msgspec
 from typing_extensions import TypedDict
 
 from ..agent import Agent, Context, capability
+from ..base.ids import name_of_key, owner_of_memory, person_name, project_of
+from ..base.system import release_free_memory
 from ..errors import InvalidPayload, NotFound
-from ..ids import name_of_key, owner_of_memory, person_name, project_of
 from ..runtime.guard.conversations import conversation_owner, is_of_another, owner_name
 from ..runtime.journal.log import JournalFailed
-from ..settings import Home
-from ..system import release_free_memory
+from ..storage.settings import Home
 from .contents import NAME_CHARS_MAX, Contents, Erasure, check_count
 from .contents import RELATIONS_MAX as RELATIONS_IN_ALL_MAX
 from .items import Found, Item, Query, Relation

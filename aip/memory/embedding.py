@@ -20,8 +20,8 @@ import numpy as np
 import numpy.typing as npt
 
 from ..errors import Unavailable
-from ..settings import Home
-from ..settings.file import section
+from ..storage.settings import Home
+from ..storage.settings.file import section
 from .settings import MULTILINGUAL, NAME, NONE, OTHER_LANGUAGES, STATIC, MemorySettings
 from .terms import WORD_CHARS_MAX, WORDS_MAX, is_foreign
 from .transformer import CONFIG_FILE, POOLING_FILE, PROMPTS_FILE, TOKENS_MAX, Transformer, read_tokenizer

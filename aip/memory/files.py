@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any
 
+from ..base.formats.spreadsheet import csv_row, formula_safe
+from ..base.formats.text_file import NotText, decoded, stray
 from ..errors import InvalidPayload
-from ..formats.spreadsheet import csv_row, formula_safe
-from ..formats.text_file import NotText, decoded, stray
 
 COLUMNS = (
     *("id", "at", "person", "speaker", "session", "text", "importance", "pinned", "labels"),

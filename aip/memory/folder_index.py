@@ -22,13 +22,13 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from ..at_rest import read_file, write_file
 from ..documents import Reader, Unreadable
 from ..documents.folder import documents_in
 from ..documents.passages import Passage
 from ..errors import Corrupt
-from ..settings import Home
-from ..settings.file import section
+from ..storage.at_rest import read_file, write_file
+from ..storage.settings import Home
+from ..storage.settings.file import section
 from .embedding import StaticModel, embedding_model
 from .indexed_file import FORM, IndexedFile, indexed
 from .passage_search import PassageSearch, Shard

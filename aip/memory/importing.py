@@ -24,8 +24,8 @@ from typing import IO, Any, NamedTuple, cast
 
 import msgspec
 
+from ..base.formats.text_file import marked_encoding
 from ..errors import InvalidPayload
-from ..formats.text_file import marked_encoding
 from .contents import (
     BYTES_MAX,
     ITEMS_MAX,

@@ -15,6 +15,7 @@ import msgspec
 from pydantic import Field
 
 from ..agent import Agent, Context, capability
+from ..base.ids import project_of
 from ..documents import LeftOut, Unreadable, mime_of
 from ..documents.document import SCAN, in_words
 from ..documents.folder import OF_OWNER, documents_in, warnings_of
@@ -22,8 +23,7 @@ from ..documents.mime import PDF
 from ..documents.passages import LIST, OPEN, PART_CHARS, SEARCH
 from ..documents.view import view_of
 from ..errors import NotFound
-from ..ids import project_of
-from ..settings import Home
+from ..storage.settings import Home
 from .agent import QUERY_CHARS_MAX
 
 if TYPE_CHECKING:

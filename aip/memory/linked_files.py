@@ -69,7 +69,7 @@ def _open(call: FilesCall, views: Mapping[str, View]) -> dict[str, Any]:
     is_lacking = (
         view.document.mime == PDF and part == 1 and any(one.page == page for one in view.document.left_out)
     )
-    if page in view.scans or is_lacking:  # `aip/model_input/reading_tools.py` finds this.
+    if page in view.scans or is_lacking:  # `aip/models/input/reading_tools.py` finds this.
         opened["picture"] = f"{call.links[name].rpartition(SCHEME)[2][:-1]}#page={page}"
     return opened
 

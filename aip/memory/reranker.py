@@ -12,8 +12,8 @@ from functools import cache
 import numpy as np
 
 from ..errors import Unavailable
-from ..settings import Home
-from ..settings.file import section
+from ..storage.settings import Home
+from ..storage.settings.file import section
 from .settings import NAME, NONE, MemorySettings
 from .terms import is_foreign
 from .transformer import Transformer

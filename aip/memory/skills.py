@@ -22,8 +22,8 @@ from ..documents.encoding import decode
 from ..documents.folder import bytes_of, files_in, warnings_of
 from ..documents.mime import HTML, MAIL
 from ..errors import InvalidPayload, NotFound
-from ..model_input.model_tools import KEPT_CHARS_MAX, cut
-from ..settings import Home
+from ..models.input.model_tools import KEPT_CHARS_MAX, cut
+from ..storage.settings import Home
 
 MAIN = "SKILL.md"
 NAME_CHARS_MAX, DESCRIPTION_CHARS_MAX = 64, 1_024  # Of the specification.

@@ -26,15 +26,15 @@ from itertools import islice
 from pathlib import Path
 from typing import Protocol
 
-from .. import stores
+from ..base.ids import project_of
+from ..base.system import other_spelling
 from ..errors import UsageError
-from ..ids import project_of
 from ..runtime.journal.disk import DiskStorage, JournalHeld
 from ..runtime.journal.log import DiskFull, Journal
 from ..runtime.journal.replicated import open_journal, wait_for_majority
 from ..runtime.journal.state_journal import SNAPSHOT_BYTES, replay
-from ..settings import Home
-from ..system import other_spelling
+from ..storage import stores
+from ..storage.settings import Home
 from .contents import (
     FORM,
     RECORD_KIND,

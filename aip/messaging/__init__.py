@@ -1,6 +1,8 @@
-"""Messages that AIP has promised to deliver: `states.py` has their states, `messages.py` their limits, `delivery.py` sends them,
-`updates.py` tells of them, `chats.py` has those that are turns of conversations, and `views.py` has the form in which
-clients see them."""
+"""Durable messages: those that AIP has promised to deliver, such as the turns of a chat. The broker's process keeps them.
+
+Begin with `states.py`, which has their states. `messages.py` stores them, `delivery.py` sends them, and `approvals.py` and
+`timers.py` hold those that wait. `chats.py` has the conversations, and `views.py` the form in which clients see a message.
+"""
 
 from ..runtime.new_message import NewMessage
 from .content import addressed, joined

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..ids import unversioned as unversioned
+from ..base.ids import unversioned as unversioned
 
 
 def is_url(recipient: str) -> bool:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ..model_input.chat_history import Exchange
+from ..models.input.chat_history import Exchange
 from ..runtime.new_message import IN_BACKGROUND
 from .chat_log import DONE, GIVEN, OPEN, WAITS, Chat, Output, Turn, squeezed
 from .chats import TAGGED_MAX, TEMPORARY_S, Chats, answer_tag, prompt_tag

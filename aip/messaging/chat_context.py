@@ -1,4 +1,4 @@
-"""A conversation's log as the `history` of one of its turns (`aip/model_input/chat_history.py`). Pure.
+"""A conversation's log as the `history` of one of its turns (`aip/models/input/chat_history.py`). Pure.
 
 A turn's history is a part of the identity of its durable work, and its transcript refers to it. So no later version may give a
 stored turn another one: a new form needs a new field of `Turn`, as `is_detailed` is.
@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
-from ..model_input.chat_history import History
-from ..model_input.model_tools import cut
+from ..models.input.chat_history import History
+from ..models.input.model_tools import cut
 from ..runtime import codec
 from .chat_log import CANCELLED, DONE, Chat, Turn
 

@@ -16,8 +16,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from ..base.ids import capability_name
 from ..errors import ErrorRecord
-from ..ids import capability_name
 from ..runtime import codec
 from .turn_log import EVENT_BYTES, Event, text_of
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ..errors import InvalidPayload
-from ..model_input.model_tools import cut
+from ..models.input.model_tools import cut
 from ..runtime import codec
 from ..runtime.delivery.live_text import LIVE
 from .chat_log import Output, squeezed

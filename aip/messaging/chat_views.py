@@ -10,7 +10,7 @@ import msgspec
 from ..documents.passages import citations
 from ..errors import ErrorRecord
 from ..file import FILES_MAX, links_in
-from ..model_input.model_tools import cut
+from ..models.input.model_tools import cut
 from ..results.chat import ConversationRow, Interrupt, TurnEvent, TurnOutcome, TurnView
 from ..results.messages import WaitingMessage
 from ..runtime import codec

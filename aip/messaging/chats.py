@@ -31,7 +31,7 @@ from typing import Any
 import msgspec
 
 from ..errors import ErrorRecord, InvalidPayload, NotFound, Refused, UsageError
-from ..model_input.chat_history import Exchange, History
+from ..models.input.chat_history import Exchange, History
 from ..results.chat import RATINGS
 from ..runtime.journal.paged_map import PagedMap, Root
 from . import chat_context

@@ -9,7 +9,7 @@ import hashlib
 import struct
 from collections.abc import Mapping
 
-from ..ids import key_of
+from ..base.ids import key_of
 
 _DIGEST_BYTES = 12
 _ENTRY = struct.Struct(f"!{_DIGEST_BYTES}s20sI")  # Digest of the key, id of its message, and until when.

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
+from ..base.ids import is_channel, plain_type
 from ..errors import ApprovalDenied
-from ..ids import is_channel, plain_type
 from ..runtime.failure_selection import Selection
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.credential import person_of

@@ -30,7 +30,7 @@ from typing import Any
 
 import msgspec
 
-from .. import stores
+from ..base.ids import EVENTS, new_id
 from ..errors import (
     AIPError,
     ApprovalDenied,
@@ -42,7 +42,6 @@ from ..errors import (
     UsageError,
     to_record,
 )
-from ..ids import EVENTS, new_id
 from ..runtime.guard.approval import Asked
 from ..runtime.guard.correction import corrections
 from ..runtime.guard.question import decode_answers
@@ -50,7 +49,8 @@ from ..runtime.guard.transitions import check_in_time
 from ..runtime.journal.pages import Pages
 from ..runtime.journal.records import Form, Lift, Record
 from ..runtime.outages import outside_cause
-from ..settings import Home
+from ..storage import stores
+from ..storage.settings import Home
 from . import topics, webhooks
 from .addresses import unversioned
 from .chat_log import Chat, Decision, Turn, call_of

@@ -27,8 +27,8 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ..base.ids import base_type
 from ..errors import ErrorRecord
-from ..ids import base_type
 from ..runtime import notifications
 from ..runtime.backoff import Backoff, asked_in, ends_chat_turn
 from ..runtime.guard.conversations import conversation_owner

@@ -31,11 +31,11 @@ from typing import Any, Literal
 
 import msgspec
 
+from ..base.ids import QUEUE
 from ..errors import (
     ErrorRecord,
     from_record,
 )
-from ..ids import QUEUE
 from ..runtime import codec
 from ..runtime.guard.approval import ARGUMENTS_CHARS_MAX, LOGIN_FIELD, Asked, Grant
 from ..runtime.guard.question import questions_in

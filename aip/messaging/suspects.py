@@ -24,8 +24,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any
 
+from ..base.ids import type_of
 from ..errors import AgentLost
-from ..ids import type_of
 from .states import Message, Progress
 
 APART_S = 15.0  # A process restarts within it, and a short turn ends.

@@ -14,9 +14,9 @@ import random
 
 import msgspec
 
+from ..base.formats.cron import check_cron
+from ..base.ids import new_id
 from ..errors import ErrorRecord, Sleeping, UsageError
-from ..formats.cron import check_cron
-from ..ids import new_id
 from ..runtime.new_message import Timer
 from .messages import RETRY_AFTER_S, Messages, QueueFull, Written
 from .states import ENDED, Message, State

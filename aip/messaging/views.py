@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
+from ..base.ids import name_in_plan, name_of_key, plain_type
 from ..errors import from_record, to_record
-from ..ids import name_in_plan, name_of_key, plain_type
 from ..results.approvals import ApprovalRow
 from ..results.messages import (
     FailureRow,

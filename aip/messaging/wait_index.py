@@ -19,8 +19,8 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain, islice
 from typing import NamedTuple
 
-from ..ids import event_queue, plain_type
-from ..principals import folded
+from ..base.ids import event_queue, plain_type
+from ..base.principals import folded
 from ..runtime.guard.approval import Asked
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.waiting import Reader, WaitQuery, asked_in

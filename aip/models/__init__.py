@@ -1,34 +1,46 @@
-"""Models as agents, and agents that think with them.
+"""Models as agents, and agents that think with them. Begin with `llm_agent.py`, the loop of a model and its tools.
 
-    aip.models           `ModelAgent`, which speaks the vendors' APIs and meters each call; `LLMAgent`; the proxy
-    aip.model_routing    which model answers a call, and when: fallbacks and rate limits
-    aip.model_input      what a model is shown: history, tools, the context window
-    aip.model_profiles   what is known of a model by its name: provider, prices, window, settings
+    agent.py     `ModelAgent`, which speaks the vendors' APIs and meters each call
+    proxy        the same path for programs that call a vendor's API themselves
+    routing      which model answers a call, and when: fallbacks and rate limits
+    input        what a model is shown: history, tools, the context window
+    profiles     what is known of a model by its name: provider, prices, window, settings
 
-Only this package is public. The others lie below it, since adapters, chats and plans use them without it.
+Plans, chats and adapters use the last three without the agents, which are therefore imported on first use. The errors are
+imported at once, because an error from another process gets its class only if that class has been defined.
 """
 
-from .agent import ChatAnswer, ModelAgent
-from .config import ModelConfig, Prices
-from .embeddings import WrongDimensions
+from importlib import import_module
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+
 from .errors import (
+    AskFailed,
+    BadArguments,
+    CallLimitReached,
     CutOff,
     Declined,
     EmptyAnswer,
     Filtered,
     Garbage,
+    Looped,
     ModelFailed,
     OutputLimitReached,
     PromptTooLong,
     QuotaExhausted,
     RateLimited,
     Rejected,
+    StepsExhausted,
     Unpriced,
     Unreachable,
     Unstructured,
+    WrongDimensions,
 )
-from .exchange import CallLimitReached
-from .llm_agent import AskFailed, BadArguments, LLMAgent, LLMConfig, Looped, StepsExhausted
+
+if TYPE_CHECKING:
+    from .agent import ChatAnswer, ModelAgent
+    from .config import ModelConfig, Prices
+    from .llm_agent import LLMAgent, LLMConfig
 
 __all__ = [
     "AskFailed",
@@ -58,3 +70,22 @@ __all__ = [
     "Unstructured",
     "WrongDimensions",
 ]
+
+_MODULES = {
+    "ChatAnswer": "agent",
+    "LLMAgent": "llm_agent",
+    "LLMConfig": "llm_agent",
+    "ModelAgent": "agent",
+    "ModelConfig": "config",
+    "Prices": "config",
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name in _MODULES:
+        return getattr(import_module(f".{_MODULES[name]}", __name__), name)
+    if name.isidentifier() and find_spec(
+        f".{name}", __name__
+    ):  # Programs may name a module after `import aip.models` alone.
+        return import_module(f".{name}", __name__)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -22,14 +22,14 @@ import hashlib
 import math
 from collections.abc import Mapping
 
-from ..model_routing.vendor_call import BATCH, CHAT, VendorCall
-from ..model_routing.vendor_gate import Lane
 from ..runtime.backoff import CHAT_WAIT_S_MAX, Backoff
 from .config import ModelConfig
 from .errors import CutOff, ModelFailed, RateLimited
 from .extra_settings import reference_in
 from .meter import Usage
 from .rate_headers import RateHeaders
+from .routing.vendor_call import BATCH, CHAT, VendorCall
+from .routing.vendor_gate import Lane
 
 OWN_SERVERS = ("", "ollama")  # Providers whose servers may queue requests until they time out.
 WINDOW_OWN, WINDOW_HOSTED = 8, 64

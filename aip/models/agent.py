@@ -20,8 +20,6 @@ from typing_extensions import TypedDict
 
 from ..agent import Agent, Context, Reservation, Turn, capability
 from ..errors import BulkheadFull, InvalidPayload
-from ..model_routing.fallback import model_name
-from ..model_routing.vendor_call import vendor_call
 from ..runtime.spending import MODEL_CALLS, Charge
 from ..runtime.turns.actions import Actions, cell_turn
 from ..runtime.turns.turn import CellTurn
@@ -32,6 +30,8 @@ from .chat import ToolChoice, checked_request
 from .config import ModelConfig
 from .endpoint import Endpoint
 from .exchange import Exchange, SharedModel
+from .routing.fallback import model_name
+from .routing.vendor_call import vendor_call
 
 WAITING_MAX = 50_000  # Calls of one run to one model on one node. Each keeps its prompt in memory.
 LIMIT_UNITS = ("tokens", "usd_micro")

@@ -20,10 +20,11 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..errors import AgentFailed, AIPError, InvalidPayload, Refused
-from ..model_input.model_tools import ERROR_CHARS_MAX, Tool, digest, error_text
-from ..model_input.tool_list import ends_the_ask
+from ..errors import AIPError, InvalidPayload, Refused
 from .chat import ToolCall, object_in
+from .errors import BadArguments, Looped, StepsExhausted
+from .input.model_tools import ERROR_CHARS_MAX, Tool, digest, error_text
+from .input.tool_list import ends_the_ask
 
 STEPS_MAX = 2_000  # Whatever is configured.
 REPEATS = 6  # The default of `repeats_max`.
@@ -32,36 +33,6 @@ SAME_EFFECT_MAX = 2  # Without progress. A further one is more likely a second r
 SLIPS_MAX = 2  # Steps in a row in which one tool gets only arguments that do not fit.
 CALLS_AT_ONCE_MAX = 16  # Tool calls of one answer, which run at the same time.
 EFFECT_REFUSED = "refused: this was done twice already with these arguments, and is not done again"
-
-
-class AskFailed(AgentFailed):
-    """An ask of an `LLMAgent` ended without an answer: the base of the `llm.*` errors."""
-
-    code = "llm.failed"
-    retryable = False
-
-
-class Looped(AskFailed):
-    """The model kept making the same tool call without any new result, though it was told."""
-
-    code = "llm.looped"
-    default_hint = (
-        "say in the instructions what to do with that answer, or raise repeats_max for an agent that polls"
-    )
-
-
-class StepsExhausted(AskFailed):
-    """The model was called `steps_max` times without a final answer."""
-
-    code = "llm.steps_exhausted"
-    default_hint = "raise steps_max, or ask for less at once"
-
-
-class BadArguments(AskFailed):
-    """The model wrote arguments that do not fit a tool, in three steps in a row."""
-
-    code = "llm.bad_arguments"
-    default_hint = "describe the tool's parameters better, or use a more capable model"
 
 
 @dataclass(frozen=True, slots=True)

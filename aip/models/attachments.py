@@ -29,10 +29,10 @@ from ..documents.passages import OPEN
 from ..documents.view import View
 from ..errors import AIPError, BudgetExceeded, NotFound
 from ..file import File
-from ..model_input.model_tools import NO_ROOM
-from ..model_input.reading_tools import is_reading_tool, linked, opened_pictures, viewed
 from .chat import Request
 from .config import ModelConfig
+from .input.model_tools import NO_ROOM
+from .input.reading_tools import is_reading_tool, linked, opened_pictures, viewed
 from .large_pictures import data_url, has_large_pictures, with_scaled_pictures
 from .meter import PdfPart
 

@@ -20,9 +20,9 @@ import msgspec
 from msgspec import Meta
 
 from ..errors import InvalidPayload
-from ..model_profiles.traits import traits_of
 from .errors import Rejected
 from .extra_settings import FILLED, paths_in
+from .profiles.traits import traits_of
 
 if TYPE_CHECKING:
     from .config import ModelConfig

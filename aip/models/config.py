@@ -1,7 +1,7 @@
 """`ModelConfig`: a model in a plan, which is an endpoint and its prices.
 
     models:
-      judge: anthropic:claude-sonnet-5-5               # `aip/model_profiles/names.py`
+      judge: anthropic:claude-sonnet-5-5               # `aip/models/profiles/names.py`
       writer:
         base_url: https://api.example.com/v1
         model: small-1
@@ -23,10 +23,10 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 
 from .. import secret
 from ..errors import UsageError
-from ..model_profiles.catalogue import with_listed
-from ..model_profiles.names import with_defaults
 from . import extra_settings
 from .prices import Prices as Prices
+from .profiles.catalogue import with_listed
+from .profiles.names import with_defaults
 
 CONCURRENCY_MAX = 1_000  # Connections of one process to one endpoint. With more, file descriptors run out.
 RETRIES_MAX = 10

@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
-from ..model_input.chat_history import Details, Exchange, model_messages
-from ..model_input.model_tools import cut
-from ..model_input.window import size_bytes
+from .input.chat_history import Details, Exchange, model_messages
+from .input.model_tools import cut
+from .input.window import size_bytes
 
 EXTRA_BYTES_MAX = 1 * 2**20  # The extra fields (`chat.py`) and the tool calls of all turns together.
 WORK_BYTES_MAX = 16 * 2**10  # Of the last tool calls of one turn.

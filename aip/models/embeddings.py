@@ -20,7 +20,7 @@ from ..errors import InvalidPayload
 from . import meter
 from .chat import as_mapping, stated_cost
 from .config import ModelConfig
-from .errors import Garbage, ModelFailed, endpoint_error, error_in
+from .errors import Garbage, ModelFailed, WrongDimensions, endpoint_error, error_in
 from .meter import Bound
 
 PATH = "/embeddings"
@@ -33,15 +33,6 @@ ANSWER_BYTES_MAX = 40 * NUMBERS_MAX  # OpenAI writes each number on an indented 
 TEXT_TOKENS = (
     32  # Added to each text by an endpoint: marks of its beginning and end, an instruction before it.
 )
-
-
-class WrongDimensions(ModelFailed):
-    """The endpoint ignored `dimensions`, or the vectors do not fit into a message. Leave out `dimensions`, or embed fewer
-    texts.
-    """
-
-    code = "model.dimensions"
-    retryable = False
 
 
 @dataclass(frozen=True, slots=True)

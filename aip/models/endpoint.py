@@ -28,7 +28,6 @@ from urllib.parse import urlsplit
 import msgspec
 
 from .. import secret
-from ..model_profiles.names import how_to_serve
 from ..runtime.backoff import retry_after_s
 from . import cloud, embeddings
 from .api_key import REFUSED, ApiKey
@@ -47,6 +46,7 @@ from .errors import (
     error_in,
 )
 from .extra_settings import reference_in
+from .profiles.names import how_to_serve
 from .rate_headers import RateHeaders
 
 if TYPE_CHECKING:

@@ -204,6 +204,51 @@ class Unpriced(Refused):
     code = "model.unpriced"
 
 
+class WrongDimensions(ModelFailed):
+    """The endpoint ignored `dimensions`, or the vectors do not fit into a message. Leave out `dimensions`, or embed fewer
+    texts.
+    """
+
+    code = "model.dimensions"
+    retryable = False
+
+
+class CallLimitReached(Refused):
+    """The `limit` of this model call is used up. Raise that limit: a larger budget does not help."""
+
+    code = "refused.call_limit"
+
+
+class AskFailed(AgentFailed):
+    """An ask of an `LLMAgent` ended without an answer: the base of the `llm.*` errors."""
+
+    code = "llm.failed"
+    retryable = False
+
+
+class Looped(AskFailed):
+    """The model kept making the same tool call without any new result, though it was told."""
+
+    code = "llm.looped"
+    default_hint = (
+        "say in the instructions what to do with that answer, or raise repeats_max for an agent that polls"
+    )
+
+
+class StepsExhausted(AskFailed):
+    """The model was called `steps_max` times without a final answer."""
+
+    code = "llm.steps_exhausted"
+    default_hint = "raise steps_max, or ask for less at once"
+
+
+class BadArguments(AskFailed):
+    """The model wrote arguments that do not fit a tool, in three steps in a row."""
+
+    code = "llm.bad_arguments"
+    default_hint = "describe the tool's parameters better, or use a more capable model"
+
+
 # From an endpoint's error to a class ------------------------------------------------------------------------------------
 
 

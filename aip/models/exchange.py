@@ -28,16 +28,16 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from ..errors import DeadlineExceeded, Refused
-from ..formats.amounts import HeldBudget, Reserve, figure, money_limit, unit_name
-from ..model_profiles.traits import traits_of
+from ..base.formats.amounts import HeldBudget, Reserve, figure, money_limit, unit_name
+from ..errors import DeadlineExceeded
 from ..runtime.backoff import Backoff, asked_pause_s
 from . import embeddings, meter, structured_output, tool_forms
 from .chat import Answer, Request, answer_error
 from .config import ModelConfig
 from .embeddings import Embeddings, EmbedRequest
-from .errors import ModelFailed, RateLimited, Rejected, Unpriced, Unstructured
+from .errors import CallLimitReached, ModelFailed, RateLimited, Rejected, Unpriced, Unstructured
 from .meter import Bound, Usage
+from .profiles.traits import traits_of
 
 SCHEMA_UNKNOWN = (400, 404, 415, 422, 501)  # Statuses for a field that the endpoint does not know.
 SCHEMAS_MAX = 1_000  # Refused schemas that are remembered. A program has a few, and a forgotten one is refused again for free.
@@ -70,12 +70,6 @@ class Gate(Protocol):
     def streaming(self) -> None: ...
     def answered(self, usage: Usage) -> None: ...
     def failed(self, error: ModelFailed) -> bool: ...
-
-
-class CallLimitReached(Refused):
-    """The `limit` of this model call is used up. Raise that limit: a larger budget does not help."""
-
-    code = "refused.call_limit"
 
 
 @dataclass(slots=True)

@@ -12,11 +12,11 @@ from typing import Any
 
 from ..agent import Context
 from ..errors import AIPError
-from ..model_routing.fallback import NEXT, OUTAGES, Fallback, model_name
 from ..runtime import codec
 from ..runtime.envelope import WAITED_S_MAX
 from ..runtime.turns.actions import cell_turn
 from .config import ModelConfig
+from .routing.fallback import NEXT, OUTAGES, Fallback, model_name
 
 
 async def answered(ctx: Context, config: ModelConfig, answer: Awaitable[Mapping[str, Any]]) -> Any:

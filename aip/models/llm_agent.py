@@ -59,11 +59,27 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from ..agent import Agent, Context, add_functions, capability, turn_of
 from ..agent.files import attached, report_left_out
 from ..agent.folders import FOLDER, HAS_WORKSPACE
+from ..base.ids import WORKSPACE, levels_below, name_in_plan, plain_type
 from ..errors import AIPError, NotFound, UsageError
 from ..file import File
-from ..ids import WORKSPACE, levels_below, name_in_plan, plain_type
-from ..model_input.chat_history import Details, Exchange, History, alternating, state_of, without_chat
-from ..model_input.model_tools import (
+from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, WAITS
+from ..runtime.durable.turn_keys import Scope
+from ..runtime.guard.conversations import conversation_owner
+from ..runtime.guard.correction import note_for_model
+from . import chat, structured_output
+from .ask_limits import CALLS_AT_ONCE_MAX as CALLS_AT_ONCE_MAX
+from .ask_limits import REPEATS, STEPS_MAX
+from .ask_limits import AskLimits as AskLimits
+from .ask_limits import CheckedCall as CheckedCall
+from .chat import ToolCall, object_in
+from .conversation import Conversation
+from .errors import AskFailed as AskFailed
+from .errors import BadArguments as BadArguments
+from .errors import Looped as Looped
+from .errors import PromptTooLong, Unstructured
+from .errors import StepsExhausted as StepsExhausted
+from .input.chat_history import Details, Exchange, History, alternating, state_of, without_chat
+from .input.model_tools import (
     ENDS_THE_TURN,
     KEPT_CHARS_MAX,
     TOOLS_MAX,
@@ -74,26 +90,10 @@ from ..model_input.model_tools import (
     references,
     result_text,
 )
-from ..model_input.reading_tools import Library, is_reading_tool
-from ..model_input.tool_list import ToolList
-from ..model_input.window import READ, READ_TOOL, WINDOW_BYTES_MAX, Window, room_bytes, size_bytes
-from ..model_input.workspace_tools import attach, without_undone
-from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, WAITS
-from ..runtime.durable.turn_keys import Scope
-from ..runtime.guard.conversations import conversation_owner
-from ..runtime.guard.correction import note_for_model
-from . import chat, structured_output
-from .ask_limits import CALLS_AT_ONCE_MAX as CALLS_AT_ONCE_MAX
-from .ask_limits import REPEATS, STEPS_MAX
-from .ask_limits import AskFailed as AskFailed
-from .ask_limits import AskLimits as AskLimits
-from .ask_limits import BadArguments as BadArguments
-from .ask_limits import CheckedCall as CheckedCall
-from .ask_limits import Looped as Looped
-from .ask_limits import StepsExhausted as StepsExhausted
-from .chat import ToolCall, object_in
-from .conversation import Conversation
-from .errors import PromptTooLong, Unstructured
+from .input.reading_tools import Library, is_reading_tool
+from .input.tool_list import ToolList
+from .input.window import READ, READ_TOOL, WINDOW_BYTES_MAX, Window, room_bytes, size_bytes
+from .input.workspace_tools import attach, without_undone
 from .summary import summarised
 from .team import CHILDREN_MAX, DEPTH_MAX, TEAM, AskBudget, Children, Members, Team
 

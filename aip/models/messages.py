@@ -18,7 +18,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ..model_profiles.traits import traits_of
 from .call_settings import in_force, location_in, search_in
 from .chat import (
     NAME_CHARS_MAX,
@@ -46,6 +45,7 @@ from .citations import citations_in, pages_in
 from .errors import CutOff, Garbage, endpoint_error, error_in, status_of
 from .extra_settings import THINKING_TOKENS_MIN
 from .history import Message, content_of, function_of, laid_out, parameters_of, unsendable
+from .profiles.traits import traits_of
 
 if TYPE_CHECKING:
     from .config import ModelConfig

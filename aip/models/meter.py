@@ -27,12 +27,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ..base.formats.amounts import per_million
 from ..errors import InvalidPayload
-from ..formats.amounts import per_million
-from ..model_profiles.traits import traits_of
 from .chat import Request, as_mapping
 from .config import TOKENS_MAX, ModelConfig
 from .prices import Prices, Rates
+from .profiles.traits import traits_of
 
 # Tokens that an endpoint's chat template adds: once (begin marks, a default system text, dates, how to call a tool), for each
 # message (4 to 8 in those of Llama, Qwen, Mistral and ChatML), and for each tool.

@@ -9,7 +9,7 @@
 
 A tier is a cliff, as vendors bill it: a prompt of more than `above` tokens makes all tokens of the request cost the tier's rates.
 
-Periods come from the catalogue (`aip/model_profiles/catalogue.py`): the hours of a day with other rates, and changes that are
+Periods come from the catalogue (`aip/models/profiles/catalogue.py`): the hours of a day with other rates, and changes that are
 announced for a date. They are part of the prices that a run keeps, so a run that lives through a change is charged as its bill
 is.
 """

@@ -12,7 +12,6 @@ import msgspec
 
 from ..agent import Agent, Context, capability, unknown_capability
 from ..errors import AgentFailed
-from ..model_routing.fallback import model_name
 from ..runtime import codec
 from ..runtime.turns.agent_type import AgentType
 from . import attachments, embeddings, structured_output
@@ -20,6 +19,7 @@ from .call_settings import check_search_allowed
 from .chat import Answer, Request, ToolCall, ToolChoice, checked_request
 from .errors import Garbage, Unstructured
 from .meter import Usage
+from .routing.fallback import model_name
 
 _WORDS = re.compile(r"\s*\S+\s*|\s+")
 

@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 
+from ..base.formats.json_schema import SchemaUnusable, UntrustedSchema
 from ..errors import InvalidPayload
-from ..formats.json_schema import SchemaUnusable, UntrustedSchema
 from .chat import Request
 
 PROBLEM_CHARS_MAX = 300

@@ -23,12 +23,12 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, StringConstraints
 
 from ..agent import Context, turn_of
+from ..base.ids import child_key, levels_below, type_of
 from ..errors import AgentFailed, AgentLost, BudgetExceeded, Refused, UnknownCapability, UsageError
-from ..ids import child_key, levels_below, type_of
-from ..model_input.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 from ..runtime.envelope import WAITED_S_MAX
 from ..runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ..runtime.transcripts.transcript import party
+from .input.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 
 DEPTH_MAX = 4  # Levels of children, as in the strict policy. Each adds two levels of accounts.
 CHILDREN_MAX = 100  # Of one ask, as in the strict policy. Each may have a part, of which a turn has 256.

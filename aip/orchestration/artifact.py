@@ -4,7 +4,7 @@
     refs/RUN              which objects a run needs: lines "+ sha256" and "- sha256", and notes "= …;"; only ever appended
     temp/                 files that are being written or deleted
 
-In a sealed home (`aip/at_rest`) an object is sealed. Its name stays, so that who guesses a whole content can confirm it.
+In a sealed home (`aip/storage/at_rest`) an object is sealed. Its name stays, so that who guesses a whole content can confirm it.
 
 Guarantees. When `put` returns, the object is complete and durable (temporary file, fsync, rename). `get` returns exactly the
 content that the reference names, or raises `Corrupt`. An object that a run needs is never deleted. Others are kept for `grace_s`
@@ -29,12 +29,12 @@ from pathlib import Path
 
 import msgspec
 
-from ..at_rest import cipher_at, read_file
-from ..at_rest.sealing import OVERHEAD_BYTES
+from ..base.ids import KEY
+from ..base.system import sync_file
+from ..base.system.private_file import sync_folder
 from ..errors import AIPError, Corrupt, InvalidPayload, NotFound, UsageError
-from ..ids import KEY
-from ..system import sync_file
-from ..system.private_file import sync_folder
+from ..storage.at_rest import cipher_at, read_file
+from ..storage.at_rest.sealing import OVERHEAD_BYTES
 
 # Objects are read whole; larger data belongs in files that are passed by their path.
 ARTIFACT_BYTES_MAX = 256 * 2**20

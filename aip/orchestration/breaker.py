@@ -31,8 +31,8 @@ from enum import StrEnum
 from random import Random
 from typing import TYPE_CHECKING
 
+from ..base.ids import type_of
 from ..errors import AgentLost, AIPError, CircuitOpen, UsageError
-from ..ids import type_of
 from ..runtime.backoff import Backoff
 from ..runtime.outages import outside_cause
 

@@ -36,8 +36,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from ..base.formats.amounts import figure, unit_name
 from ..errors import AIPError, BudgetExceeded, BudgetNotDrawn, Corrupt, NotFound, UsageError
-from ..formats.amounts import figure, unit_name
 
 if TYPE_CHECKING:
     from ..runtime.envelope import Envelope

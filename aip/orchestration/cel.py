@@ -23,9 +23,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from ..base.formats.json_schema import VALUE_DEPTH_MAX
+from ..base.formats.text_file import nearest
 from ..errors import UserError
-from ..formats.json_schema import VALUE_DEPTH_MAX
-from ..formats.text_file import nearest
 
 EXPRESSION_CHARS_MAX = 4_000  # Longer logic belongs in an agent, where it can be tested.
 NESTING_MAX = 32  # The library takes 96; a person reads less.

@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
+from ..base.formats.json_schema import UntrustedSchema
 from ..errors import AIPError, ErrorRecord, InvalidPayload, Refused, UsageError
-from ..formats.json_schema import UntrustedSchema
 from ..runtime import codec
 from ..runtime.guard import transitions
 from ..runtime.guard.approval import COMMENT_CHARS_MAX, DIGEST_CHARS, Asked, Grant, audit_name

@@ -21,7 +21,7 @@ from .parse import agents
 def is_egress(use: str, config: Mapping[str, Any]) -> bool:
     """Whether an agent with this `use` and `config` sends its arguments out of the platform."""
     if use in agents.MODEL_AGENTS:
-        from ..model_profiles.names import is_relayed
+        from ..models.profiles.names import is_relayed
 
         return not is_here(str(config.get("base_url", ""))) or is_relayed(str(config.get("model", "")))
     return use in agents.OUTSIDE

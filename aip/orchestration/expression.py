@@ -33,8 +33,8 @@ from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from ..formats.json_schema import VALUE_DEPTH_MAX, kind_of
-from ..formats.text_file import nearest
+from ..base.formats.json_schema import VALUE_DEPTH_MAX, kind_of
+from ..base.formats.text_file import nearest
 from .cel import (
     EXPRESSION_CHARS_MAX,
     NOT_NAMES,

@@ -23,9 +23,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from ..base.formats.amounts import OF_TRIGGER, PER_DAY, PER_MONTH, PER_PERSON, figure, unit_name, unit_of
+from ..base.principals import TRIGGERS, folded, trigger_id
 from ..errors import BudgetExceeded, BulkheadFull
-from ..formats.amounts import OF_TRIGGER, PER_DAY, PER_MONTH, PER_PERSON, figure, unit_name, unit_of
-from ..principals import TRIGGERS, folded, trigger_id
 from ..results.approvals import BudgetStatus
 from ..runtime.journal.records import Form, Record
 from ..runtime.spending import DAY_S, Charge, Days, Spending, period_end_s

@@ -80,6 +80,7 @@ from typing import Any
 
 import msgspec
 
+from ..base.formats.amounts import figure, unit_name
 from ..errors import (
     AgentLost,
     AIPError,
@@ -95,10 +96,9 @@ from ..errors import (
     UsageError,
     to_record,
 )
-from ..formats.amounts import figure, unit_name
 from ..runtime import codec
 from ..runtime.guard.transitions import is_over
-from ..settings import DEFAULT_LIMITS, Limits
+from ..storage.settings import DEFAULT_LIMITS, Limits
 from . import run_end, run_gates, run_starts, vote
 from . import run_events as ev
 from . import run_messages as msg

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from ..errors import AIPError, ErrorRecord, to_record
-from ..settings import Limits
+from ..storage.settings import Limits
 from . import run_events as ev
 from . import run_messages as msg
 from . import vote

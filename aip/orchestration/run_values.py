@@ -27,10 +27,10 @@ from typing import Any
 
 import msgspec
 
+from ..base.formats.json_schema import Violation, json_pointer, violations
 from ..errors import AgentFailed, AIPError, Corrupt, InvalidPayload, UserError
-from ..formats.json_schema import Violation, json_pointer, violations
 from ..runtime import codec
-from ..settings import Limits
+from ..storage.settings import Limits
 from . import vote
 from .artifact import ArtifactRef
 from .expression import EFFORT, Template

@@ -19,7 +19,7 @@ Every planned time has exactly one outcome:
 
 A late time that is caught up is not skipped again: it waits for its turn even under `skip`.
 
-`aip/formats/cron.py` has the rules for daylight saving.
+`aip/base/formats/cron.py` has the rules for daylight saving.
 
 `jitter` delays the start of a run by an amount that follows from the schedule's name and the time, so it is the same after a
 restart.
@@ -39,11 +39,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ..base.formats.cron import CRON_CHARS_MAX as CRON_CHARS_MAX
+from ..base.formats.cron import check_cron, cron_times
+from ..base.formats.cron import zone as zone
+from ..base.ids import new_id
 from ..errors import UsageError
-from ..formats.cron import CRON_CHARS_MAX as CRON_CHARS_MAX
-from ..formats.cron import check_cron, cron_times
-from ..formats.cron import zone as zone
-from ..ids import new_id
 
 if TYPE_CHECKING:
     from ..results.platform import ScheduleView

@@ -13,7 +13,7 @@ from ..errors import AIPError, NotFound
 from ..results.runs import RunEvent, RunView, TaskDetail
 from ..runtime import codec
 from ..runtime.journal.log import open_copy
-from ..settings import DEFAULT_LIMITS
+from ..storage.settings import DEFAULT_LIMITS
 from . import run_events as ev
 from .artifact import ArtifactStore
 from .drawing import drawing

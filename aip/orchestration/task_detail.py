@@ -14,7 +14,7 @@ from typing import Any
 from ..errors import AIPError, ErrorRecord, NotFound
 from ..results.runs import AttemptView, TaskDetail
 from ..runtime import codec
-from ..settings import DEFAULT_LIMITS
+from ..storage.settings import DEFAULT_LIMITS
 from . import run_events as ev
 from .run import RunMachine
 from .run_state import Run

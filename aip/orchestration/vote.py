@@ -50,8 +50,8 @@ from typing import Any
 
 import msgspec
 
+from ..base.formats.amounts import dollars
 from ..errors import AIPError
-from ..formats.amounts import dollars
 from .budget import AMOUNT_MAX
 from .plan import CREDITS, Method, Vote
 

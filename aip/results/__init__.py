@@ -1,4 +1,7 @@
-"""The results of the platform's methods and routes. Each is a `TypedDict`: a plain dict whose keys an editor knows."""
+"""The results of the platform's methods and routes. Each is a `TypedDict`: a plain dict whose keys an editor knows.
+
+Each topic has a module. Begin with `runs.py`.
+"""
 
 from __future__ import annotations
 

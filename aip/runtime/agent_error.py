@@ -222,7 +222,7 @@ def _hint(error: BaseException, code_root: str) -> str:
         if isinstance(raised, FileNotFoundError) and (hint := _beside_the_plan(raised, code_root)):
             return hint
     if isinstance(error, ImportError):
-        from ..system.extras import hint_for
+        from ..base.system.extras import hint_for
 
         return hint_for(error)
     return ""

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from ..errors import InvalidPayload
-from ..settings import DEFAULT_LIMITS, Limits
+from ..storage.settings import DEFAULT_LIMITS, Limits
 
 # Modules whose types can be made again from their text: IP addresses and networks, pydantic's URLs.
 WRITTEN_AS_TEXT = frozenset({"ipaddress", "pydantic.networks", "pydantic_core._pydantic_core"})

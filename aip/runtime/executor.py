@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakValueDictionary
 
+from ..base.ids import type_of
 from ..errors import DeadlineExceeded, Undelivered
-from ..ids import type_of
-from ..settings import Limits
+from ..storage.settings import Limits
 from .agent_error import agent_error
 from .ports import Audit
 

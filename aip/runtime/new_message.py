@@ -36,7 +36,7 @@ class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     def next_due_at(self, last: float, now: float) -> float:
         if not self.timezone:
             return last + self.every_s * ((now - last) // self.every_s + 1)
-        from ..formats.cron import cron_times, next_day
+        from ..base.formats.cron import cron_times, next_day
 
         if self.cron:
             return float(next(cron_times(self.cron, self.timezone, now), "inf"))

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from typing import Literal
 
+from ..base.ids import PROJECT_PAYS
 from ..errors import AgentLost, AIPError, BudgetExceeded, ErrorRecord, PlatformUnavailable, Unavailable
-from ..ids import PROJECT_PAYS
 
 Cause = Literal["outage", "key", "budget", "pause"]
 

@@ -100,7 +100,7 @@ class Audit(Protocol):
 
 
 class Workspaces(Protocol):
-    """The stored objects and steps of the workspace behind a message (`aip/workspace/steps.py`). Objects go by their SHA-256."""
+    """The stored objects and steps of the workspace behind a message (`aip/compute/workspace/steps.py`). Objects go by their SHA-256."""
 
     async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]:
         """The record of the last step that this work follows, and that of the step with this key; "" for none."""
@@ -128,7 +128,7 @@ class Resolver(Protocol):
         """The address of an agent of the run's plan: of one of its replicas. Raises `NotFound`."""
 
     async def models(self, run: str) -> list[Any]:
-        """The models of the run's plan, as `aip.model_profiles.serving.Served`; none if the run has ended."""
+        """The models of the run's plan, as `aip.models.profiles.serving.Served`; none if the run has ended."""
 
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
         """Keep a file for the person and the conversation behind a message. With `is_read` it must be readable."""

@@ -11,9 +11,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ..base.formats.amounts import PER_MONTH
+from ..base.ids import person_name
 from ..errors import UsageError
-from ..formats.amounts import PER_MONTH
-from ..ids import person_name
 
 Json = dict[str, Any]
 K = TypeVar("K")

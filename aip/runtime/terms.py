@@ -123,7 +123,7 @@ def timer_of(
         )
     own = getattr(at, "tzinfo", None) if is_daily else None  # pytz names its zones by `zone`.
     if timezone := timezone or getattr(own, "key", "") or getattr(own, "zone", "") or (cron and "UTC"):
-        from ..formats.cron import check_cron, zone
+        from ..base.formats.cron import check_cron, zone
 
         timer["timezone"] = zone(str(timezone)).key
         if cron:
@@ -140,7 +140,7 @@ def seconds_of(duration: str | float | timedelta, where: str) -> float:
     """The seconds of a duration: a number of them, a `timedelta`, or a text such as `1h30m`. Raises `UsageError`."""
     from datetime import timedelta
 
-    from ..formats.amounts import duration_s
+    from ..base.formats.amounts import duration_s
 
     found: Any = duration_s(duration) if isinstance(duration, str) else duration
     found = found.total_seconds() if isinstance(found, timedelta) else found

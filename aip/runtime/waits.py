@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
+from ..base.ids import event_queue
 from ..errors import (
     AIPError,
     ApprovalNeeded,
@@ -26,7 +27,6 @@ from ..errors import (
     plain,
     to_record,
 )
-from ..ids import event_queue
 
 WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
 DOUBT = "e-"  # Begins the id of an effect in doubt.

@@ -1,4 +1,4 @@
-"""A platform in one process, without Ray, for tests of agents.
+"""A platform in one process, without Ray, for tests of agents. Begin with `harness.py`.
 
     async with aip.testing.platform(Greeter) as p:
         assert await p.call("greeter/ada", "greet", name="Ada") == "hello, Ada"

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ..agent.folders import agent_name, folders_of, workspace_of
+from ..base.ids import SERVED_BY, WORKSPACE, WORKSPACE_CLASS
 from ..documents.folder import version_of
 from ..errors import UsageError
-from ..ids import SERVED_BY, WORKSPACE, WORKSPACE_CLASS
 from ..runtime.turns.agent_type import AgentType
 
 

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ..agent import agent_of, type_name
 from ..errors import UsageError
-from ..model_profiles.catalogue import with_listed
-from ..model_profiles.names import with_defaults
+from ..models.profiles.catalogue import with_listed
+from ..models.profiles.names import with_defaults
 from ..runtime.executor import executor_of
 from ..runtime.guard.checks import Check, Permit
 from ..runtime.turns.agent_type import AgentType
 from ..runtime.turns.context_propagation import contain
-from ..settings import DEFAULT_LIMITS, Limits
+from ..storage.settings import DEFAULT_LIMITS, Limits
 from .folders import with_folder_agents
 from .local_platform import CREDENTIALS, Approver, LocalPlatform, Work
 from .memories import keep_memories

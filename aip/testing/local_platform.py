@@ -13,11 +13,11 @@ import msgspec
 
 from aip.actors.guard.principal import PrincipalCheck
 
+from ..base.ids import project_of
 from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, Cancelled, NotFound, Sleeping, UsageError
 from ..file import File
 from ..governance.kill import KillOrder, Level, check_target
-from ..ids import project_of
-from ..model_routing.model_calls import ModelCalls
+from ..models.routing.model_calls import ModelCalls
 from ..orchestration.budget import Ledger
 from ..orchestration.conditions import holds
 from ..runtime import codec
@@ -38,7 +38,7 @@ from ..runtime.turns.context_propagation import inherit
 from ..runtime.turns.frameworks import watch_imports
 from ..runtime.turns.turn import CURRENT
 from ..runtime.waits import CANCEL, WAITS, each
-from ..settings import Limits
+from ..storage.settings import Limits
 from .clock import SkippingClock
 from .ports import (
     LocalBudgets,

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from ..runtime.turns.agent_type import AgentType
-from ..settings import Home
+from ..storage.settings import Home
 
 
 def keep_memories(

@@ -20,7 +20,7 @@ from ..governance.policy.rule_memory import LocalMemory
 from ..runtime.delivery.placement import AgentFacts
 from ..runtime.guard.credential import Credentials
 from ..runtime.ports import Clock
-from ..settings import Home
+from ..storage.settings import Home
 
 BUNDLES_KEPT = 16
 

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
+from ..base.ids import check_address, event_queue
+from ..compute.workspace.steps import MemoryWorkspaces, no_object
 from ..documents import Unreadable
 from ..documents.view import text_of, view_of
 from ..errors import AIPError, NotFound
@@ -21,8 +23,7 @@ from ..governance.effects.gateway import Audit, Gateway, Proposal, Ruling
 from ..governance.effects.request_auth import KEY_BYTES, Stamp, StampVerifier, cell_key, signed, stamp_of
 from ..governance.effects.vault import Vault
 from ..governance.kill import KillCheck, KillOrder, KillOrders
-from ..ids import check_address, event_queue
-from ..model_profiles.serving import Served, served
+from ..models.profiles.serving import Served, served
 from ..orchestration.budget import BudgetCheck, BudgetLeases, Ledger
 from ..orchestration.parse.plan_file import added_source
 from ..runtime import codec
@@ -35,7 +36,6 @@ from ..runtime.spending import Charge
 from ..runtime.state.checkpoint import MemoryCheckpoints
 from ..runtime.state.doubt import Doubt
 from ..runtime.turns.agent_type import AgentType
-from ..workspace.steps import MemoryWorkspaces, no_object
 
 if TYPE_CHECKING:
     from aip.actors.guard.local_policy import LocalPolicy

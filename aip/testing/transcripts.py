@@ -13,7 +13,7 @@ from typing import Any
 
 from ..agent import Agent
 from ..errors import AIPError, InvalidPayload, NotFound, UsageError
-from ..model_input.model_tools import references
+from ..models.input.model_tools import references
 from ..runtime import codec
 from ..runtime.durable.blocked_io import Watch, watching
 from ..runtime.durable.playback import Player, checked_transcript, is_of_older_release

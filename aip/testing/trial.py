@@ -24,8 +24,8 @@ from typing import Any
 
 import msgspec
 
+from ..base.ids import type_of
 from ..errors import AgentLost, AIPError
-from ..ids import type_of
 from ..runtime import codec
 from ..runtime.durable.recorder import Asked, kind_of
 from ..runtime.envelope import Envelope

@@ -96,7 +96,7 @@ groups:
         labels: {severity: ticket}
         annotations: {summary: "{{ $value }} circuits stay open; what they lead to keeps failing."}
       - alert: AipMailboxFull
-        expr: max(aip_mailbox_messages_max) > 800 # Of 1,000, mailbox_max in aip/settings/__init__.py.
+        expr: max(aip_mailbox_messages_max) > 800 # Of 1,000, mailbox_max in aip/storage/settings/__init__.py.
         for: 2m
         labels: {severity: ticket}
         annotations: {summary: "An agent is slower than its senders."}

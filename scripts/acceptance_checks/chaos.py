@@ -19,8 +19,8 @@ from typing import Any
 from aip.actors.records import processes
 from aip.client import Platform, connect
 from aip.errors import AIPError
-from aip.settings import Home
-from aip.stored_runs import stored_events
+from aip.orchestration.stored_runs import stored_events
+from aip.storage.settings import Home
 
 from .user import User
 

@@ -22,7 +22,7 @@ from aip.economy import bank
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
 from aip.runtime.journal.state_journal import replay
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from .user import User
 

@@ -16,7 +16,7 @@ from typing import Any
 import httpx2
 
 from aip.actors.launch.ray_head import free_port
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from .market import ANSWERED_WITHIN_S, BUYERS, Buyer, kill_at_random
 from .user import User

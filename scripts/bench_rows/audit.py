@@ -21,6 +21,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
+from aip.base.ids import new_id
 from aip.governance.audit import Batch, Note, log_path, verify
 from aip.governance.audit.compressed import compress
 from aip.governance.audit.index import AuditIndex, Query, index_path
@@ -28,7 +29,6 @@ from aip.governance.audit.log_writer import LogWriter
 from aip.governance.audit.merkle_tree import inclusion_proof, open_tree
 from aip.governance.audit.segments import lines, sealed_segments, tree_path
 from aip.governance.audit.signed_note import Signer
-from aip.ids import new_id
 
 from .row import Row, measured, quantile
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from aip import client
 from aip.results.platform import ProcessTree
-from aip.settings.file import FILE
+from aip.storage.settings.file import FILE
 
 from . import bare_ray_start
 from .row import Row, measured

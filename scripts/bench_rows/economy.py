@@ -22,16 +22,16 @@ from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.peers import Peers
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.running import sockets_of
-from aip.deployment.build import prepare
+from aip.client.deployment.build import prepare
 from aip.economy import bank
 from aip.governance.kill import Fence
-from aip.projects import DEFAULT, ProjectStore
-from aip.projects.project import Offer
+from aip.governance.projects import DEFAULT, ProjectStore
+from aip.governance.projects.project import Offer
 from aip.runtime.guard.credential import Claims
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import GroupCommit, Journal, journal_files
 from aip.runtime.journal.records import RECORD_HEAD_BYTES
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from .row import Row, measured, quantile, spread
 from .stage import RunFailed, Stage

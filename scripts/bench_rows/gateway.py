@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 from aip.actors.launch.ray_head import free_port
 from aip.actors.serving import deployment as serving
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 
 from .row import Row, measured, quantile
 from .stage import Stage

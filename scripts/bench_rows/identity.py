@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from aip.formats.canonical_json import canonical
+from aip.base.formats.canonical_json import canonical
 from aip.identity.credential import Kind, issue, verify
 from aip.identity.did import did_of, from_multibase, keys_of, method_of
 from aip.identity.proof import read_document

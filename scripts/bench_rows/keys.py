@@ -20,11 +20,11 @@ from aip.actors.keys.issuing import issuing_key
 from aip.actors.keys.recovery import deal_shares
 from aip.actors.launch import step
 from aip.identity import proof
-from aip.settings import Home
-from aip.threshold.coordinator import Coordinator
-from aip.threshold.holder import Holder, HolderFolder
-from aip.threshold.records import encode
-from aip.threshold.requests import UNSEALING, Request
+from aip.identity.threshold.coordinator import Coordinator
+from aip.identity.threshold.holder import Holder, HolderFolder
+from aip.identity.threshold.records import encode
+from aip.identity.threshold.requests import UNSEALING, Request
+from aip.storage.settings import Home
 
 from . import ask, bare_ray
 from .row import Row, measured, spread
@@ -69,7 +69,7 @@ def rows() -> list[Row]:
 
 
 def _unsealing(home: Home) -> Row:
-    from aip.threshold import bls  # Other benchmarks need not wait for py-ecc.
+    from aip.identity.threshold import bls  # Other benchmarks need not wait for py-ecc.
 
     folders = lasting_folders(str(home.root)).glob(f"*/{SHARES}")
     holders = {str(one): Holder(HolderFolder(one), time.time, os.urandom, unseals=True) for one in folders}

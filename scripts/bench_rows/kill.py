@@ -31,9 +31,9 @@ from pathlib import Path
 
 from aip.actors.records import processes
 from aip.actors.records.health import Health, read_all
+from aip.base.ids import base_type
 from aip.governance.audit import log_path, read
 from aip.governance.kill import operations
-from aip.ids import base_type
 
 from . import bare_http, sink
 from .row import Row, measured, quantile

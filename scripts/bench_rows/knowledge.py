@@ -31,7 +31,7 @@ from aip.documents.passages import Passage, passages
 from aip.memory.embedding import embedding_model
 from aip.memory.folder_index import FolderIndex
 from aip.memory.items import Item
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from .memory import _ask_words, bare_words
 from .row import Row

@@ -18,8 +18,8 @@ from conformance_suites import x402
 from aip.actors.launch.ray_head import free_port
 from aip.actors.serving import deployment as serving
 from aip.gateway.settings import FILE_NAME
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import Offer, mint
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import Offer, mint
 
 from .row import Row, measured, quantile, spread
 from .stage import Stage

@@ -23,7 +23,7 @@ from aip.governance.policy.enforcement import ActivePolicy
 from aip.governance.policy.engine import PolicyEngine, RegoCppEngine, RegorusEngine, decide, regorus_binding
 from aip.governance.policy.input import Input, Principal, Subject, Target
 from aip.governance.policy.load_gate import pass_gate
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from .row import Row, measured, quantile
 

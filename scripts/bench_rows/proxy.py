@@ -24,8 +24,8 @@ from urllib.parse import urlsplit
 from aip.actors.launch.ray_head import free_port
 from aip.actors.serving import deployment
 from aip.gateway.settings import APP
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 
 from . import peers
 from .gateway import CONNECTIONS, SETTINGS, Load, _request, load

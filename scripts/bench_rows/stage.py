@@ -25,7 +25,7 @@ from aip.actors.records import platform as record
 from aip.actors.records import processes
 from aip.orchestration.run_lifecycle import ENDED
 from aip.results.runs import RunView
-from aip.settings import Home
+from aip.storage.settings import Home
 
 AGENT_SLOTS = 400_000  # Room for the large rows; slots are book-keeping and cost nothing.
 AGENTS = Path(__file__).with_name("agents_of_bench.py")

@@ -31,10 +31,10 @@ from chat_on_head import ANSWER_S
 from hosts import HOME, Host, Hosts, NotHere, alone, missing
 from lab import ROOT, TOKEN, Broken, Lab, until
 
-from aip.cluster import node, ray_up
-from aip.cluster.spec import ClusterSpec
 from aip.governance.audit import log_path, read
-from aip.settings import Home
+from aip.operations.cluster import node, ray_up
+from aip.operations.cluster.spec import ClusterSpec
+from aip.storage.settings import Home
 
 CANNOT = 3
 WORKERS = ("worker-1", "worker-2", "worker-3")  # One more than the load needs.

@@ -78,7 +78,7 @@ def derive(name: str) -> None:
     """Make a successor of `BUILT` with another version number, whose pods cannot join the older ones."""
     with tempfile.TemporaryDirectory(dir=CACHE) as folder:
         dockerfile = Path(folder) / "Dockerfile"
-        settings = "/opt/aip/lib/python*/site-packages/aip/settings/__init__.py"
+        settings = "/opt/aip/lib/python*/site-packages/aip/storage/settings/__init__.py"
         step = f"""sed -i '/^VERSION = /s/"$/.post1"/' {settings} && grep -q post1 {settings}"""
         dockerfile.write_text(f"FROM {BUILT}\nRUN {step}\n")
         build(name, Path(folder), dockerfile)

@@ -1,6 +1,6 @@
 """A platform on a Ray of several hosts (`hosts.py`), and their faults.
 
-Ray is started on each host as `ray up` would, with the settings of `aip/cluster/node.py`; the platform joins it on `head`.
+Ray is started on each host as `ray up` would, with the settings of `aip/operations/cluster/node.py`; the platform joins it on `head`.
 Whoever asks does so through a client there (`client_on_head.py`), as every client of a cluster does.
 """
 
@@ -24,7 +24,7 @@ from typing import Any
 import psutil
 from hosts import HOME, Host, Hosts
 
-from aip.cluster.node import PORT, SILENCE
+from aip.operations.cluster.node import PORT, SILENCE
 
 ROOT = Path(__file__).resolve().parents[2]
 TOKEN = "a-token-for-hosts-that-nobody-else-reaches"

@@ -32,8 +32,8 @@ from typing import Any
 import msgspec
 
 from aip.client import Platform
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 
 from .forwarder import HOST
 

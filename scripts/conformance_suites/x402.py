@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from aip.projects.project import Offer
+from aip.governance.projects.project import Offer
 
 from . import sdk
 from .forwarder import HOST

@@ -27,9 +27,9 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from unittest.mock import patch
 
-from aip.simulation.clock import VirtualLoop
-from aip.simulation.invariants import Violation
-from aip.simulation.simulate import Result, end_tasks
+from simulation.clock import VirtualLoop
+from simulation.invariants import Violation
+from simulation.simulate import Result, end_tasks
 
 from . import families, outside, payments, verdict
 from .broker import Broker
@@ -153,7 +153,7 @@ def result_of(seed: int, profile: str, driver: Driver | Broker, code: str) -> Re
 def _virtual_loop(seed: int) -> Iterator[asyncio.AbstractEventLoop]:
     loop, was_collecting = VirtualLoop(random.Random(f"{seed} loop")), gc.isenabled()
     loop.set_exception_handler(lambda *_: None)  # Programs leave errors of their tasks unread.
-    gc.disable()  # As in `aip.simulation.simulate`.
+    gc.disable()  # As in `simulation.simulate`.
     # A crash leaves coroutines that were never awaited.
     with (
         patch("time.time", loop.clock),

@@ -25,6 +25,9 @@ def main(release: Path) -> None:
         for former, name in MOVED.items():
             sys.modules[name] = importlib.import_module(former)
         sys.modules["aip.runtime.waits"] = ModuleType("aip.runtime.waits")
+    if (release / "aip/simulation").exists():  # Until c647e968, the simulator was a part of the package.
+        for name in ("simulation", "simulation.clock", "simulation.invariants", "simulation.simulate"):
+            sys.modules[name] = importlib.import_module(f"aip.{name}")
     simulate, asked = importlib.import_module("simulate_programs").simulate, json.load(sys.stdin)
     for seed in asked["seeds"]:
         result = simulate(seed, family=asked["family"], shrinks=asked["shrinks"], closures_only=True)

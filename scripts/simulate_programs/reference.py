@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
-from aip.simulation.clock import VirtualLoop
-from aip.simulation.simulate import end_tasks
+from simulation.clock import VirtualLoop
+from simulation.simulate import end_tasks
 
 from . import outside
 from .loading import loaded

@@ -24,10 +24,10 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import msgspec
+from simulation.invariants import Violation
+from simulation.simulate import Result
 
 from aip.errors import Cancelled
-from aip.simulation.invariants import Violation
-from aip.simulation.simulate import Result
 
 from . import ASKED_AGAIN, simulate
 from .verdict import DIVERGED

@@ -18,10 +18,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 from unittest.mock import patch
 
+from simulation.simulate import Result
+
 import aip
 from aip.adapters import current_context
 from aip.models.scripted import ScriptedModel, tool_call
-from aip.simulation.simulate import Result
 
 from . import payments, result_of
 from .driver import Driver

@@ -24,10 +24,11 @@ from decimal import Decimal
 from typing import Any
 from zoneinfo import ZoneInfo
 
+from simulation.invariants import Violation
+
 import aip
 from aip.agent import turn_of
 from aip.errors import AgentFailed
-from aip.simulation.invariants import Violation
 
 from .generate import ADDED
 

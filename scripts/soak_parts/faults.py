@@ -28,7 +28,7 @@ from acceptance_checks.user import Failed
 
 from aip.actors.records.processes import is_alive, process_costs, signal_all
 from aip.actors.records.run_spec import read_spec
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from .load import DONE_WITHIN_S, VICTIM, Load
 from .manager import Manager

@@ -27,7 +27,7 @@ from aip.client import connect
 from aip.client.remote import RemotePlatform
 from aip.errors import AIPError
 from aip.orchestration.run_lifecycle import ENDED
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from .plans.agents import REMEMBERED_MAX
 

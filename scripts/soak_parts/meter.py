@@ -15,7 +15,7 @@ import psutil
 from aip.actors.records.health import read_all
 from aip.actors.records.platform import read_record
 from aip.actors.records.processes import process_costs
-from aip.settings import Home
+from aip.storage.settings import Home
 
 from .verdict import ProcessUse, Sample
 

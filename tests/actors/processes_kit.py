@@ -48,12 +48,12 @@ from aip.gateway.listen import Endpoint
 from aip.governance.audit import Batch
 from aip.governance.policy import rollout
 from aip.governance.policy.engine import RegorusEngine
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 from aip.runtime import codec
 from aip.runtime.delivery.placement import CellRecord, Membership, Placement
 from aip.runtime.journal import state_journal
-from aip.settings import Home
+from aip.storage.settings import Home
 
 POOL = "0123456789ab"
 TYPES = {f"{name.lower()}@{POOL}": f"{__name__}:{name}" for name in ("Echo", "Asker", "Waiter", "Talker")}

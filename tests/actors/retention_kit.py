@@ -23,15 +23,15 @@ from aip.actors.records.pool import Pool, PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
 from aip.actors.retention.wiring import Retention
 from aip.actors.shard.process import CheckpointShard
-from aip.at_rest import write_file
+from aip.base.ids import new_id
 from aip.compute.bundle import pack
-from aip.ids import new_id
 from aip.orchestration.artifact import ArtifactStore
 from aip.orchestration.run_lifecycle import ENDED
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.records import Record
 from aip.runtime.journal.state_journal import StateJournal
-from aip.settings import Home
+from aip.storage.at_rest import write_file
+from aip.storage.settings import Home
 
 DAY_S = 86_400.0
 BY = "user:ada"

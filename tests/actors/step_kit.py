@@ -11,12 +11,12 @@ import msgspec
 from aip.actors.clients.steps import ShardSteps
 from aip.actors.ipc.request import handlers_of
 from aip.actors.shard.step_store import SWEEP_AFTER_START_S, StepStore
+from aip.orchestration.stored_runs import VIEW_FILE
+from aip.orchestration.stored_runs.transcript_reader import TranscriptReader, Viewer
 from aip.runtime import codec
 from aip.runtime.transcripts.lifetime import LABEL
 from aip.runtime.transcripts.transcript import Attempt, Outcome, State, Work, encode_entry, work_id
-from aip.settings import Home
-from aip.stored_runs import VIEW_FILE
-from aip.stored_runs.transcript_reader import TranscriptReader, Viewer
+from aip.storage.settings import Home
 
 T0 = 1_800_000_000.0
 RUN, OTHER_RUN = "r-01jd8vz3e5m2k9q7xa", "r-01jd8vz3e5m2k9q7xb"

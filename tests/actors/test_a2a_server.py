@@ -30,10 +30,10 @@ from aip.actors.broker.process import Broker
 from aip.actors.clients.broker import BrokerClient
 from aip.governance.kill import Fence
 from aip.governance.kill.orders import KillOrder
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 from aip.identity.did import keys_of
 from aip.identity.proof import verify_jws
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
 
 VERSION = {"A2A-Version": "1.0"}
 NO_VERSION = {"A2A-Version": ""}  # As clients of 0.3 send it.

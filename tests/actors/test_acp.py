@@ -20,9 +20,9 @@ from test_a2a_server import Gateway, opened
 
 from aip.gateway import acp
 from aip.governance.kill.operations import raise_order
+from aip.governance.projects import ProjectStore, Role
+from aip.governance.projects.project import mint
 from aip.messaging import addressed
-from aip.projects import ProjectStore, Role
-from aip.projects.project import mint
 from aip.protocols.acp import runs
 from aip.protocols.acp.server import stream_events
 from aip.runtime.batcher import REQUESTS_MAX

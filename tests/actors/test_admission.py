@@ -17,10 +17,10 @@ from aip.actors.nodes.agent import NodeAgent
 from aip.actors.nodes.cluster import REFUSED_AGAIN_S, ClusterNodes
 from aip.compute.attestation.claims import NotAttested
 from aip.compute.attestation.evidence import Evidence, ask_kernel
-from aip.crypto.sealed_box import KEY_BYTES
 from aip.errors import AIPError, Denied, NotFound, Unavailable
 from aip.runtime.supervision.supervisor import ChildState
-from aip.settings.file import SettingsInvalid
+from aip.storage.crypto.sealed_box import KEY_BYTES
+from aip.storage.settings.file import SettingsInvalid
 
 SECRET = b"the platform's key, 32 bytes ..."
 CONTROL, OTHER = "c" * 56, "a1b2c3d4" + "0" * 48

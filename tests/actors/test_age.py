@@ -20,13 +20,13 @@ from aip.actors.retention import growth
 from aip.actors.root.project_quotas import tally_of
 from aip.actors.runs import history
 from aip.cli import doctor
+from aip.client.deployment import project_use
+from aip.client.deployment.project_use import StoredBytes, stored_by
 from aip.client.local import StoredRuns
-from aip.deployment import project_use
-from aip.deployment.project_use import StoredBytes, stored_by
 from aip.errors import NotFound, UsageError
-from aip.settings import Home
-from aip.stored_runs.index import RunFilter
-from aip.stored_runs.listing import RunList, run_list
+from aip.orchestration.stored_runs.index import RunFilter
+from aip.orchestration.stored_runs.listing import RunList, run_list
+from aip.storage.settings import Home
 
 
 def counting(patch: pytest.MonkeyPatch) -> Counter[str]:

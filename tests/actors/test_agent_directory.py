@@ -21,7 +21,7 @@ from aip.identity.did import did_of
 from aip.identity.outside_agents import record_of
 from aip.identity.reputation import Beta, Evidence, Factor
 from aip.orchestration.parse import parse
-from aip.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 PLAN = """
 apiVersion: aip/v1

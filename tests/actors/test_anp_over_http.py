@@ -19,11 +19,11 @@ from signing_kit import sign
 from aip.actors.launch.ray_head import free_port
 from aip.gateway.service import Service
 from aip.gateway.signatures import ACCEPTED
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 from aip.identity import proof
 from aip.identity.did import did_of, keys_of, method_of
 from aip.identity.did_wba import thumbprint
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
 
 KEY, OTHER = (Ed25519PrivateKey.from_private_bytes(bytes([n]) * 32) for n in (1, 2))
 DID = did_of(KEY.public_key())

@@ -14,12 +14,12 @@ from aip.client.mentions import in_audit_log
 from aip.governance.audit import AuditChain, Batch, Note, log_path
 from aip.governance.audit.content import ANYBODY, has_plain_content
 from aip.governance.audit.erasure import Disclosure, PersonKeyFolder, Vault
-from aip.model_input.model_tools import digest
+from aip.models.input.model_tools import digest
+from aip.orchestration.stored_runs import stored_logs
 from aip.runtime.envelope import Envelope, decode_record, record
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.credential import Credentials
-from aip.settings import Home
-from aip.stored_runs import stored_logs
+from aip.storage.settings import Home
 
 OF_ADA = f"clerk/{conversation_key('user:ada', 'c')}"
 DIGEST = digest("refund", {"pin": 1234})

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from aip.actors.retention.background_sealing import seal_earlier_files
-from aip.at_rest import conversion
 from aip.runtime.journal.disk import convert_journals
-from aip.settings import Home
+from aip.storage.at_rest import conversion
+from aip.storage.settings import Home
 
 
 @pytest.fixture

@@ -22,12 +22,12 @@ from aip.actors.bank.stakes import OfferClosed, PromiseBroken
 from aip.actors.clients.bank import BankClient
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.platform_keys import credentials_of
+from aip.base.formats.json_schema import UntrustedSchema
 from aip.economy.bank import Entry, NoFunds, Payment
 from aip.errors import InvalidPayload, NotFound, PlatformUnavailable, UnknownCapability, UsageError
-from aip.formats.json_schema import UntrustedSchema
 from aip.governance.kill import Fence
-from aip.projects import ProjectStore, Role
-from aip.projects.project import Offer, mint
+from aip.governance.projects import ProjectStore, Role
+from aip.governance.projects.project import Offer, mint
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 
 OWNER, ACME, DEFAULT = "outside:owner", "project:acme", "project:default"

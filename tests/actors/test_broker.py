@@ -18,11 +18,11 @@ from processes_kit import POOL, Waiter
 from aip.actors.launch.ray_head import free_port
 from aip.cli.framework import platforms
 from aip.cli.main import aip as command
+from aip.client.deployment.project_use import stored_by
 from aip.client.interface import Place
-from aip.deployment.project_use import stored_by
 from aip.errors import NotFound, UnknownCapability, UsageError
 from aip.messaging import messages
-from aip.stored_runs import stored_run
+from aip.orchestration.stored_runs import stored_run
 
 ECHO, WAITER = f"echo@{POOL}/live.1", f"waiter@{POOL}/live.1"
 

@@ -15,20 +15,21 @@ from retention_kit import Aging
 from test_chat import ADA, Desk, Json, Model, Scene, scene  # noqa: F401
 
 import aip
-from aip import File, stores
+from aip import File
 from aip.actors.broker import partitions, rebalance
 from aip.actors.clients.broker import BrokerClient
 from aip.actors.clients.broker_partition import PartitionClient
 from aip.actors.ipc.request import Client, Request
+from aip.base.ids import event_queue, sender_of
 from aip.errors import Denied, NotFound, PlatformUnavailable
 from aip.gateway.auth import Caller
 from aip.gateway.chat import CallersChat
-from aip.ids import event_queue, sender_of
 from aip.messaging import Webhook
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.failure_selection import Selection
 from aip.runtime.guard.waiting import Reader, WaitQuery
 from aip.runtime.partitions import OtherPartition, partition_of
+from aip.storage import stores
 
 # ruff: noqa: F811
 

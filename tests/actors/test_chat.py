@@ -18,15 +18,15 @@ from messages_kit import Sender, sending
 from processes_kit import POOL
 
 import aip
+from aip.base.ids import unversioned
 from aip.client.chat import error_of
 from aip.errors import BudgetExceeded, BulkheadFull, Denied, InvalidPayload, NotFound, UsageError
 from aip.gateway.auth import Caller
 from aip.gateway.chat import CallersChat
-from aip.ids import unversioned
+from aip.governance.projects import DEFAULT, Project, ProjectStore, Role
+from aip.governance.projects.project import mint
 from aip.messaging import QueueFull, chats
 from aip.messaging.chat_context import STOPPED, WITHDRAWN
-from aip.projects import DEFAULT, Project, ProjectStore, Role
-from aip.projects.project import mint
 
 ADA = Caller("user:ada", Project(DEFAULT), Role.OPERATOR)
 USAGE = {"input_tokens": 7, "output_tokens": 3, "tokens": 10, "usd_micro": 5, "requests": 1}

@@ -12,9 +12,9 @@ from test_chat import Desk, Model, Scene, scene  # noqa: F401
 from aip.actors.broker import live_turns
 from aip.messaging import messages
 from aip.messaging.chat_context import CUT_OFF, REPLACED, STANDS, STOPPED
-from aip.model_input.history_refs import GONE
-from aip.stored_runs.transcript_reader import TranscriptReader
-from aip.stored_runs.transcripts import transcript_reader
+from aip.models.input.history_refs import GONE
+from aip.orchestration.stored_runs.transcript_reader import TranscriptReader
+from aip.orchestration.stored_runs.transcripts import transcript_reader
 
 # ruff: noqa: F811
 

@@ -14,8 +14,8 @@ import pytest
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.shard import process
 from aip.actors.shard.process import CheckpointShard
+from aip.base.ids import served_key
 from aip.errors import Fenced
-from aip.ids import served_key
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, PeerIdentity
 from aip.runtime.guard.conversations import conversation_key

@@ -12,9 +12,9 @@ from aip.actors.records.pool import Pool, PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec
 from aip.actors.root.capacity import NoSuchNode, refuse_unplaceable, to_come
 from aip.actors.root.colocation import Colocation, only, place, room
-from aip.deployment.build import prepare
+from aip.client.deployment.build import prepare
 from aip.errors import PlanInvalid
-from aip.settings import Home
+from aip.storage.settings import Home
 
 SHARED = PoolSpec("one", {"writer@one": "m:Writer"}, "/code", 100, together="g")
 APART = PoolSpec("two", {"reader@two": "m:Reader"}, "/code", 100, "process", cpu=0.5, together="g")

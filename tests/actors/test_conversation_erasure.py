@@ -14,7 +14,7 @@ from test_conversations import gateway, key
 from aip.actors.clients.broker import BrokerClient
 from aip.actors.clients.shard import ShardClient
 from aip.actors.ipc.peers import Peers
-from aip.projects import Role
+from aip.governance.projects import Role
 from aip.runtime.guard.conversations import conversation_key
 
 

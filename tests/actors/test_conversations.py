@@ -21,18 +21,18 @@ from aip.actors.broker.process import Broker
 from aip.actors.clients.broker import BrokerClient
 from aip.actors.guard.principal import OtherPerson, PrincipalCheck
 from aip.actors.records.deployed_types import TypeRecord
+from aip.base.ids import KEY, key_of, memory_address, name_of_key, served_key
 from aip.gateway.auth import Caller
 from aip.gateway.privacy import reads_line
 from aip.gateway.service import unnamed_agent
 from aip.governance.audit.feed import AuditFeed
-from aip.ids import KEY, key_of, memory_address, name_of_key, served_key
-from aip.projects import DEFAULT, Project, ProjectStore, Role
-from aip.projects.project import mint
+from aip.governance.projects import DEFAULT, Project, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.orchestration.stored_runs import last_logs
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.conversations import conversation_key, conversation_owner, is_of_another
 from aip.runtime.guard.credential import Claims, Credentials
-from aip.settings import Home
-from aip.stored_runs import last_logs
+from aip.storage.settings import Home
 
 RUN = "r-01jd8vz3e5m2k9q7xa"
 HERS = f"talker@{POOL}/{conversation_key('user:ada', 'c1')}"

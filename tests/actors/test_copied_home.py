@@ -14,7 +14,7 @@ from aip.actors.kill.enforcement import kill_processes
 from aip.actors.launch import launcher
 from aip.actors.records.platform import MARKER, PlatformRecord, locked, read_record, write_record
 from aip.errors import PlatformUnavailable
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 @pytest.fixture

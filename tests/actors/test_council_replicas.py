@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from simulation.council import PROJECTS, question
 
 from aip.actors.base.process import Process
 from aip.actors.clients.councils import ReplicaClient, replica_name
@@ -19,15 +20,14 @@ from aip.actors.councils import replica
 from aip.actors.councils.client import CouncilClient
 from aip.actors.councils.replica import CouncilReplica, Frame
 from aip.actors.ipc.paths import NodePaths
-from aip.council.agenda import Item, Vote
-from aip.council.members import CLERK
-from aip.council.messages import Kind, encode
-from aip.council.proofs import read_proof
-from aip.council.store import CouncilStore
+from aip.consensus.council.agenda import Item, Vote
+from aip.consensus.council.members import CLERK
+from aip.consensus.council.messages import Kind, encode
+from aip.consensus.council.proofs import read_proof
+from aip.consensus.council.store import CouncilStore
 from aip.errors import PlatformUnavailable
 from aip.governance.audit import Batch
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
-from aip.simulation.council import PROJECTS, question
 
 
 class Audit(Process):

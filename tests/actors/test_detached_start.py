@@ -1,8 +1,8 @@
 """The environment of a platform that `aip guard` or an MCP server starts."""
 
 from aip.actors.launch.detached import platform_environment
-from aip.at_rest import record_path
-from aip.settings import Home
+from aip.storage.at_rest import record_path
+from aip.storage.settings import Home
 
 
 def test_the_platform_gets_the_key_of_its_sealed_home_and_no_other_secret(tmp_path, monkeypatch):

@@ -18,7 +18,7 @@ from aip.orchestration.run import RunMachine
 from aip.runtime import codec
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
-from aip.settings import Home
+from aip.storage.settings import Home
 
 PLAN = """\
 apiVersion: aip/v1

@@ -10,12 +10,12 @@ import pytest
 from genai_prices.types import ModelPrice
 
 from aip.actors.records.run_spec import RunSpec, read_spec, write_spec
-from aip.deployment.build import prepare
-from aip.deployment.upgrade import with_current_code
+from aip.client.deployment.build import prepare
+from aip.client.deployment.upgrade import with_current_code
 from aip.errors import PlanInvalid
-from aip.model_profiles import catalogue as model_catalogue
+from aip.models.profiles import catalogue as model_catalogue
 from aip.orchestration.parse import parse
-from aip.settings import Home
+from aip.storage.settings import Home
 
 HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\nmodels: {w: 'openai:gpt-6-sol'}\n"
 INNER = HEAD + "tasks: {t: {agent: models.w, capability: chat, with: {messages: []}}}\n"

@@ -17,8 +17,8 @@ import pytest
 from aip.actors.records import frozen
 from aip.actors.records.frozen import Patience, Silences, end_frozen, keep_watching, patience_with, succeed
 from aip.actors.records.health import HealthPage, Pulse, read_all, read_pulses
-from aip.settings import DEFAULT_LIMITS
-from aip.system import Activity
+from aip.base.system import Activity
+from aip.storage.settings import DEFAULT_LIMITS
 
 BROKER = Pulse("broker", pid=7, birth=1, thread=8, beat_ns=1)
 CELL = replace(BROKER, name="cell-a-0")

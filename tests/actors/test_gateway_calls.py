@@ -17,8 +17,8 @@ from aip.actors.launch.ray_head import free_port
 from aip.client import Place, RemotePlatform
 from aip.errors import InputNeeded
 from aip.governance.audit.feed import AuditFeed
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 
 EVENTS = "text/event-stream"
 WAITER = f"waiter@{POOL}/live.1"

@@ -22,7 +22,7 @@ from aip.governance.kill import KillCheck, KillOrder, KillOrders, Level, operati
 from aip.governance.kill.lease import SiteAlone
 from aip.governance.kill.site import SiteSettings, headquarters_status, stricter_here
 from aip.runtime.envelope import Envelope, Kind
-from aip.settings.file import section
+from aip.storage.settings.file import section
 
 __all__ = ["switch"]
 
@@ -163,7 +163,7 @@ def test_headquarters_never_makes_an_order_milder(theirs: list[KillOrder], ours:
     ],
 )
 def test_a_mistake_in_the_settings_of_a_site_is_named(tmp_path: Path, site: Any, says: str) -> None:
-    from aip.settings import Home
+    from aip.storage.settings import Home
 
     (tmp_path / "aip.yaml").write_text(json.dumps({"site": site}))
     with pytest.raises(UsageError, match=says):

@@ -26,7 +26,7 @@ from aip.identity.reputation import REPORTED, Beta, Evidence, Factor
 from aip.identity.status import is_revoked
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
-from aip.settings import Home
+from aip.storage.settings import Home
 
 NOW = 1_800_000_000.0
 HOUR = 3_600.0

@@ -2,7 +2,7 @@
 
 from processes_kit import processes
 
-from aip.stored_runs import VIEW_FILE, stored_run
+from aip.orchestration.stored_runs import VIEW_FILE, stored_run
 
 
 async def test_a_run_that_has_succeeded_has_its_outputs_without_a_last_view(tmp_path, monkeypatch):

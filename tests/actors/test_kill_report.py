@@ -15,7 +15,7 @@ from aip.governance.kill import Fence
 from aip.governance.kill.nodes import NodeReports
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
-from aip.settings import Home
+from aip.storage.settings import Home
 
 RUN, OLD = "r-01jd8m5x7k2q9w3h0v", "r-01jd000000000000ab"
 REVIEWER = "reviewer.1a2b3c4d@0123456789ab"

@@ -20,8 +20,8 @@ from aip.actors.records.stored_ledger import open_ledger, stored_ledger
 from aip.actors.root.ledger import LedgerKeeper
 from aip.actors.root.project_quotas import ProjectQuotas
 from aip.actors.runs.accounts import RunAccounts
+from aip.base.formats.amounts import UNPRICED_USD_MICRO
 from aip.errors import BudgetExceeded, PlanInvalid
-from aip.formats.amounts import UNPRICED_USD_MICRO
 from aip.orchestration import platform_ledger as core
 from aip.orchestration.parse import parse
 from aip.orchestration.run_driver import RunDriver
@@ -30,7 +30,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
 from aip.runtime.spending import DAY_S, Charge
 from aip.runtime.turns.turn import CURRENT
-from aip.settings import Home
+from aip.storage.settings import Home
 
 SOURCE = """
 apiVersion: aip/v1
@@ -226,7 +226,7 @@ def test_a_call_costs_the_same_with_ten_times_the_people_and_days():
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_the_former_journals_are_taken_over_once(tmp_path, monkeypatch, is_killed):
     home, now = Home(tmp_path), time.time()
-    shutil.copytree(Path(__file__).parents[1] / "journals" / "proxy-1", home.state / "proxy")
+    shutil.copytree(Path(__file__).parents[1] / "storage" / "journals" / "proxy-1", home.state / "proxy")
     called = Journal(DiskStorage(home.state / "called", "an earlier version"))
     called.append(1, msgspec.msgpack.encode(("acme", int(now // DAY_S), 5)))
     called.snapshot(msgspec.msgpack.encode({"acme": (int(now // DAY_S), 5), "old": (3, 9)}))

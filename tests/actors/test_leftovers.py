@@ -40,7 +40,7 @@ def test_only_processes_that_live_or_come_again_keep_their_page_and_socket(
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc keeps and returns the holes")
 def test_the_holes_between_small_records_go_back_to_the_system() -> None:
     program = """
-from aip.system import release_free_memory, resident_bytes
+from aip.base.system import release_free_memory, resident_bytes
 pairs = [(bytearray(100_000), bytearray(10_000)) for _ in range(500)]
 records = [small for _, small in pairs]
 del pairs

@@ -6,7 +6,7 @@ import pytest
 
 from aip.actors.records.live_settings import LiveSettings
 from aip.governance.kill.settings import KillSettings
-from aip.settings import Home
+from aip.storage.settings import Home
 
 STRICT = KillSettings(reset_signers=2)
 

@@ -13,8 +13,8 @@ import pytest
 from aip.actors.records.platform import PlatformRecord
 from aip.client import Platform, local_runs
 from aip.errors import PlatformUnavailable
-from aip.settings import Home
-from aip.stored_runs import VIEW_FILE, last_view
+from aip.orchestration.stored_runs import VIEW_FILE, last_view
+from aip.storage.settings import Home
 
 
 def test_a_client_does_not_wait_for_a_run_of_a_platform_that_has_ended(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from aip.actors.kill import enforcement as kill_enforcement
 from aip.actors.records.health import Health, HealthPage
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 def page(name: str, turns: int = 0, beat_age_s: float = 0.1, blocked_by: str = "") -> Health:

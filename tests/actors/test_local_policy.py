@@ -14,6 +14,8 @@ import pytest
 
 from aip.actors.guard import local_policy
 from aip.actors.guard.local_policy import LocalPolicy
+from aip.base.ids import key_of, well_known
+from aip.base.principals import AS_SENT
 from aip.errors import ApprovalNeeded, Denied, PlatformUnavailable, UsageError, to_record
 from aip.governance.effects.gateway import Proposal
 from aip.governance.effects.request_auth import Stamp, stamp_of
@@ -25,16 +27,14 @@ from aip.governance.policy.bundle import from_files
 from aip.governance.policy.decision import Decision
 from aip.governance.policy.enforcement import PolicyDenied
 from aip.governance.policy.input import Level
-from aip.ids import key_of, well_known
-from aip.principals import AS_SENT
-from aip.projects import Role
+from aip.governance.projects import Role
 from aip.runtime import codec
 from aip.runtime.delivery.placement import Membership, Placement
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.approval import APPROVED, Grant, label
 from aip.runtime.guard.approval import asked as to_ask
 from aip.runtime.guard.credential import Claims, attributes_of
-from aip.settings import Home
+from aip.storage.settings import Home
 
 CALL = Envelope(
     "m-1", Kind.CALL, "asker@0123456789ab/a", "greeter@0123456789ab/b", "greet", b"", run="r-1", budget="r-1/t"

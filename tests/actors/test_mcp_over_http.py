@@ -16,8 +16,8 @@ from mcp.client.streamable_http import streamable_http_client
 from processes_kit import Processes, Waiter, processes
 
 from aip.actors.launch.ray_head import free_port
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 
 ACCEPT = {"Accept": "application/json, text/event-stream", "MCP-Protocol-Version": "2025-11-25"}
 INITIALIZE = {

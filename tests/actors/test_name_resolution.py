@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from aip.actors.records.deployed_types import TypeRecord, current_types
 from aip.actors.records.name_resolution import resolve, resolve_type
+from aip.base.ids import project_of
 from aip.errors import NotFound, UsageError
-from aip.ids import project_of
 
 OLD, NEW, BOX, OWN, ACME = "000000000001", "000000000002", "000000000003", "000000000004", "acme.000000000005"
 

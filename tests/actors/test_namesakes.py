@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from aip.actors.records.run_spec import RunSpec
-from aip.deployment.build import Code, prepare
-from aip.ids import plain_type
-from aip.settings import Home
+from aip.base.ids import plain_type
+from aip.client.deployment.build import Code, prepare
+from aip.storage.settings import Home
 
 # Neither has a name, so that both classes are called after the framework. LangGraph's and OpenAI's are made alike.
 FRAMEWORK = """

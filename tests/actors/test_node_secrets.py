@@ -16,7 +16,7 @@ from aip.actors.nodes.secrets import ControlSecrets, answer
 from aip.errors import Denied, NotFound, PlatformUnavailable
 from aip.runtime.delivery.peer_identity import PEER, VISITOR, PeerIdentity, PeerProver, PeerVerifier, peer_key
 from aip.runtime.ports import NotSent
-from aip.settings import Home
+from aip.storage.settings import Home
 
 LINK_KEY, CELL = b"the platform's link key", PeerIdentity("cell-a-0", 3)
 VALUE = "sesame"

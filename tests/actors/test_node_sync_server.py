@@ -22,7 +22,7 @@ from aip.actors.nodes.sync import (
 from aip.errors import NotFound, UsageError
 from aip.governance.kill.fence import Lineage
 from aip.governance.policy import rollout
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 class Pair:

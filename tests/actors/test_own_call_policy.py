@@ -16,7 +16,7 @@ from aip.governance.policy.enforcement import PolicyDenied
 from aip.governance.policy.engine import RegorusEngine
 from aip.governance.policy.input import Input, Subject, Target
 from aip.governance.policy.own_calls import PolicyWithOwnCalls
-from aip.settings import Home
+from aip.storage.settings import Home
 from aip.testing import platform
 
 STRICT = json.loads((rollout.shipped() / "strict" / "config.json").read_text())

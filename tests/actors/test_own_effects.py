@@ -18,7 +18,7 @@ from aip.governance.policy import rollout
 from aip.governance.policy.enforcement import PolicyDenied
 from aip.runtime.delivery.placement import AgentFacts
 from aip.runtime.guard.approval import APPROVED, Grant, asked, label
-from aip.settings import Home
+from aip.storage.settings import Home
 from aip.testing import TestPlatform
 
 SHIPPED = rollout.read(rollout.shipped())

@@ -22,15 +22,15 @@ from aip.actors.bank.process import Bank
 from aip.actors.clients.bank import BankClient
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.platform_keys import credentials_of
+from aip.base.system.private_file import write_private
 from aip.gateway import auth, settings
 from aip.gateway.service import Service
 from aip.governance.kill import Fence
-from aip.projects import ProjectStore
-from aip.projects.project import Offer
+from aip.governance.projects import ProjectStore
+from aip.governance.projects.project import Offer
 from aip.protocols.x402 import facilitator as client
 from aip.protocols.x402.payment import REQUIRED, RESPONSE, SIGNATURE
 from aip.runtime.backoff import Backoff
-from aip.system.private_file import write_private
 
 PAY_TO = "0x209693bc6afc0c5328ba36faf03c514ef312287c"
 ADA, BOB = Wallet(1), Wallet(2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from aip.actors.records.pool import CELL_START_S, SPARE_S, Pool, PoolSpec, make_room, run_of
 from aip.actors.root.membership import membership
 from aip.runtime.delivery.placement import CellRecord, Placement
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 
 CELLS_MAX = 4
 IDLE_S = DEFAULT_LIMITS.idle_pool_s

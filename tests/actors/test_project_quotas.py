@@ -18,11 +18,11 @@ from aip.actors.records.pool import Pool, PoolSpec
 from aip.actors.records.run_spec import RunSpec, folder
 from aip.actors.records.stored_ledger import stored_ledger
 from aip.actors.root.project_quotas import ProjectQuotas
-from aip.projects import Demand, ProjectStore, Quota, QuotaExceeded
+from aip.governance.projects import Demand, ProjectStore, Quota, QuotaExceeded
+from aip.orchestration.stored_runs import VIEW_FILE
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, PeerIdentity
-from aip.settings import Home
-from aip.stored_runs import VIEW_FILE
+from aip.storage.settings import Home
 
 CELL, ACCOUNT = "cell-acme.1-0", "project:acme/calls"
 USD = 1_000_000

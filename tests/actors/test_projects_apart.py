@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from aip.actors.guard.principal import OtherProject, PrincipalCheck
-from aip.ids import TYPE, check_address, pool_of, project_of
+from aip.base.ids import TYPE, check_address, pool_of, project_of
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.credential import Credentials
 

@@ -15,10 +15,10 @@ from aip.actors.root.project_quotas import ProjectQuotas
 from aip.actors.serving import proxy_transcript
 from aip.errors import BudgetExceeded
 from aip.orchestration.platform_ledger import PlatformLedger
+from aip.orchestration.stored_runs.transcript_view import view
 from aip.runtime.transcripts.step_log import MemorySteps
 from aip.runtime.transcripts.transcript import Work
-from aip.settings import Home
-from aip.stored_runs.transcript_view import view
+from aip.storage.settings import Home
 
 TEN = Account("ten", {"tokens": 10})
 

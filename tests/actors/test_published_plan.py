@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from aip.actors.published_plan import PublishedPlan, progress
-from aip.deployment.publish import _check_name, manifest_of
+from aip.client.deployment.publish import _check_name, manifest_of
 from aip.errors import UsageError
 from aip.orchestration.parse import parse
 from aip.protocols.mcp.tools import AgentTools

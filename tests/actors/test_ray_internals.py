@@ -24,7 +24,7 @@ from aip.actors.nodes.cluster import ENDED_ON_PURPOSE
 from aip.actors.records import platform as record
 from aip.actors.records import processes
 from aip.cli import doctor
-from aip.cluster import kuberay, ray_up
+from aip.operations.cluster import kuberay, ray_up
 
 RAY = Path(ray.__file__).parent
 PRIVATE = ("ray._", "ray.autoscaler.v2.", "ray.core.", "ray.experimental.")

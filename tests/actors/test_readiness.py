@@ -22,10 +22,10 @@ from aip.actors.records.health import Pulse
 from aip.actors.root.readiness import Readiness
 from aip.actors.runs.room import across_full_disk
 from aip.actors.shard.process import CheckpointShard
+from aip.base.system import birth_of
 from aip.errors import Corrupt, DeadlineExceeded, PlatformUnavailable
 from aip.runtime.journal.disk_space import Reserve
 from aip.runtime.journal.log import DiskFull, JournalFailed
-from aip.system import birth_of
 
 ECHO = f"echo@{POOL}/live.1"
 

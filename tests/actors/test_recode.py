@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from aip.actors.records.run_spec import RunSpec, write_spec
-from aip.deployment.build import prepare
-from aip.deployment.upgrade import with_current_code
+from aip.client.deployment.build import prepare
+from aip.client.deployment.upgrade import with_current_code
 from aip.errors import PlanInvalid, UsageError
-from aip.settings import Home
+from aip.storage.settings import Home
 
 PLAN = """
 apiVersion: aip/v1

@@ -22,7 +22,7 @@ from aip.records import Records
 from aip.runtime import codec
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
-from aip.settings import Home
+from aip.storage.settings import Home
 from aip.testing import RUN, configured, platform
 
 PLAN = b"""\

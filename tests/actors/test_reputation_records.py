@@ -19,7 +19,7 @@ from aip.actors.registry.reputation_records import CHANGE_EVERY_S, FADE_EVERY_S,
 from aip.actors.runs.evidence import all_evidence
 from aip.errors import AIPError
 from aip.identity.reputation import Beta, Evidence, Factor
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ECHO = f"echo@{POOL}"
 OWNER = "user:ada"

@@ -24,10 +24,10 @@ from aip.governance.kill import Fence
 from aip.governance.session_labels import SessionLabels
 from aip.messaging import Message, State
 from aip.orchestration.artifact import ArtifactRef, ArtifactStore
-from aip.settings import Home
-from aip.settings.file import SettingsInvalid
-from aip.settings.retention import RetentionSettings, load
-from aip.stored_runs.catalog import FILE
+from aip.orchestration.stored_runs.catalog import FILE
+from aip.storage.settings import Home
+from aip.storage.settings.file import SettingsInvalid
+from aip.storage.settings.retention import RetentionSettings, load
 
 DATA = ("runs", "artifacts", "code")
 

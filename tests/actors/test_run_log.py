@@ -16,8 +16,8 @@ from run_log_scenes import Turn, turns
 
 from aip.actors.base import run_log as log
 from aip.actors.base.run_log import LINE_CHARS_MAX, RunLogs, as_shown, log_path
-from aip.settings import Home
-from aip.stored_runs import last_logs, log_lines, stored_logs
+from aip.orchestration.stored_runs import last_logs, log_lines, stored_logs
+from aip.storage.settings import Home
 
 RUNS = ("r-a", "r-b")
 SAID = {  # How -> the line, without its run

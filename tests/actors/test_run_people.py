@@ -7,9 +7,9 @@ import pytest
 
 from aip.actors.records.run_spec import RunSpec, Submitter, write_spec
 from aip.actors.runs.people import RunPeople
-from aip.projects import ProjectStore, Role
+from aip.governance.projects import ProjectStore, Role
 from aip.runtime.guard.credential import Credentials
-from aip.settings import Home
+from aip.storage.settings import Home
 
 CREDENTIALS = Credentials(b"k" * 32, "user:root")
 SPEC = RunSpec("r-1", b"", "plan.yaml", b"", {}, [], "user:ada", 0.0, project="acme")

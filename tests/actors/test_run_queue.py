@@ -8,8 +8,8 @@ import pytest
 
 from aip.actors.records.run_spec import RunSpec, folder, write_spec
 from aip.actors.root.run_queue import RunQueue
-from aip.projects import Demand, RunQueued
-from aip.settings import Home
+from aip.governance.projects import Demand, RunQueued
+from aip.storage.settings import Home
 
 
 @pytest.fixture

@@ -19,6 +19,7 @@ from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec, Submitter
 from aip.actors.runs.people import RunPeople
 from aip.actors.runs.service import MOVES_MAX, ServiceAgent, refuse_taken, service_pool
+from aip.base.ids import check_address, is_standing, memory_address, name_in_plan, served_key
 from aip.errors import (
     AgentLost,
     BudgetExceeded,
@@ -29,12 +30,11 @@ from aip.errors import (
     Upgraded,
     UsageError,
 )
-from aip.ids import check_address, is_standing, memory_address, name_in_plan, served_key
 from aip.runtime.envelope import Envelope
 from aip.runtime.guard.approval import name_of
 from aip.runtime.guard.credential import CALL, MAY, Claims, Credentials, condition
 from aip.runtime.hosting.cell import Cell
-from aip.settings import Home
+from aip.storage.settings import Home
 from aip.testing import TestPlatform, configured, platform
 
 RUN = "r-01mad4a0m391kak8ht"

@@ -10,6 +10,8 @@ import pytest
 from step_kit import OTHER_RUN, RUN, T0, work
 
 from aip.errors import Cancelled, ErrorRecord, UsageError
+from aip.orchestration.stored_runs import service_activity
+from aip.orchestration.stored_runs.service_activity import activity, health
 from aip.runtime import codec
 from aip.runtime.transcripts import index
 from aip.runtime.transcripts.files import TranscriptFiles
@@ -23,9 +25,7 @@ from aip.runtime.transcripts.transcript import (
     StepEnded,
     encode_entry,
 )
-from aip.settings import Home
-from aip.stored_runs import service_activity
-from aip.stored_runs.service_activity import activity, health
+from aip.storage.settings import Home
 
 HOUR_S = 3_600
 

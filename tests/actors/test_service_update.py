@@ -18,10 +18,10 @@ from aip.actors.runs.service_update import (
     successions,
     updated,
 )
-from aip.ids import served_key
+from aip.base.ids import served_key
 from aip.messaging.addresses import unversioned
 from aip.runtime.state.checkpoint import CheckpointTable
-from aip.settings import Home
+from aip.storage.settings import Home
 
 RUN = "r-01mad4a0m391kak8ht"
 OLD, NEW = "0" * 11 + "1", "0" * 11 + "2"

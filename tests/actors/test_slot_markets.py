@@ -11,13 +11,13 @@ import pytest
 from aip.actors.records.run_spec import RunSpec, folder, write_spec
 from aip.actors.root.slot_markets import SlotMarkets
 from aip.actors.runs.sub_run import within_budget
-from aip.deployment.build import prepare
+from aip.client.deployment.build import prepare
 from aip.economy import slots
 from aip.economy.bank import Books, Entry, Written, account_of
 from aip.errors import PlanInvalid, PlatformUnavailable
+from aip.governance.projects import Demand, RunQueued, SlotBid
 from aip.orchestration.parse import parse
-from aip.projects import Demand, RunQueued, SlotBid
-from aip.settings import Home
+from aip.storage.settings import Home
 
 USD = 1_000_000
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from simulation.clock import VirtualLoop
 
 from aip.actors.nodes import agent
 from aip.actors.nodes.agent import LeaseRenewer
 from aip.governance.kill import Fence
 from aip.governance.kill.lease import Grant, LeaseWord, NodeReport, Renewal
 from aip.governance.kill.renewal import LeaseHolder, LeaseIssuer
-from aip.simulation.clock import VirtualLoop
 
 ROUND_TRIP_S = 0.7
 SPAN_S = 60.0

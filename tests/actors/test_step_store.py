@@ -12,7 +12,6 @@ import pytest
 from step_kit import Shard, entry, work
 
 from aip.actors.shard import step_store
-from aip.at_rest.conversion import lying_open, open_home, seal_home, seal_rest
 from aip.consensus.home_files import Treatment, treatment_of
 from aip.errors import Corrupt
 from aip.runtime.journal import disk
@@ -21,6 +20,7 @@ from aip.runtime.journal.log import DiskFull
 from aip.runtime.transcripts import files as transcript_files
 from aip.runtime.transcripts.files import INLINE_BYTES_MAX
 from aip.runtime.transcripts.step_log import StepsErased, Superseded
+from aip.storage.at_rest.conversion import lying_open, open_home, seal_home, seal_rest
 
 A, B = work("a"), work("b")
 LARGE = "x" * INLINE_BYTES_MAX

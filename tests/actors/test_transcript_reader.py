@@ -14,10 +14,10 @@ from test_step_store import shard  # noqa: F401
 
 import aip
 from aip.errors import NotFound, UsageError
-from aip.projects import Role
+from aip.governance.projects import Role
+from aip.orchestration.stored_runs import transcript_reader
+from aip.orchestration.stored_runs.transcript_reader import Viewer
 from aip.runtime.guard.conversations import conversation_key
-from aip.stored_runs import transcript_reader
-from aip.stored_runs.transcript_reader import Viewer
 
 # ruff: noqa: F811
 

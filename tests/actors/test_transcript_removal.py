@@ -18,13 +18,13 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.errors import NotFound
 from aip.governance.audit.segments import log_path, read
+from aip.orchestration.stored_runs.transcript_reader import Viewer
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.transcripts import index as transcript_index
 from aip.runtime.transcripts.files import TranscriptFiles
 from aip.runtime.transcripts.lifetime import DAY_S, HOUR_S
 from aip.runtime.transcripts.step_log import StepsErased, Superseded
-from aip.stored_runs.transcript_reader import Viewer
 
 # ruff: noqa: F811
 

@@ -9,6 +9,9 @@ from step_kit import RUN, Shard, work
 from test_step_store import shard  # noqa: F401
 
 from aip.errors import ApprovalNeeded, ErrorRecord
+from aip.orchestration.stored_runs import transcript_reader
+from aip.orchestration.stored_runs.transcript_reader import Viewer
+from aip.orchestration.stored_runs.transcript_search import has_words, preview, words_of
 from aip.runtime.codec import encode
 from aip.runtime.transcripts.files import TranscriptFiles
 from aip.runtime.transcripts.transcript import (
@@ -21,9 +24,6 @@ from aip.runtime.transcripts.transcript import (
     Transcript,
     encode_entry,
 )
-from aip.stored_runs import transcript_reader
-from aip.stored_runs.transcript_reader import Viewer
-from aip.stored_runs.transcript_search import has_words, preview, words_of
 
 # ruff: noqa: F811
 

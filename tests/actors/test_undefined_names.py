@@ -10,7 +10,7 @@ from aip.actors.records.pool import SANDBOXED, PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec
 from aip.actors.root.undefined_names import refuse_new_typos, undefined_names
 from aip.errors import PlanInvalid
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 def found(folder: Path, files: dict[str, str]) -> list[tuple[str, str, int]]:

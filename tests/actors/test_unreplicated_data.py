@@ -12,15 +12,15 @@ import pytest
 from click.testing import CliRunner
 from test_conversations import gateway
 
-from aip import stores
 from aip.cli.framework.session import Session
 from aip.cli.submit import submit
+from aip.client.deployment.build import prepare
+from aip.client.deployment.unreplicated_data import data_warnings
 from aip.client.local import Platform
 from aip.client.remote import Place, RemotePlatform
-from aip.deployment.build import prepare
-from aip.deployment.unreplicated_data import data_warnings
 from aip.gateway.service import Service
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.settings import Home
 
 PLAN = """
 apiVersion: aip/v1

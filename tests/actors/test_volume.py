@@ -15,7 +15,7 @@ from aip.actors.launch.volume import IN_POD
 from aip.cli import doctor
 from aip.errors import Denied
 from aip.governance.audit.signed_note import signer_of
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 def read_keys(home: Home) -> tuple[bytes, str]:

@@ -27,7 +27,7 @@ from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.approval import APPROVED, Grant, label
 from aip.runtime.guard.credential import Claims
 from aip.runtime.turns import durable_turn
-from aip.settings import Home
+from aip.storage.settings import Home
 
 SHOP, ECHO = f"talker@{POOL}/shop.1", f"echo@{POOL}/live.1"
 EVE = Claims("user:eve", ("operator",))

@@ -18,10 +18,10 @@ from processes_kit import POOL
 from aip.actors.broker.webhooks import WebhookSender
 from aip.errors import Denied, UsageError
 from aip.governance.effects.webhook import signatures
-from aip.projects import DEFAULT, ProjectStore
-from aip.projects.project import check_use
+from aip.governance.projects import DEFAULT, ProjectStore
+from aip.governance.projects.project import check_use
 from aip.runtime.notifications import Delivery, NotDelivered, NotificationQueue, Record
-from aip.settings import Home
+from aip.storage.settings import Home
 
 WAITER = f"waiter@{POOL}/live.1"
 

@@ -10,7 +10,7 @@ from types import ModuleType
 import pytest
 
 sys.path.append(str(Path(__file__).parents[1] / "models"))
-sys.path.append(str(Path(__file__).parents[1] / "workspace"))
+sys.path.append(str(Path(__file__).parents[1] / "compute" / "workspace"))
 
 from model_kit import KEY
 

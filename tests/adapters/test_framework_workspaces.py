@@ -23,10 +23,10 @@ import aip
 from aip.adapters import current_context
 from aip.adapters.deepagents import WorkspaceBackend, is_built_in, share
 from aip.adapters.langgraph import agent_of, plan_model
+from aip.compute.workspace.stored import Stored
 from aip.errors import ApprovalNeeded, BudgetExceeded, Killed, UsageError
 from aip.runtime.turns.frameworks import watch_imports
 from aip.testing import ScriptedModel, configured, platform, tool_call
-from aip.workspace.stored import Stored
 
 SALES = [aip.File("sales.csv", "4\n5\n")]
 SCRIPT = "print(sum(map(int, open('/attachments/sales.csv'))), file=open('total.txt', 'w'))"

@@ -20,8 +20,8 @@ from aip.adapters import pydantic_ai as adapted
 from aip.errors import InputNeeded
 from aip.messaging.chat_log import Output
 from aip.messaging.chat_output import Answering
-from aip.model_input import reading_tools, tool_list
 from aip.models.errors import Rejected
+from aip.models.input import reading_tools, tool_list
 from aip.runtime.durable.older_requests import _SEARCH_DOC
 from aip.runtime.guard.question import questions_in
 from aip.testing import ScriptedModel, configured, platform, tool_call

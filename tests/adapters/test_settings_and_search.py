@@ -16,7 +16,7 @@ from pydantic_ai.capabilities import WebSearch
 from scripted_server import Reply, Say, Server, scripted
 
 import aip
-from aip.deployment.model_settings import unbounded_models
+from aip.client.deployment.model_settings import unbounded_models
 from aip.errors import AIPError
 from aip.orchestration.parse import parse
 from aip.testing import platform

@@ -15,11 +15,11 @@ from test_approvals_and_handoffs import PAYER
 import aip
 from aip.adapters import openai_agents
 from aip.errors import NotFound
+from aip.orchestration.stored_runs import transcript_tree
+from aip.orchestration.stored_runs.transcript_reader import TranscriptReader, Viewer
+from aip.orchestration.stored_runs.transcript_tree import tree
 from aip.runtime.transcripts.files import TranscriptFiles
 from aip.runtime.transcripts.step_log import Log
-from aip.stored_runs import transcript_tree
-from aip.stored_runs.transcript_reader import TranscriptReader, Viewer
-from aip.stored_runs.transcript_tree import tree
 from aip.testing import platform, tool_call
 
 

@@ -10,7 +10,7 @@ import pytest
 from scripted_server import Reply, Server, scripted
 
 import aip
-from aip.stored_runs.transcript_view import view
+from aip.orchestration.stored_runs.transcript_view import view
 from aip.testing import TestPlatform, configured
 
 CHOICE = {"index": 0, "message": {"role": "assistant", "content": "from the vendor"}, "finish_reason": "stop"}

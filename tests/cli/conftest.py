@@ -11,7 +11,7 @@ from platform_double import T0, Double
 
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 

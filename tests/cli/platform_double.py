@@ -20,7 +20,7 @@ from aip.actors.clients.shard import ShardClient
 from aip.client.interface import OnQuestion, PlatformAPI
 from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from aip.runtime.guard.question import Question
-from aip.settings import Home
+from aip.storage.settings import Home
 from aip.telemetry.metrics import Measure
 
 Json = dict[str, Any]

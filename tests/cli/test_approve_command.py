@@ -13,7 +13,7 @@ from platform_double import Double, Json, run_view
 
 from aip.client.approvals import all_pages, waiting
 from aip.runtime.guard.waiting import Reader, WaitQuery, page, row_of
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 

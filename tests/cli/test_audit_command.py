@@ -20,7 +20,7 @@ from aip.governance.audit import segments, signed_note
 from aip.governance.audit.entry import AuditChain, Batch, Note
 from aip.governance.audit.index import AuditIndex
 from aip.governance.audit.merkle_tree import Tree, leaf_hash
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 

@@ -19,7 +19,7 @@ from aip.governance.audit.log_writer import LogWriter
 from aip.governance.audit.message_records import MessageRecordWriter, messages_path
 from aip.governance.audit.signed_note import signer_of
 from aip.runtime.envelope import Envelope
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 CORRUPT = 8

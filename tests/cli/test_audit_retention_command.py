@@ -19,7 +19,7 @@ from aip.governance.audit.log_writer import LogWriter
 from aip.governance.audit.segments import sealed_segments
 from aip.governance.audit.signed_note import signer_of
 from aip.runtime.turns.audit_note import personal
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 ADA = "ada@example.org"

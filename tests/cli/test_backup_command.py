@@ -23,8 +23,6 @@ import pytest
 from click.testing import CliRunner
 
 from aip.actors.records.platform import refuse_half_restored
-from aip.backup import restore as restoring
-from aip.backup.archive import ArchiveWriter
 from aip.cli.main import aip
 from aip.errors import Corrupt, FromLater, UsageError
 from aip.governance.audit import archive
@@ -33,8 +31,10 @@ from aip.governance.audit.log_writer import LogWriter
 from aip.governance.audit.segments import entries, log_path, sealed_ranges, sealed_segments
 from aip.governance.audit.signed_note import signer_of
 from aip.governance.session_labels import SessionLabels
+from aip.operations.backup import restore as restoring
+from aip.operations.backup.archive import ArchiveWriter
 from aip.runtime.guard.restore_note import warned
-from aip.settings import Home
+from aip.storage.settings import Home
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "surface"))
 from stored_home import unpack
@@ -219,7 +219,7 @@ def test_an_encrypted_home_stays_encrypted_and_needs_no_key(
     with monkeypatch.context() as patch:
         patch.setenv("BACKUP_TEST_KEY", "k" * 40)
         typed(old, "keys", "seal")
-    monkeypatch.setattr("aip.at_rest.from_keyring", lambda name: None)
+    monkeypatch.setattr("aip.storage.at_rest.from_keyring", lambda name: None)
     assert "BACKUP_TEST_KEY" in typed(old, "backup", file)["warnings"][0]
     assert secret not in gzip.decompress(file.read_bytes())
     assert "no entry about this restore" in typed(new, "restore", file)["warnings"][-1]

@@ -15,7 +15,7 @@ from aip.cli.audit import query
 from aip.cli.audit.log import LogReader
 from aip.errors import Corrupt
 from aip.governance.audit import AuditChain, Batch, Note, log_path
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 

@@ -17,7 +17,7 @@ from aip.cli import submit
 from aip.cli.framework.session import Session
 from aip.cli.submit import Chaos
 from aip.errors import PlatformUnavailable
-from aip.settings import Home
+from aip.storage.settings import Home
 
 CELLS = ("cell-ours-0", "cell-ours-p1")
 BYSTANDERS = ("cell-theirs-0", "run-r-2", "registry", "cell-ours")

@@ -20,7 +20,7 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.errors import AgentFailed, Denied, PlanInvalid
 from aip.governance.kill import Fence
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 

@@ -9,7 +9,7 @@ from platform_double import Double, run_view, task
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.errors import Corrupt
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 def offered(platform: Double, home: Home, *words: str) -> list[str]:

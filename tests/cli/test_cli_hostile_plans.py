@@ -9,7 +9,7 @@ import pytest
 from click.testing import Result
 from platform_double import Double, one_json
 
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 
 Type = Callable[..., Result]
 

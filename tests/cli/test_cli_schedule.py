@@ -18,7 +18,7 @@ from aip.cli.main import aip as command
 from aip.errors import NotFound
 from aip.orchestration import schedules
 from aip.orchestration.schedules import CatchUp, Overlap, Progress, Schedule
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Json = dict[str, Any]
 Type = Callable[..., Result]

@@ -225,7 +225,7 @@ class Terminal(io.StringIO):
 
 def test_in_a_terminal_the_picture_is_redrawn_in_place(tmp_path: Any) -> None:
     from aip.cli.main import aip
-    from aip.settings import Home
+    from aip.storage.settings import Home
 
     platform = Double()
     platform.next_views = [

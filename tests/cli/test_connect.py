@@ -10,7 +10,7 @@ import pytest
 
 import aip
 from aip.errors import PlatformUnavailable
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 @pytest.mark.parametrize("given", [str, Path, Home])

@@ -15,11 +15,11 @@ from aip.actors.serving import deployment as serving
 from aip.cli import console
 from aip.client import RemotePlatform
 from aip.client.interface import Place
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import proven
-from aip.projects.sign_in import exchange
-from aip.settings import Home
-from aip.settings.dev_records import offer
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import proven
+from aip.governance.projects.sign_in import exchange
+from aip.storage.settings import Home
+from aip.storage.settings.dev_records import offer
 
 Type = Callable[..., Result]
 

@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aip import secret
+from aip.base.formats.env_file import read_env
 from aip.cli.dev.edits import Edits
 from aip.errors import Denied, NotFound
-from aip.formats.env_file import read_env
 from aip.models.api_key import ApiKey
-from aip.settings import Home
-from aip.settings.dev_records import offer
+from aip.storage.settings import Home
+from aip.storage.settings.dev_records import offer
 
 
 @given(

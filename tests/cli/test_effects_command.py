@@ -17,7 +17,7 @@ from aip.governance.audit.log_writer import LogWriter
 from aip.governance.audit.signed_note import Signer
 from aip.governance.effects.configuration import make_connectors, parse_yaml
 from aip.governance.effects.vault import Vault
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 FILE = """

@@ -18,7 +18,7 @@ from aip.cli.main import aip
 from aip.consensus.home_files import Treatment, treatment_of
 from aip.gateway import opening
 from aip.gateway.listen import Endpoint
-from aip.settings import GATEWAY_RECORD, Home
+from aip.storage.settings import GATEWAY_RECORD, Home
 
 UNIT = Path(__file__).parents[2] / "configs" / "systemd" / "aip.service"
 OPENING = opening.Opening(Endpoint("127.0.0.1", 8701), replicas=2)

@@ -14,7 +14,7 @@ from aip.cli.guard.dotenv import variables_in
 from aip.cli.guard.vendors import CODEX, UNGOVERNED, Vendors
 from aip.cli.main import aip, find_format
 from aip.errors import UsageError
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 @pytest.fixture(autouse=True)

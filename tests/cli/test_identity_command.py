@@ -17,7 +17,7 @@ from aip.governance.audit import log_path, read
 from aip.identity.did import did_document
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 NOT_VERIFIED, USAGE = 8, 2

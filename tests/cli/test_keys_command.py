@@ -7,17 +7,18 @@ from collections.abc import Callable
 import pytest
 from click.testing import Result
 
-from aip import at_rest, secret
+from aip import secret
 from aip.actors.launch import launcher
 from aip.cli import doctor
-from aip.settings import Home
+from aip.storage import at_rest
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 
 
 @pytest.fixture(autouse=True)
 def no_keyring(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("aip.at_rest.from_keyring", lambda _: "")
+    monkeypatch.setattr("aip.storage.at_rest.from_keyring", lambda _: "")
     at_rest._in_keyring.cache_clear()
 
 

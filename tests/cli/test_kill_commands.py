@@ -13,7 +13,7 @@ from click.testing import Result
 from aip.governance.audit.segments import log_path
 from aip.governance.kill import Fence, Level, settings
 from aip.governance.kill.nodes import NodeReports
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 

@@ -9,9 +9,9 @@ from typing import Any
 from click.testing import CliRunner
 
 from aip.cli.main import aip
-from aip.projects import ProjectStore
-from aip.projects.project import Offer
-from aip.settings import Home
+from aip.governance.projects import ProjectStore
+from aip.governance.projects.project import Offer
+from aip.storage.settings import Home
 
 
 def test_a_project_sells_a_capability_until_it_withdraws_it(tmp_path: Path) -> None:

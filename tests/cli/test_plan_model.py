@@ -13,7 +13,7 @@ import pytest
 from click.testing import Result
 from platform_double import Double
 
-from aip.model_profiles.names import PROVIDERS
+from aip.models.profiles.names import PROVIDERS
 
 Type = Callable[..., Result]
 

@@ -10,7 +10,7 @@ import pytest
 from click.testing import Result
 
 from aip import secret
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 

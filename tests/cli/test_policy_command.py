@@ -17,7 +17,7 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.governance.audit import AuditChain, Batch, Note, log_path
 from aip.governance.policy import load_gate
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 SHIPPED = Path(__file__).parents[2] / "policies"
@@ -361,7 +361,8 @@ def test_rules_are_checked_explained_signed_and_rolled_back(typed: Type, folder:
 def test_a_misspelt_capability_in_a_rule_is_a_warning(typed: Type, folder: Path) -> None:
     (folder / "rules.yaml").write_text("rules:\n- {capability: clerk.reads, then: deny}")
     shutil.copytree(
-        Path(__file__).parents[1] / "journals" / "registry-2", folder / "home" / "state" / "registry"
+        Path(__file__).parents[1] / "storage" / "journals" / "registry-2",
+        folder / "home" / "state" / "registry",
     )
     assert "did you mean `clerk.read`?" in typed("policy reload rules.yaml").stderr
 

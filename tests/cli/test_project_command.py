@@ -12,8 +12,8 @@ from platform_double import Double
 
 from aip.errors import PlatformUnavailable
 from aip.governance.audit import log_path, read, verify
-from aip.projects import ProjectStore
-from aip.settings import Home
+from aip.governance.projects import ProjectStore
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 @pytest.mark.parametrize(

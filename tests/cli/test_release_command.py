@@ -76,7 +76,7 @@ def test_an_encrypted_key_takes_its_passphrase_from_stdin(
 def test_without_the_library_the_command_says_what_to_install(
     typed: Type, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aip.deployment.releases.find_spec", lambda _: None)
+    monkeypatch.setattr("aip.client.deployment.releases.find_spec", lambda _: None)
     for words in ("key ada.pem", "root releases", "publish releases --key ada.pem"):
         result = typed(f"release {words}")
         assert result.exit_code == 2

@@ -30,7 +30,7 @@ from aip.runtime import codec
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
 from aip.runtime.state.checkpoint import ActivationRecord, EffectRecord, StateRecord, encode_record
-from aip.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 RUN = "r-01m827981bz8swk3eh"
 WORKER, HELPER, MODEL = "worker@0123456789ab", "helper@0123456789ab", "model-agent@fedcba987654"

@@ -15,7 +15,7 @@ from platform_double import T0, Double, run_view
 from aip.cli.run.diff import MISSING, compare, differences, digest, fold, opener
 from aip.orchestration.artifact import ArtifactStore
 from aip.runtime import codec
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 

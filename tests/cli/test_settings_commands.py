@@ -15,9 +15,9 @@ from click.testing import Result
 from aip.actors.launch.launcher import _limits
 from aip.actors.records.platform import PlatformRecord
 from aip.governance.kill import settings
-from aip.settings import DEFAULT_LIMITS, Home, Limits
-from aip.settings.file import SECTIONS, SettingsInvalid, Shape, check, flat, model_of, sample
-from aip.settings.limits import LimitSettings
+from aip.storage.settings import DEFAULT_LIMITS, Home, Limits
+from aip.storage.settings.file import SECTIONS, SettingsInvalid, Shape, check, flat, model_of, sample
+from aip.storage.settings.limits import LimitSettings
 
 Type = Callable[..., Result]
 SAMPLE = Path(__file__).parents[2] / "configs" / "aip.yaml"

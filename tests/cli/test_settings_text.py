@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from aip.settings import Home, file
+from aip.storage.settings import Home, file
 
 
 def test_settings_are_read_as_they_were_saved(tmp_path: Path) -> None:

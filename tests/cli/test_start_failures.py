@@ -18,7 +18,7 @@ from aip.cli.framework.session import Session
 from aip.cli.run import follow
 from aip.cli.run.follow import WARNINGS_MAX, StartFailures, StartFailureWatch
 from aip.governance.audit import AuditChain, Batch, Note, log_path
-from aip.settings import Home
+from aip.storage.settings import Home
 
 FULL = "RayActorError: no memory on node 3f2a9c01d2e4"
 

@@ -19,7 +19,7 @@ from aip.cli.framework.exit_code import ExitCode
 from aip.cli.framework.session import Session
 from aip.cli.run.follow import follow
 from aip.errors import AIPError, PlatformUnavailable
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ASKED = {
     "plan": "plan.yaml",

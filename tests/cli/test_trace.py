@@ -11,7 +11,7 @@ from click.testing import Result
 from platform_double import T0, Double, run_view, task
 
 from aip.governance.audit import AuditChain, Batch, Note, log_path
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 RUN = "r-01a"

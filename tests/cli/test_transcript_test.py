@@ -23,7 +23,7 @@ from aip.cli.main import aip
 from aip.cli.run.replay.attempt import importable
 from aip.compute.sandbox import HostFeatureMissing, HostFeatures
 from aip.compute.sandbox.playback import in_confined_thread
-from aip.settings import Home
+from aip.storage.settings import Home
 from aip.testing import ScriptedModel, configured, platform
 
 PLAN = """

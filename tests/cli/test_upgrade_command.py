@@ -13,7 +13,7 @@ from platform_double import Double
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.errors import NotFound
-from aip.settings import Home
+from aip.storage.settings import Home
 
 OLD, NEW = "guestbook@aaaaaaaaaaaa", "guestbook@bbbbbbbbbbbb"
 

@@ -18,7 +18,7 @@ from aip.compute.attestation import evidence, rules, sev_snp, tdx
 from aip.compute.attestation.claims import NotAttested
 from aip.compute.attestation.evidence import Evidence
 from aip.errors import AIPError, NotFound, Unavailable
-from aip.settings.file import SettingsInvalid
+from aip.storage.settings.file import SettingsInvalid
 
 VECTORS = Path(__file__).parent.parent / "vectors" / "attestation"
 SNP, QUOTE = (VECTORS / name for name in ("milan.report", "tdx.quote"))

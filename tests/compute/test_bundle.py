@@ -13,12 +13,12 @@ from aip.actors.ipc.paths import SHARES
 from aip.actors.ipc.platform_keys import platform_key
 from aip.compute.bundle import files_of, pack
 from aip.compute.inspection import inspect_code
-from aip.crypto import key_pair
 from aip.errors import PlanInvalid, UsageError
 from aip.governance.kill import reset
-from aip.settings import DEFAULT_LIMITS, Home
-from aip.threshold import recovery
-from aip.threshold.holder import HolderFolder
+from aip.identity.threshold import recovery
+from aip.identity.threshold.holder import HolderFolder
+from aip.storage.crypto import key_pair
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 GREETER = """import aip
 

@@ -19,9 +19,9 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from jwt.algorithms import ECAlgorithm
 
+from aip.client.deployment.build import AIP_FOLDER
 from aip.compute.bundle import files_of, pack, packed
 from aip.compute.private_keys import has_private_key, private_keys
-from aip.deployment.build import AIP_FOLDER
 
 EC, ED = ec.generate_private_key(ec.SECP256R1()), ed25519.Ed25519PrivateKey.generate()
 RSA = rsa.generate_private_key(65_537, 2_048)

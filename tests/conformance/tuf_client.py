@@ -6,7 +6,7 @@ import sys
 from argparse import ArgumentParser
 from pathlib import Path
 
-from aip.deployment.releases.client import download, updater
+from aip.client.deployment.releases.client import download, updater
 from aip.errors import AIPError
 
 

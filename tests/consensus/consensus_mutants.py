@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from simulation.consensus import Member, MemoryDisk
 
 from aip.consensus import members, raft
 from aip.consensus.file_table import FileTable
@@ -14,7 +15,6 @@ from aip.consensus.members import Members, Outcome
 from aip.consensus.messages import NOBODY, Kind, MemberIds, Message
 from aip.consensus.raft import Raft
 from aip.runtime.journal.replicated import MajorityCommit
-from aip.simulation.consensus import Member, MemoryDisk
 
 Patch = pytest.MonkeyPatch
 

@@ -6,6 +6,10 @@ import asyncio
 import random
 
 import pytest
+from simulation.clock import VirtualLoop
+from simulation.network import Conditions
+from simulation.replica_group import COMPACTION, MemoryBlobs, SimulatedGroup
+from simulation.simulate import end_tasks
 
 from aip.consensus import repair
 from aip.consensus.client import NotFetched
@@ -18,10 +22,6 @@ from aip.consensus.messages import MemberIds
 from aip.consensus.requests import PART_BYTES_MAX, Change, MemberReport, Transfer
 from aip.errors import UsageError
 from aip.runtime.journal.simulated_disk import SimulatedDisk
-from aip.simulation.clock import VirtualLoop
-from aip.simulation.network import Conditions
-from aip.simulation.replica_group import COMPACTION, MemoryBlobs, SimulatedGroup
-from aip.simulation.simulate import end_tasks
 
 
 class Group(SimulatedGroup):

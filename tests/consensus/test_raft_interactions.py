@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from simulation.consensus import MemoryDisk
 
 from aip.consensus.log import NO_LIMIT, size_bytes
 from aip.consensus.members import Members, MembersChange, Step, Transition, decode_change
@@ -32,7 +33,6 @@ from aip.consensus.messages import (
 from aip.consensus.progress import Flow, Progress
 from aip.consensus.raft import NoMember, NotProposed, Options, Raft, Ready, Role
 from aip.errors import UsageError
-from aip.simulation.consensus import MemoryDisk
 
 ETCD = Path(__file__).parent / "etcd"
 LOG_LINE = re.compile(r"\s*(DEBUG|INFO|WARN|ERROR|FATAL) ")

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import consensus_mutants as mutants
 import pytest
+from simulation.consensus import MemoryDisk, simulate
 
 from aip.consensus.members import MembersChange, Step, Transition, decode_change
 from aip.consensus.messages import DISK, STATE, Entry, EntryKind, Kind, MemberIds, Message
 from aip.consensus.raft import Options, Raft, Role
-from aip.simulation.consensus import MemoryDisk, simulate
 
 SEEDS = 25
 SEEDS_MAX = 400  # For a mutant. Where to look first: `NOTICED_AT`.

@@ -8,10 +8,10 @@ import pytest
 
 from aip.actors.launch.ray_head import LaunchOptions
 from aip.actors.launch.replicas import formation_of, with_nodes
-from aip.cluster import kuberay, read
 from aip.consensus.settings import FOUND, RESTORE, RESTORE_IF_LOST, GroupRecord, write_group
 from aip.errors import UsageError
-from aip.settings import Home
+from aip.operations.cluster import kuberay, read
+from aip.storage.settings import Home
 
 THREE = GroupRecord("g", 3)
 CLUSTER = "{provider: kuberay, image: aip, replicas: 3, redis: 'redis:6379', workers: {min: 2, max: 5}}"

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import consensus_mutants as mutants
 import pytest
-
-from aip.simulation import replication, simulate
+from simulation import replication, simulate
 
 SEEDS_MAX = 100  # For a mutant. Where to look first: `NOTICED_AT`.
 NOTICED_AT = {

@@ -14,7 +14,9 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from simulation.replica_group import MemoryBlobs
 
+from aip.base.system.private_file import cut_file, write_private
 from aip.consensus import replicator, watcher
 from aip.consensus.client import GroupClient
 from aip.consensus.file_table import Batch, Claim, FileTable, Superseded
@@ -27,9 +29,7 @@ from aip.runtime.journal import replicated as replicated_journal
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.replicated import Replicas, use_replicas, within_patience
 from aip.runtime.journal.state_journal import StateJournal
-from aip.settings import Home
-from aip.simulation.replica_group import MemoryBlobs
-from aip.system.private_file import cut_file, write_private
+from aip.storage.settings import Home
 
 SEGMENT = "runs/r-1/journal/segment-00000000000000000001.log"
 CODE = f"code/{'a' * 64}"

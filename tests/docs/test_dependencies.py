@@ -18,7 +18,7 @@ from packaging import tags
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from aip.system import extras
+from aip.base.system import extras
 
 ROOT = Path(__file__).parents[2]
 LOCKS = ROOT / "configs" / "locks"
@@ -37,7 +37,7 @@ USERS = {
     "openai-agents": ("aip/adapters/openai_agents",),
     "otel": ("aip/telemetry/otel.py",),
     "pydantic-ai": ("aip/adapters/pydantic_ai",),
-    "releases": ("aip/deployment/releases/", "aip/cli/release.py"),
+    "releases": ("aip/client/deployment/releases/", "aip/cli/release.py"),
     "tee": ("aip/compute/attestation/tdx.py",),
     "vertex": ("aip/models/cloud.py",),
 }
@@ -110,7 +110,9 @@ def imported() -> dict[str, set[str]]:
 def test_each_import_is_required_or_in_an_extra_of_its_file() -> None:
     allowed = dict.fromkeys(declared(), ("",))
     allowed |= {name: files for extra, files in USERS.items() for name in declared(extra)}
-    allowed["pydantic-evals"] = ("aip/rehearsals/",)  # Only for an evaluator, which has imported it.
+    allowed["pydantic-evals"] = (
+        "aip/orchestration/rehearsals/",
+    )  # Only for an evaluator, which has imported it.
     allowed["pillow-heif"] = ("aip/documents/formats/picture.py",)  # Only if the user has installed it.
     allowed["deepagents"] = ("aip/adapters/deepagents.py",)  # Only the author of a deep agent imports it.
     allowed["langchain-core"] += allowed["deepagents"]

@@ -29,7 +29,7 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.vocabulary import KNOWN, NOT_YET, NOT_YET_USES, NOT_YET_VALUES
-from aip.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 ROOT = Path(__file__).parents[2]
 GUIDE = ROOT / "examples" / "guide" / "README.md"

@@ -13,7 +13,7 @@ import yaml
 
 import aip
 from aip.errors import AIPError
-from aip.settings.file import SECTIONS
+from aip.storage.settings.file import SECTIONS
 
 ROOT = Path(__file__).parents[2]
 REFERENCE = ROOT / "docs" / "reference"

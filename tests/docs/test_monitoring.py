@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 from aip.telemetry.metrics import metric_of
 
 ROOT = Path(__file__).parents[2]

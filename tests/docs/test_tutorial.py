@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from aip.cli.framework.session import Session
 from aip.cli.init import MODELS
 from aip.cli.main import aip
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ROOT = Path(__file__).parents[2]
 STEPS = sorted((ROOT / "examples" / "tutorial").glob("[0-9]-*"))

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from wheel_kit import ROOT, build, clone
 
-from aip.settings import VERSION
+from aip.storage.settings import VERSION
 
 MAKE_SDIST = [sys.executable, "-c", "from setuptools import build_meta; build_meta.build_sdist('dist')"]
 

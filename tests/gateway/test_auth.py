@@ -27,9 +27,9 @@ from aip.gateway.auth import NAMED_MAX, AuthMiddleware, Refusal, Refusals, Token
 from aip.gateway.problem import problem_response, status_of
 from aip.gateway.rate_limits import NAMES_MAX, CallerLimits, TooOften, UnauthenticatedLimits, client_address
 from aip.gateway.settings import Issuer, Limits, load
-from aip.projects import DEFAULT, KeyRefused, ProjectStore, QuotaExceeded, Role
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, KeyRefused, ProjectStore, QuotaExceeded, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
 
 ISSUER, AUDIENCE = "https://id.example.com", "aip"
 

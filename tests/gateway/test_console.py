@@ -13,10 +13,10 @@ import pytest
 
 from aip.gateway.app import application
 from aip.gateway.console import FILES, FOLDER, POLICY
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.projects.sign_in import new_code
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.governance.projects.sign_in import new_code
+from aip.storage.settings import Home
 
 
 @pytest.fixture

@@ -22,9 +22,9 @@ import pytest
 
 from aip.actors.launch.ray_head import free_port
 from aip.errors import ErrorRecord
-from aip.projects import Role
-from aip.settings import Home
-from aip.stored_runs import VIEW_FILE
+from aip.governance.projects import Role
+from aip.orchestration.stored_runs import VIEW_FILE
+from aip.storage.settings import Home
 
 sync_api = pytest.importorskip("playwright.sync_api")
 sys.path.append(str(Path(__file__).parents[2] / "scripts"))

@@ -17,10 +17,10 @@ from aip.gateway.app import application
 from aip.gateway.http_server import CLIENT_CERTIFICATE
 from aip.gateway.mount import Mount, Mounted
 from aip.gateway.service import Service
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.settings import Home
-from aip.settings.file import SettingsInvalid
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
+from aip.storage.settings.file import SettingsInvalid
 
 LISTED = "https://chat.example.com"
 ALLOWED = "access-control-allow-origin"

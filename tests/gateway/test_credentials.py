@@ -18,12 +18,12 @@ from aip.gateway.credentials import KEY_S, REMEMBERED_S, CredentialExchange
 from aip.gateway.listen import Endpoint
 from aip.gateway.rate_limits import TooOften
 from aip.gateway.settings import CredentialIssuer
+from aip.governance.projects import ProjectStore
+from aip.governance.projects.project import proven
 from aip.identity.credential import Kind, issue, present
 from aip.identity.did import ProofRefused, did_of, issuers_of
 from aip.identity.status import entry, list_credential
-from aip.projects import ProjectStore
-from aip.projects.project import proven
-from aip.settings import Home
+from aip.storage.settings import Home
 
 NOW = 1_800_000_000.0
 HERE, PARTNER = "https://agents.example.com", "https://partner.example"

@@ -10,13 +10,13 @@ import msgspec
 import pytest
 
 from aip import secret
-from aip.deployment.dependencies import to_install
+from aip.client.deployment.dependencies import to_install
 from aip.errors import PlanInvalid
 from aip.gateway.app import application
+from aip.governance.projects import ProjectStore, Role, sign_in
+from aip.governance.projects.project import mint
 from aip.orchestration.parse import parse
-from aip.projects import ProjectStore, Role, sign_in
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 async def test_only_a_deploy_key_sets_secrets_and_only_those_of_its_project(tmp_path):

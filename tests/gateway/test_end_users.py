@@ -22,11 +22,11 @@ from aip.actors.runs.people import roles_of
 from aip.gateway import end_users
 from aip.gateway.app import application
 from aip.gateway.auth import Caller
-from aip.projects import DEFAULT, AccessKey, Project, ProjectStore, Role
-from aip.projects.project import check_use, mint
-from aip.projects.sign_in import OF_END_USER_MAX
+from aip.governance.projects import DEFAULT, AccessKey, Project, ProjectStore, Role
+from aip.governance.projects.project import check_use, mint
+from aip.governance.projects.sign_in import OF_END_USER_MAX
 from aip.runtime.guard.waiting import Reader, WaitQuery, page, row_of
-from aip.settings import Home
+from aip.storage.settings import Home
 
 METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
 SIGNER = ed25519.Ed25519PrivateKey.generate()

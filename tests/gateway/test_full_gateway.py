@@ -18,9 +18,9 @@ from aip.gateway.app import application
 from aip.gateway.overload import GatewayFull, OverloadMiddleware, capacity
 from aip.gateway.problem import problem_response, unhandled
 from aip.gateway.settings import Limits
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
 
 
 class Held:

@@ -23,9 +23,9 @@ from aip.gateway.problem import status_of
 from aip.gateway.requests import event_stream, not_json
 from aip.gateway.routes import ROUTES
 from aip.gateway.settings import Limits
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
 
 
 @pytest.fixture

@@ -12,10 +12,10 @@ import msgspec
 import pytest
 
 from aip.actors.records.run_spec import RunSpec, write_spec
-from aip.deployment.build import prepare
-from aip.deployment.idempotency import KeyReused, first_run
+from aip.client.deployment.build import prepare
+from aip.client.deployment.idempotency import KeyReused, first_run
 from aip.gateway.problem import status_of
-from aip.settings import Home
+from aip.storage.settings import Home
 
 PLAN = """
 apiVersion: aip/v1

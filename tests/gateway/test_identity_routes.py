@@ -16,10 +16,10 @@ from aip.gateway.auth import AuthMiddleware, Refusals, Tokens
 from aip.gateway.routes import identity_routes
 from aip.gateway.settings import Limits
 from aip.governance.effects.identity import Identities
-from aip.projects import ProjectStore
+from aip.governance.projects import ProjectStore
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.credential import Credentials
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ISSUER = "https://agents.example.com"
 

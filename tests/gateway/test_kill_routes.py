@@ -28,9 +28,9 @@ from aip.gateway.auth import AuthMiddleware, NotAllowed, Refusals, Tokens
 from aip.gateway.kill_routes import KILL_ROUTES
 from aip.gateway.settings import Limits
 from aip.governance.kill import Fence, operations
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
 
 Type = Callable[..., Result]
 

@@ -30,7 +30,7 @@ from aip.actors.serving.shared_port import PortTaken
 from aip.errors import UsageError
 from aip.gateway.auth import certified_person, name_in
 from aip.gateway.listen import Endpoint, listening
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 def certificate(folder: Path, name: str) -> str:

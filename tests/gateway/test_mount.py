@@ -26,9 +26,9 @@ from aip.gateway.body import check_nesting
 from aip.gateway.mount import Mount
 from aip.gateway.problem import TooDeep, problem_response
 from aip.gateway.service import Service
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
 
 LIFE: list[str] = []
 

@@ -19,7 +19,7 @@ from starlette.routing import Route
 
 from aip.gateway import on_demand
 from aip.gateway.on_demand import OnDemand
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 class World:

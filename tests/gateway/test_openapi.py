@@ -12,7 +12,7 @@ from fastapi.openapi.models import OpenAPI
 from aip.gateway.app import application
 from aip.gateway.kill_routes import KILL_ROUTES
 from aip.gateway.routes import ROUTES
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 @pytest.fixture

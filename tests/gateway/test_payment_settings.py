@@ -10,7 +10,7 @@ import pytest
 
 from aip.errors import UsageError
 from aip.gateway.settings import load
-from aip.settings import Home
+from aip.storage.settings import Home
 
 PAYMENTS = {
     "facilitator": "https://x402.org/facilitator",

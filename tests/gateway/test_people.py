@@ -21,12 +21,16 @@ from starlette.datastructures import Headers
 
 from aip.actors.runs.people import roles_of
 from aip.agent.context import Principal
+from aip.base.principals import AS_SENT, is_same
 from aip.cli.doctor import doctor
 from aip.errors import Denied, UsageError
 from aip.gateway.app import application
 from aip.gateway.auth import AuthMiddleware, Refusals
 from aip.gateway.settings import Limits
 from aip.governance.audit import log_path
+from aip.governance.projects import DEFAULT, Project, ProjectStore, Role, names
+from aip.governance.projects.names import names_file
+from aip.governance.projects.project import check_member, mint
 from aip.messaging.messages import folder
 from aip.orchestration.platform_ledger import (
     Hold,
@@ -36,13 +40,9 @@ from aip.orchestration.platform_ledger import (
     plan_account,
     pseudonym,
 )
-from aip.principals import AS_SENT, is_same
-from aip.projects import DEFAULT, Project, ProjectStore, Role, names
-from aip.projects.names import names_file
-from aip.projects.project import check_member, mint
 from aip.runtime.guard.approvers import approving_role, check_not_excluded
-from aip.settings import Home
-from aip.settings.file import SettingsInvalid
+from aip.storage.settings import Home
+from aip.storage.settings.file import SettingsInvalid
 
 SIGNER = ed25519.Ed25519PrivateKey.generate()
 STAFF, PARTNERS = {"issuer": "https://id.example/staff"}, {"issuer": "https://id.example/partners"}

@@ -6,7 +6,7 @@ import pytest
 
 from aip.errors import UsageError
 from aip.gateway.settings import GatewaySettings, load
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ISSUER = "issuers:\n  - issuer: https://id.example.com\n    jwks_url: https://id.example.com/keys\n"
 

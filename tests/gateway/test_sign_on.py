@@ -23,10 +23,10 @@ from pydantic import ValidationError
 from aip.gateway.app import application
 from aip.gateway.auth import claim_in
 from aip.gateway.settings import Issuer
-from aip.projects import KeyRefused, Project, ProjectStore, Role
-from aip.projects.project import proven
+from aip.governance.projects import KeyRefused, Project, ProjectStore, Role
+from aip.governance.projects.project import proven
 from aip.secret import keep_in_file
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ISSUER, GATEWAY = "https://id.example", "https://agents.example"
 SIGNER = ed25519.Ed25519PrivateKey.generate()

@@ -8,13 +8,13 @@ import httpx2
 import pytest
 from test_console import home, http, new_key  # noqa: F401
 
-from aip.projects import Role
+from aip.governance.projects import Role
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
 from aip.runtime.spending import Charge
 from aip.runtime.transcripts.step_log import FORM, RECORD_KIND, EntryRecord, OpenRecord, encode_record
 from aip.runtime.transcripts.transcript import Work
-from aip.settings import Home
+from aip.storage.settings import Home
 
 # ruff: noqa: F811
 

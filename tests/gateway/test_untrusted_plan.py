@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
+from aip.client.deployment.build import prepare
 from aip.compute.bundle import packed, unpack
 from aip.compute.sandbox import Demand, probe
-from aip.deployment.build import prepare
 from aip.errors import InvalidPayload, PlanInvalid
 from aip.gateway.untrusted_plan import violations
+from aip.governance.projects import Project
+from aip.governance.projects.project import check_use
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
-from aip.projects import Project
-from aip.projects.project import check_use
-from aip.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import DEFAULT_LIMITS, Home
 
 HEAD = """
 apiVersion: aip/v1

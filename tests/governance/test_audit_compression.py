@@ -35,7 +35,7 @@ from aip.governance.audit.segments import DAY_S, Retention, lines, sealed_segmen
 from aip.governance.audit.signed_log import SignedLog
 from aip.telemetry.trace import concerns
 
-SAMPLE = Path(__file__).parents[1] / "journals" / "audit-1"
+SAMPLE = Path(__file__).parents[1] / "storage" / "journals" / "audit-1"
 RUN = "r-" + "1" * 18
 
 

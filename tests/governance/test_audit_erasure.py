@@ -14,7 +14,7 @@ from aip.governance.audit import Batch, Note, read, verify
 from aip.governance.audit.entry import ERASED
 from aip.governance.audit.erasure import Disclosure, PersonKeyFolder, Vault
 from aip.runtime.turns.audit_note import personal
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ADA, BOB = "ada@example.org", "bob@example.org"
 

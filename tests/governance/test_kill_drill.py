@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from aip.governance.kill import Fence, drill, operations
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 def test_a_drill_stops_real_processes_and_says_when(tmp_path):

@@ -23,7 +23,7 @@ from aip.governance.kill.reset import (
     operator_private_key,
     operators_folder,
 )
-from aip.settings import Home
+from aip.storage.settings import Home
 
 NOW = 1_800_000_000.0
 KEYS = {name: Ed25519PrivateKey.generate() for name in ("ada", "eve", "kim")}

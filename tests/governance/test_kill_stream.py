@@ -23,7 +23,7 @@ from aip.errors import UsageError
 from aip.governance.kill import Fence, Level
 from aip.governance.notify import events
 from aip.governance.notify.events import EventStream, FenceEvents
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ROOT = Path(__file__).parents[2]
 TOKEN = "a token for the tests only"

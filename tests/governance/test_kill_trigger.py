@@ -9,7 +9,7 @@ from aip.governance.audit.entry_fields import effects_in_doubt
 from aip.governance.kill import Level, reset, settings
 from aip.governance.kill.settings import Triggers
 from aip.governance.kill.triggers import AuditAnswered, CircuitOpened, Detectors, QuorumSeen, Spent
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ON = Triggers.model_validate(
     {

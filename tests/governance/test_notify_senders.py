@@ -29,8 +29,8 @@ from aip.runtime.notifications import (
     decode_record,
     encode_record,
 )
-from aip.settings import Home
-from aip.settings.file import section
+from aip.storage.settings import Home
+from aip.storage.settings.file import section
 
 SECRET = "a shared secret of twenty-four bytes and more"
 BODY = encode(event_of(order("greeter", reason="x\r\nBcc: all@example.com", epoch=3), "f00d"))

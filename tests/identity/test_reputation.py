@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from aip.base.ids import record_name
 from aip.identity.reputation import (
     HALF_LIFE_S,
     INHERITED_MAX,
@@ -25,7 +26,6 @@ from aip.identity.reputation import (
     summary,
     weakest,
 )
-from aip.ids import record_name
 from aip.runtime.journal.records import Record
 
 GREETER, NEWER = "greeter@3f2a9c01d2e4", "greeter@5e6f7a8b9c0d"

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.formats.canonical_json import canonical
+from aip.base.formats.canonical_json import canonical
 from aip.identity import proof, status
 from aip.identity.credential import (
     CREDENTIALS_MAX,

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import aip.testing
-from aip.ids import owner_of_memory, well_known
+from aip.base.ids import owner_of_memory, well_known
 from aip.memory import Memory
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.credential import Claims

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 import aip
 from aip.agent import manifest
-from aip.deployment.folders import with_folder_agents
+from aip.client.deployment.folders import with_folder_agents
 from aip.documents import Document, read
 from aip.documents.passages import PASSAGE_CHARS_MAX, SEARCH, citations, passages
 from aip.errors import Denied, NotFound

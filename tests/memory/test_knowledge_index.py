@@ -21,7 +21,7 @@ from aip.errors import NotFound, UsageError
 from aip.memory import folder_index
 from aip.memory.embedding import StaticModel
 from aip.memory.folder_index import FolderIndex
-from aip.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import DEFAULT_LIMITS, Home
 from aip.testing import configured, platform
 from tests.memory.test_knowledge import SKILL, indexed, write
 from tests.memory.test_sealed_knowledge import encrypt, hit, home, marked, memory, plan, submitted  # noqa: F401
@@ -212,7 +212,9 @@ def test_a_folder_for_which_the_bundle_has_no_room_is_read_in_place(
         with pytest.raises(UsageError, match=r"knowledge folder 'handbook' is too large.* 3 files") as caught:
             leaves_the_machine(folder)
         assert "on the platform's own machine" in caught.value.hint
-    monkeypatch.setattr("aip.deployment.build.own_code", lambda: aip.deployment.build.Code("0" * 64, None))
+    monkeypatch.setattr(
+        "aip.client.deployment.build.own_code", lambda: aip.client.deployment.build.Code("0" * 64, None)
+    )
     config = submitted(home, folder)
     assert (config["folder"], hit(home, config)[0]) == (str(folder / "handbook"), "a.md")
     assert ("read in place: 'handbook'" in caplog.text, not marked(home)) == (True, is_encrypted)

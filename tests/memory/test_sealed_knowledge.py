@@ -15,23 +15,23 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from click.testing import CliRunner
 
-from aip import stores
 from aip.actors.cell import process
 from aip.actors.records.pool import PoolSpec
 from aip.actors.retention.background_sealing import seal_earlier_files
-from aip.at_rest import record_path
-from aip.at_rest.conversion import seal_home
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
+from aip.client.deployment.build import prepare
 from aip.compute.bundle import digest_of, files_of, pack
 from aip.compute.knowledge import seal_all_documents, split
 from aip.compute.working_copy import documents_of, remove_unused_copies, working_copy
-from aip.deployment.build import prepare
 from aip.documents.folder import documents_in, version_of
 from aip.errors import Unavailable
 from aip.orchestration.parse.agents import TOOL_SERVER
 from aip.protocols.mcp.config import ServerConfig
-from aip.settings import Home
+from aip.storage import stores
+from aip.storage.at_rest import record_path
+from aip.storage.at_rest.conversion import seal_home
+from aip.storage.settings import Home
 from tests.memory.test_knowledge import indexed, write
 
 DOCUMENTS = {

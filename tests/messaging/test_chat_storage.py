@@ -11,7 +11,7 @@ from aip.errors import Corrupt
 from aip.messaging import Message, Messages, chat_branches, chats, messages
 from aip.messaging.chat_log import Chat, Output, Turn
 from aip.messaging.chat_output import Answering
-from aip.model_input.chat_history import Exchange, exchanges, state_of
+from aip.models.input.chat_history import Exchange, exchanges, state_of
 from aip.runtime import codec
 from aip.runtime.journal import paged_map
 from aip.runtime.journal.disk import DiskStorage

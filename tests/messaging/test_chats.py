@@ -14,7 +14,7 @@ from aip.messaging import Message, Messages, State, chat_context, chat_output, c
 from aip.messaging.chat_output import Answering
 from aip.messaging.chats import Chat, ChatLimit, Chats, Output, Turn
 from aip.messaging.turn_log import Cursor, Event, TurnLog
-from aip.model_input.chat_history import Exchange, alternating
+from aip.models.input.chat_history import Exchange, alternating
 from aip.runtime.journal.records import Record
 
 TIMES = itertools.count(1.0, 0.001)

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from test_message_states import RNG, accepted, fail, message, put
 
+from aip.base.ids import key_of
 from aip.errors import ApprovalDenied, BudgetExceeded, Denied, InvalidPayload
-from aip.ids import key_of
 from aip.messaging import Message, Messages, QueueFull, messages, views
 from aip.messaging.event_ids import EventIds
 from aip.messaging.failures import FAILED_KEPT_S, STALLED_AFTER_S

@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
+from aip.base.ids import event_queue, new_id
 from aip.errors import UsageError
-from aip.ids import event_queue, new_id
 from aip.messaging import ENDED, Message, Messages, State, queues, topics
 from aip.messaging.messages import FAILURES_MAX, KEPT_S
 from aip.messaging.outside_events import unclaimed

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from simulation.clock import VirtualLoop
 
 from aip.errors import (
     AgentFailed,
@@ -21,14 +22,13 @@ from aip.errors import (
     Sleeping,
     Unavailable,
 )
+from aip.governance.projects import QuotaExceeded
 from aip.messaging import Delivery, Message, Messages, State, retries
 from aip.messaging.messages import KEPT_S
 from aip.models.errors import CutOff, QuotaExhausted, RateLimited, Rejected, Unreachable
-from aip.projects import QuotaExceeded
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.journal.records import Record
 from aip.runtime.outages import PROBED, RESTARTS
-from aip.simulation.clock import VirtualLoop
 
 HOUR_S = 3_600.0
 DOWN = Unreachable("503")

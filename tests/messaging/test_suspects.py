@@ -9,11 +9,11 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 
 import pytest
+from simulation.clock import VirtualLoop
 
 from aip.errors import AgentLost
 from aip.messaging import ENDED, Delivery, Message, Messages, State
 from aip.messaging.suspects import APART_S
-from aip.simulation.clock import VirtualLoop
 
 RESTART_S = 3.0
 

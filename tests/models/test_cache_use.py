@@ -12,9 +12,9 @@ from aip.adapters import chat_completions
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.models import LLMAgent
+from aip.orchestration.stored_runs.transcript_view import view
 from aip.runtime.transcripts.files import TranscriptFiles
-from aip.settings import Home
-from aip.stored_runs.transcript_view import view
+from aip.storage.settings import Home
 from aip.telemetry.step_spans import spans_with_steps
 from aip.telemetry.trace import trace_of
 from aip.testing import configured, platform

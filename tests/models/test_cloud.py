@@ -22,12 +22,12 @@ from scripted_server import Reply, Say, Server, Status, scripted
 import aip
 from aip.cli.plan.models import missing_keys
 from aip.errors import Denied, NotFound
+from aip.governance.projects.project import check_use
 from aip.models import ModelConfig, Rejected, Unreachable
 from aip.models.cloud import CLOUDS, check_destination, key_headers, key_of
 from aip.models.config import CLOUD_KEYS
 from aip.orchestration.parse import parse, vocabulary
-from aip.projects.project import check_use
-from aip.settings import DEFAULT_LIMITS, Home
+from aip.storage.settings import DEFAULT_LIMITS, Home
 from aip.testing import platform
 
 HELLO = [{"role": "user", "content": "hello"}]

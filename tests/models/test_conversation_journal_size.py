@@ -18,7 +18,7 @@ from aip.orchestration import run_messages as inp
 from aip.orchestration.artifact import ArtifactRef
 from aip.runtime import codec
 from aip.runtime.state.checkpoint import Record, encode_record
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 from aip.testing import configured, platform
 
 CALLS = 100

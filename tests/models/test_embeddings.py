@@ -27,9 +27,9 @@ from aip.models import (
     embeddings,
 )
 from aip.models.embeddings import NUMBERS_MAX, TEXT_TOKENS, TEXTS_BYTES_MAX, TEXTS_MAX, EmbedRequest
+from aip.orchestration.stored_runs.transcript_view import view
 from aip.runtime import codec
-from aip.settings import DEFAULT_LIMITS
-from aip.stored_runs.transcript_view import view
+from aip.storage.settings import DEFAULT_LIMITS
 from aip.testing import ScriptedModel, platform, play
 
 BUDGET = {"tokens": 10**6, "usd_micro": 10**6}

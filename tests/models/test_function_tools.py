@@ -10,7 +10,7 @@ import aip
 import aip.testing
 from aip.errors import ApprovalNeeded, BudgetExceeded, PlanInvalid, UsageError
 from aip.orchestration.parse import parse
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 from aip.testing import ScriptedModel, tool_call
 
 

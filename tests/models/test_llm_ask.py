@@ -25,14 +25,6 @@ from aip.errors import (
     UnknownCapability,
     UsageError,
 )
-from aip.model_input.model_tools import (
-    NAME_CHARS_MAX,
-    RESULT_CHARS_MAX,
-    Reference,
-    chosen,
-    offered,
-    result_text,
-)
 from aip.models.ask_limits import (
     CALLS_AT_ONCE_MAX,
     AskLimits,
@@ -42,6 +34,14 @@ from aip.models.ask_limits import (
 )
 from aip.models.chat import ToolCall
 from aip.models.conversation import EXTRA_BYTES_MAX, Conversation
+from aip.models.input.model_tools import (
+    NAME_CHARS_MAX,
+    RESULT_CHARS_MAX,
+    Reference,
+    chosen,
+    offered,
+    result_text,
+)
 
 LOOK = offered([("web", "look", {"doc": "Look at a page.", "input": {"type": "object"}})])
 

@@ -18,7 +18,7 @@ from aip.governance.kill import Level
 from aip.models import RateLimited
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers
 from aip.runtime.envelope import Envelope
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 from aip.testing import platform
 
 HELLO = [{"role": "user", "content": "Hello"}]

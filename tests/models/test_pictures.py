@@ -16,10 +16,10 @@ from vendors import error, mistral_refuses
 import aip
 from aip.adapters import openai_agents
 from aip.errors import InvalidPayload
-from aip.model_input.model_tools import PICTURE_CHARS_MAX, PICTURES_MAX, Pictures, result_text
 from aip.models import LLMAgent, meter
 from aip.models.chat import Request
 from aip.models.config import ModelConfig
+from aip.models.input.model_tools import PICTURE_CHARS_MAX, PICTURES_MAX, Pictures, result_text
 from aip.runtime.turns.agent_type import AgentType
 from aip.testing import configured, platform
 

@@ -12,9 +12,9 @@ import pydantic
 import pytest
 from genai_prices.data import providers
 
-from aip.model_profiles.catalogue import prices_of
 from aip.models import ModelConfig, Prices, meter
 from aip.models.chat import Request
+from aip.models.profiles.catalogue import prices_of
 
 SUBMITTED = datetime(2026, 8, 1, tzinfo=UTC)  # Before several changes that the catalogue dates.
 ASKED = Request(({"role": "user", "content": "x"},))

@@ -12,16 +12,16 @@ import yaml
 from genai_prices.data import providers
 from scripted_server import Say, scripted
 
-from aip.deployment.model_settings import incomplete_prices, unused_prefixes, with_prices
+from aip.client.deployment.model_settings import incomplete_prices, unused_prefixes, with_prices
 from aip.errors import PlanInvalid
 from aip.gateway.untrusted_plan import violations
-from aip.model_profiles.names import PROVIDERS
+from aip.governance.projects import Project
 from aip.models import ModelAgent, ModelConfig, Prices
+from aip.models.profiles.names import PROVIDERS
 from aip.orchestration.egress import is_egress
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.plan_schema import plan_schema
 from aip.orchestration.plan import Plan
-from aip.projects import Project
 from aip.testing import configured, platform
 
 NOW_S = 1_798_000_000.0  # In December 2026.

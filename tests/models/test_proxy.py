@@ -18,10 +18,10 @@ from scripted_server import USAGE, Drop, Half, Raw, Reply, Say, Status, scripted
 
 from aip.errors import BudgetExceeded, InvalidPayload
 from aip.gateway.proxy_http import keyed_app
-from aip.model_profiles.traits import traits_of
 from aip.models.api_key import ApiKey
 from aip.models.config import ModelConfig
 from aip.models.prices import Prices
+from aip.models.profiles.traits import traits_of
 from aip.models.proxy.answer import AnswerReader
 from aip.models.proxy.exchange import ProxyExchange
 from aip.models.proxy.limits import output_limits

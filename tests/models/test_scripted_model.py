@@ -11,7 +11,7 @@ import pytest
 import aip
 from aip.errors import ApprovalDenied, InvalidPayload, NotFound
 from aip.models import RateLimited
-from aip.stored_runs.transcript_view import view
+from aip.orchestration.stored_runs.transcript_view import view
 from aip.testing import ScriptedModel, configured, platform, play, tool_call
 
 made: list[str] = []

@@ -17,7 +17,7 @@ from aip import secret
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.errors import Denied, NotFound, UsageError
-from aip.settings import Home
+from aip.storage.settings import Home
 
 VALUE = "sk-4711"
 

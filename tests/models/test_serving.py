@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from aip.errors import PlanInvalid
-from aip.model_profiles.serving import by_name, by_pattern, clashes, own_address, served, usual_model
+from aip.models.profiles.serving import by_name, by_pattern, clashes, own_address, served, usual_model
 from aip.orchestration.parse import check, parse
 
 CLOUD, PRIVATE = "https://api.openai.com/v1", "http://127.0.0.1:8000/v1"

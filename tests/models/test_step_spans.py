@@ -6,7 +6,7 @@ import json
 
 from test_transcript_view import PROMPT, refund
 
-from aip.stored_runs.transcript_view import view
+from aip.orchestration.stored_runs.transcript_view import view
 from aip.telemetry.step_spans import CONTENT_CHARS_MAX, spans_with_steps
 from aip.telemetry.trace import trace_of
 

@@ -15,6 +15,7 @@ from model_kit import model
 from scripted_server import Say, scripted
 
 import aip
+from aip.base.ids import child_key, levels_below, memory_address, name_in_plan
 from aip.errors import (
     AgentLost,
     ApprovalNeeded,
@@ -25,7 +26,6 @@ from aip.errors import (
     UnknownCapability,
     to_record,
 )
-from aip.ids import child_key, levels_below, memory_address, name_in_plan
 from aip.models import LLMAgent
 from aip.models.team import LOST_MAX, PartSpent
 from aip.runtime.guard.approval import APPROVED, Grant, asked, denial, label

@@ -11,9 +11,9 @@ from scripted_server import Say, scripted
 
 import aip
 from aip.errors import DeadlineExceeded, EffectInDoubt
-from aip.model_input.model_tools import Reference, chosen, offered
 from aip.models import LLMAgent
-from aip.settings import DEFAULT_LIMITS
+from aip.models.input.model_tools import Reference, chosen, offered
+from aip.storage.settings import DEFAULT_LIMITS
 from aip.testing import configured, platform
 
 HASTY = dataclasses.replace(DEFAULT_LIMITS, call_timeout_s=1.0)

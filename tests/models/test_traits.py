@@ -13,11 +13,11 @@ from pydantic_ai.profiles.anthropic import anthropic_model_profile
 from scripted_server import USAGE, Raw, Reply, Say, Status, scripted
 from vendors import events
 
-from aip.deployment.model_settings import unbounded_models, with_prices
-from aip.model_profiles.traits import traits_of
+from aip.client.deployment.model_settings import unbounded_models, with_prices
 from aip.models import meter
 from aip.models.chat import Request, StreamedAnswer, text_of
 from aip.models.config import ModelConfig
+from aip.models.profiles.traits import traits_of
 from aip.models.tool_forms import NOT_ON_TOP, with_plain_tools
 from aip.orchestration.parse import parse
 from aip.testing import platform

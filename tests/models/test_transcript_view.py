@@ -15,13 +15,13 @@ from test_durable_ask import KEY, Support, approval_of, doing
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.errors import InvalidPayload
+from aip.orchestration.stored_runs import transcript_view
+from aip.orchestration.stored_runs.transcript_view import view
 from aip.runtime.guard.approval import APPROVED, Grant, denial, label
 from aip.runtime.guard.question import encode_answers
 from aip.runtime.transcripts.files import TranscriptFiles
 from aip.runtime.transcripts.step_log import Log
-from aip.settings import Home
-from aip.stored_runs import transcript_view
-from aip.stored_runs.transcript_view import view
+from aip.storage.settings import Home
 from aip.testing import platform
 
 Json = dict[str, Any]

@@ -16,10 +16,8 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from simulation.clock import VirtualLoop
 
-from aip.model_routing.model_calls import ModelCalls
-from aip.model_routing.vendor_call import vendor_call
-from aip.model_routing.vendor_gate import SILENT_S, Report, Share, VendorGates, divide
 from aip.models.admission import Admission, lane_of
 from aip.models.chat import Answer, Request, read_answer
 from aip.models.config import ModelConfig
@@ -27,10 +25,12 @@ from aip.models.errors import CutOff, RateLimited
 from aip.models.exchange import Exchange, SharedModel
 from aip.models.meter import Usage
 from aip.models.rate_headers import RateHeaders
+from aip.models.routing.model_calls import ModelCalls
+from aip.models.routing.vendor_call import vendor_call
+from aip.models.routing.vendor_gate import SILENT_S, Report, Share, VendorGates, divide
 from aip.runtime.backoff import ends_chat_turn
 from aip.runtime.envelope import Envelope
-from aip.settings import DEFAULT_LIMITS
-from aip.simulation.clock import VirtualLoop
+from aip.storage.settings import DEFAULT_LIMITS
 
 PERSON = f"desk/user:ada+{'0' * 32}"
 

@@ -15,11 +15,11 @@ from scripted_server import Reply, Say, Status, scripted
 
 import aip
 from aip.errors import InputNeeded
-from aip.model_input.chat_history import Exchange
-from aip.model_input.model_tools import Reference, chosen
-from aip.model_input.window import Window
 from aip.models import LLMAgent, PromptTooLong, Unreachable
 from aip.models.conversation import Conversation
+from aip.models.input.chat_history import Exchange
+from aip.models.input.model_tools import Reference, chosen
+from aip.models.input.window import Window
 from aip.testing import configured, platform
 
 TOO_LONG = Reply({"error": {"code": "context_length_exceeded", "message": "too many tokens"}}, 400)

@@ -11,7 +11,7 @@ import pytest
 from aip.errors import PlanInvalid, UsageError
 from aip.orchestration.parse import Problem, check, parse, render, resolve_inputs
 from aip.orchestration.plan import Isolation, OnExceeded, Plan, Priority, Role, Tolerance, When
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 
 HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: demo}\n"
 AGENTS = "agents:\n  a: {use: 'm:A', replicas: 5}\n  b: {use: 'm:B'}\n"

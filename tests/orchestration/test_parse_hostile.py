@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from aip.errors import PlanInvalid
 from aip.orchestration.parse import parse, render
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 
 HEAD = b"apiVersion: aip/v1\nkind: Plan\nmetadata: {name: demo}\n"
 

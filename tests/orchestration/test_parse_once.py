@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from aip.base.system.sized_cache import SizedCache
 from aip.errors import PlanInvalid
 from aip.orchestration.parse import document, parse, plan_file, resolve_inputs
-from aip.settings import DEFAULT_LIMITS
-from aip.system.sized_cache import SizedCache
+from aip.storage.settings import DEFAULT_LIMITS
 
 PLAN = b"""
 apiVersion: aip/v1

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from test_parse import AGENTS, HEAD, plan_of, problems_of
 
+from aip.base.formats.amounts import usd_micro
 from aip.cli.framework.arguments import AMOUNT
-from aip.formats.amounts import usd_micro
 from aip.orchestration.parse import check, parse, render
 from aip.orchestration.parse.plan_schema import plan_schema
 from aip.orchestration.plan import Isolation

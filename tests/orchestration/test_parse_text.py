@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from aip.base.formats.text_file import NotText, decoded, stray, stray_in
 from aip.errors import PlanInvalid
-from aip.formats.text_file import NotText, decoded, stray, stray_in
 from aip.orchestration.parse import parse, render
 
 PLAN = """\

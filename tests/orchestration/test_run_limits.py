@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from run_kit import ONCE, PERMANENT, QUICK, World, linked, plan, task
 
+from aip.base.formats.json_schema import VALUE_DEPTH_MAX, json_pointer
 from aip.errors import ErrorRecord
-from aip.formats.json_schema import VALUE_DEPTH_MAX, json_pointer
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as cmd
 from aip.orchestration import run_messages as inp

@@ -24,7 +24,7 @@ from aip.governance.policy.rules_file import KEYS, RulesFile
 from aip.orchestration.cel import ExpressionFailed
 from aip.orchestration.strict_conditions import holds_strictly
 from aip.runtime.guard.arguments import plain_values, with_defaults
-from aip.settings import Home
+from aip.storage.settings import Home
 
 RULE = "rules:\n- capability: refund\n"
 LAPTOP = config_of(rollout.read(rollout.shipped()).data)

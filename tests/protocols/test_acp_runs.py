@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from aip.base.ids import new_id
 from aip.errors import InvalidPayload, NotFound
-from aip.ids import new_id
 from aip.protocols.acp.runs import message_id, output_of, read_input, read_part, run_id, write_part
 
 

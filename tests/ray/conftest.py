@@ -13,8 +13,8 @@ from ray_kit import AGENTS, until
 
 from aip.actors.launch import launcher
 from aip.client import Platform, connect
-from aip.settings import Home
-from aip.settings.file import FILE
+from aip.storage.settings import Home
+from aip.storage.settings.file import FILE
 
 # Each test has agents of its own, and each idle cell costs some percent of a core: with the usual minutes they would pile up.
 LIMITS = "limits: {idle_passivate_s: 15, idle_pool_s: 15}"

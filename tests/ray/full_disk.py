@@ -20,9 +20,9 @@ from small_disk import fill, free
 
 from aip.client import Platform, connect
 from aip.errors import Killed
+from aip.orchestration.stored_runs import stored_run
 from aip.runtime.journal.log import DiskFull
-from aip.settings import Home
-from aip.stored_runs import stored_run
+from aip.storage.settings import Home
 
 AGENTS = """
 import asyncio, pathlib

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ROOT = Path(__file__).parents[2]
 STAND_IN_URL = "http://127.0.0.1:8765/v1"

@@ -20,7 +20,7 @@ from aip.actors.records.platform import PlatformRecord, connect_environment
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.client import Platform
-from aip.settings import Home
+from aip.storage.settings import Home
 
 AGENTS = Path(__file__).parent / "agents_one"
 PAUSE_PER_LOOK, PAUSE_S_MAX = 4.0, 1.0

@@ -20,8 +20,8 @@ from aip.actors.records import platform as record
 from aip.actors.records import processes
 from aip.client import connect
 from aip.governance.audit import log_path, read
-from aip.settings import Home
-from aip.settings.file import FILE
+from aip.storage.settings import Home
+from aip.storage.settings.file import FILE
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

@@ -22,7 +22,7 @@ from aip.actors.records.processes import is_alive, owned_processes
 from aip.cli import doctor
 from aip.client import connect
 from aip.errors import PlatformUnavailable
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

@@ -30,7 +30,7 @@ from aip.gateway.app import application
 from aip.gateway.listen import Endpoint
 from aip.gateway.model_proxy import PROXY
 from aip.governance.policy import rollout
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

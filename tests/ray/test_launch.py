@@ -23,12 +23,12 @@ from aip.actors.records import processes
 from aip.actors.records.health import HealthPage
 from aip.actors.records.platform import PlatformRecord, connect_environment, read_record
 from aip.errors import PlatformUnavailable
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart]
 
 UP = (
-    "import sys; from pathlib import Path; from aip.actors.launch import launcher; from aip.settings import Home\n"
+    "import sys; from pathlib import Path; from aip.actors.launch import launcher; from aip.storage.settings import Home\n"
     + (
         "print(launcher.start(Home(Path(sys.argv[1])), on_progress=lambda s: print(s, file=sys.stderr, flush=True)).platform_id)"
     )
@@ -175,7 +175,7 @@ def test_a_process_of_the_platform_can_end_it_from_inside(home: Home, platform: 
             def end(self):
                 from pathlib import Path
                 from aip.actors.launch import launcher
-                from aip.settings import Home
+                from aip.storage.settings import Home
                 launcher.stop_from_inside(Home(Path({str(home.root)!r})), 5.0)
         root = Root.remote()
         try:
@@ -206,7 +206,7 @@ import signal
 import sys
 from pathlib import Path
 from aip.actors import launch
-from aip.settings import Home
+from aip.storage.settings import Home
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # Ignored where a shell started the tests in the background.
 

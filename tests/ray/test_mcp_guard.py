@@ -20,7 +20,7 @@ from stdio_client import StdioClient, hostile
 from aip.actors.launch import launcher
 from aip.client import Platform
 from aip.governance.policy import rollout
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

@@ -16,7 +16,7 @@ import pytest
 from aip.actors.launch import launcher, local_nodes, ray_head
 from aip.actors.records import processes
 from aip.actors.records.platform import PlatformRecord, connect_environment, nodes_of, read_record
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

@@ -26,9 +26,9 @@ from test_ray_console import link, needs_chromium, page, sync_api  # noqa: F401
 
 from aip import File
 from aip.client import Place, Platform, RemotePlatform
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.sign_in import new_code
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.sign_in import new_code
+from aip.storage.settings import Home
 
 # ruff: noqa: F811
 

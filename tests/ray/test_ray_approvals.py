@@ -30,10 +30,10 @@ from aip.client import Platform
 from aip.client.interface import Place
 from aip.client.remote import RemotePlatform
 from aip.errors import Denied, NotFound, Refused, UsageError
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 from aip.runtime.guard.conversations import conversation_key
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

@@ -13,7 +13,7 @@ import pytest
 from ray_kit import CommandLine, until
 
 from aip.client import connect
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

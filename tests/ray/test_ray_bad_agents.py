@@ -12,7 +12,7 @@ import pytest
 from ray_kit import until
 
 from aip.errors import AIPError, CircuitOpen, DeadlineExceeded, MailboxFull
-from aip.settings import DEFAULT_LIMITS as LIMITS
+from aip.storage.settings import DEFAULT_LIMITS as LIMITS
 
 pytestmark = pytest.mark.ray
 

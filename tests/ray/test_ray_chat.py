@@ -22,9 +22,9 @@ from aip.actors.serving import deployment as serving
 from aip.client import Place, Platform, RemotePlatform, remote
 from aip.client.chat import error_of
 from aip.errors import Killed, NotFound
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

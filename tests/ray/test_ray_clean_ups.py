@@ -16,7 +16,7 @@ from aip.actors.sandboxed import host_features
 from aip.client import Platform
 from aip.compute.sandbox import Demand
 from aip.errors import AIPError, Sleeping, UsageError
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from ray_kit import AGENTS, CommandLine, until
 
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

@@ -34,9 +34,9 @@ from aip.client.http_values import MSGPACK
 from aip.errors import AIPError, InvalidPayload, Refused, UsageError
 from aip.gateway.app import application
 from aip.gateway.listen import Endpoint
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 from aip.message import Message
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
 
 pytestmark = pytest.mark.ray
 

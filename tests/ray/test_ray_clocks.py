@@ -16,7 +16,7 @@ from aip.actors.launch.ray_head import LaunchOptions, import_path
 from aip.client import Platform, connect
 from aip.errors import DeadlineExceeded
 from aip.governance.audit.segments import log_path, read
-from aip.settings import Home
+from aip.storage.settings import Home
 
 AGENTS = Path(__file__).parent / "agents_clock"
 CLOCK = Path(__file__).parents[2] / "scripts" / "cluster" / "clock"

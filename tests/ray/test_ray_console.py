@@ -18,7 +18,7 @@ from test_ray_failed_work import office  # noqa: F401
 from test_ray_retry import Till
 
 from aip.client import Platform
-from aip.settings import Home
+from aip.storage.settings import Home
 
 sync_api = pytest.importorskip("playwright.sync_api")
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")

@@ -19,9 +19,9 @@ from test_ray_teams import Say, scripted
 
 from aip import File
 from aip.client import Platform
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.sign_in import new_code
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.sign_in import new_code
+from aip.storage.settings import Home
 
 # ruff: noqa: F811
 

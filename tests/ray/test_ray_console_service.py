@@ -22,9 +22,9 @@ from test_ray_console_chat import expect, go_to, page_of, say
 
 from aip.client import Platform
 from aip.errors import AgentFailed
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
 
 # ruff: noqa: F811
 

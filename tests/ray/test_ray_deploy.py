@@ -17,10 +17,10 @@ from aip.actors.serving import deployment as serving
 from aip.cli import main
 from aip.cli.framework.session import Session
 from aip.client import Place, Platform, RemotePlatform
-from aip.deployment.build import prepare
+from aip.client.deployment.build import prepare
 from aip.errors import AIPError, Denied, PlanInvalid
 from aip.governance.audit import log_path, read
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow, pytest.mark.timeout(600)]
 

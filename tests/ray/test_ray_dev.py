@@ -23,9 +23,9 @@ from aip.client import Platform, connect
 from aip.client.interface import Place
 from aip.client.remote import RemotePlatform
 from aip.errors import AgentFailed, Denied, PlatformUnavailable
-from aip.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects import DEFAULT, ProjectStore, Role
 from aip.secret import resolve
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

@@ -17,7 +17,7 @@ from aip.client import Platform
 from aip.errors import AgentLost, ApprovalNeeded, Denied, EffectInDoubt, NotFound, Refused, UsageError
 from aip.governance.audit.lookup import about_effects
 from aip.governance.audit.segments import log_path
-from aip.projects import Role
+from aip.governance.projects import Role
 
 pytestmark = pytest.mark.ray
 

@@ -17,7 +17,7 @@ from aip.actors.launch import launcher
 from aip.client import connect
 from aip.errors import PlatformUnavailable
 from aip.orchestration.plan import Isolation
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

@@ -30,7 +30,7 @@ from aip.client import Platform, connect
 from aip.models import ModelAgent
 from aip.models.chat import checked_request
 from aip.models.meter import bound
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 

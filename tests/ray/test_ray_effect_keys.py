@@ -12,7 +12,7 @@ from ray_kit import CommandLine, kill9, pids, until
 
 from aip.client import connect
 from aip.runtime.state.checkpoint import EFFECTS_KEPT_MAX
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

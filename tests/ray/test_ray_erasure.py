@@ -14,9 +14,9 @@ from aip.actors.launch import launcher
 from aip.client import connect
 from aip.client.remote import Place, RemotePlatform
 from aip.errors import AIPError
-from aip.model_input.model_tools import digest
+from aip.models.input.model_tools import digest
 from aip.runtime import codec
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

@@ -23,8 +23,8 @@ from aip.client import connect
 from aip.errors import AIPError
 from aip.gateway.app import application
 from aip.governance.effects.webhook import signatures
-from aip.projects import Role
-from aip.settings import Home
+from aip.governance.projects import Role
+from aip.storage.settings import Home
 
 from scripted_server import Status  # isort: skip - `test_ray_teams` has put it on the path
 

@@ -35,9 +35,9 @@ from aip.gateway.a2a import A2A
 from aip.gateway.app import application
 from aip.gateway.front_ends import AG_UI, OPENAI
 from aip.gateway.listen import Endpoint
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart]
 

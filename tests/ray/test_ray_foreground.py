@@ -24,7 +24,7 @@ from aip.actors.launch.ray_head import free_port
 from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.processes import owned_processes
 from aip.client import connect
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

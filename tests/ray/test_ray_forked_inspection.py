@@ -9,10 +9,10 @@ from unittest.mock import Mock
 import pytest
 
 from aip.actors.launch import forked_inspection
+from aip.base.system import is_linux
 from aip.client import Platform
 from aip.compute import inspection
 from aip.errors import PlanInvalid
-from aip.system import is_linux
 
 pytestmark = [pytest.mark.ray, pytest.mark.skipif(not is_linux(), reason="only Linux has a fork server")]
 

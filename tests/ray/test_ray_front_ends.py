@@ -23,7 +23,7 @@ from aip.gateway.front_ends import AG_UI, OPENAI
 from aip.gateway.listen import Endpoint
 from aip.messaging.chat_context import STANDS
 from aip.protocols.front_ends.completion_turns import REPEATED
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ROOT = Path(__file__).parents[2]
 sys.path += [str(ROOT / "scripts"), str(ROOT / "tests" / "conformance")]

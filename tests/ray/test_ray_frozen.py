@@ -21,7 +21,7 @@ from aip.actors.serving import deployment as serving
 from aip.client import Platform, connect
 from aip.errors import PlatformUnavailable
 from aip.governance.audit import log_path, read
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

@@ -15,7 +15,7 @@ from aip.actors.launch import launcher
 from aip.client import connect
 from aip.errors import PlatformUnavailable
 from aip.governance.audit.segments import log_path
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

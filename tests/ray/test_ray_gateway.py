@@ -25,16 +25,16 @@ from aip.cli import main
 from aip.cli.audit.log import recorder
 from aip.cli.framework.session import Session
 from aip.client import Platform
+from aip.client.deployment.idempotency import KeyReused
 from aip.client.interface import Place
 from aip.client.remote import GatewayUnreachable, RemotePlatform
 from aip.compute.sandbox import Demand as SandboxDemand
-from aip.deployment.idempotency import KeyReused
 from aip.errors import AIPError, Denied, InputNeeded, NotFound, PlanInvalid, UsageError
 from aip.governance.audit import log_path, read
-from aip.projects import DEFAULT, KeyRefused, ProjectStore, Quota, QuotaExceeded, Role
-from aip.projects.project import mint
+from aip.governance.projects import DEFAULT, KeyRefused, ProjectStore, Quota, QuotaExceeded, Role
+from aip.governance.projects.project import mint
 from aip.runtime.guard.question import questions_in
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart]  # Ray Serve and a council would stay for all later tests.
 contained = pytest.mark.skipif(

@@ -21,7 +21,7 @@ from test_ray_gateway import contained
 from aip import Platform
 from aip.actors.launch import launcher
 from aip.results.runs import RunRow
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

@@ -23,8 +23,8 @@ from aip.gateway.decided_requests import in_transcripts
 from aip.governance.audit.segments import log_path
 from aip.governance.audit.signed_log import verifiers
 from aip.governance.audit_export import receipt
-from aip.projects import Role
-from aip.settings import Home
+from aip.governance.projects import Role
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

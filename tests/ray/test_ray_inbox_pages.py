@@ -21,8 +21,8 @@ from test_ray_inbox import ASKED, INVOICE, Payables, folder, payables, people  #
 
 import aip
 from aip import secret
-from aip.projects import Role
-from aip.settings import Home
+from aip.governance.projects import Role
+from aip.storage.settings import Home
 
 sys.path.append(str(Path(__file__).parents[1] / "gateway"))
 from test_console_pages import PHONE, WIDE, axe, check_rules  # noqa: F401

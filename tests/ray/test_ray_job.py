@@ -21,7 +21,7 @@ from ray_kit import AGENTS, CommandLine, until
 from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import LaunchOptions
 from aip.client import Platform, connect
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

@@ -22,7 +22,7 @@ import pytest
 from ray_kit import CommandLine, contents, until
 from starlette.testclient import TestClient
 
-from aip import File, stores
+from aip import File
 from aip.cli.audit.log import recorder
 from aip.cli.framework.session import Session
 from aip.client import Place, RemotePlatform, connect
@@ -30,8 +30,9 @@ from aip.errors import NotFound
 from aip.gateway.app import application
 from aip.protocols.mcp.personal_login import DONE, logins_of
 from aip.secret import keep_in_file
-from aip.settings import Home
-from aip.stores.lookup import declared, is_draft
+from aip.storage import stores
+from aip.storage.settings import Home
+from aip.storage.stores.lookup import declared, is_draft
 
 sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("surface", "models")]
 from outside_world import HOOK_SECRET, deliver, notes_server
@@ -171,7 +172,7 @@ def files_of(home):
 def used_stores(home):
     paths = files_of(home)
     assert [path for path in paths if not declared(path) and not is_draft(path)] == [], (
-        "declare them in aip/stores"
+        "declare them in aip/storage/stores"
     )
     return {declared(path).store for path in paths if declared(path)}
 

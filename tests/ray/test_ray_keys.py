@@ -26,8 +26,6 @@ from aip.actors.records import processes
 from aip.actors.records.platform import nodes_of
 from aip.actors.serving import deployment as gateway
 from aip.actors.serving.issuer import Issuer
-from aip.at_rest import memory
-from aip.at_rest.sealing import HomeKeyNeeded
 from aip.client import connect
 from aip.errors import AIPError
 from aip.governance.audit import entries, log_path
@@ -36,7 +34,9 @@ from aip.governance.audit.signed_log import witness_verifiers
 from aip.governance.audit.signed_note import open_note
 from aip.identity.did import keys_of
 from aip.identity.proof import verify_jws
-from aip.settings import Home
+from aip.storage.at_rest import memory
+from aip.storage.at_rest.sealing import HomeKeyNeeded
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

@@ -17,7 +17,7 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip as command
 from aip.client import Platform, connect
 from aip.errors import AIPError, InputNeeded, Killed, UsageError
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

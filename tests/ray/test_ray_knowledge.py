@@ -17,8 +17,8 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.client import Place, RemotePlatform
 from aip.errors import PlanInvalid
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 from tests.document_files import pdf
 
 # ruff: noqa: F811

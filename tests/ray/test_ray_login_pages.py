@@ -23,7 +23,7 @@ from test_ray_console_chat import PHONE, axe, check_rules, expect, go_to, say  #
 
 from aip.actors.launch import launcher
 from aip.client import Platform, connect
-from aip.settings import Home
+from aip.storage.settings import Home
 
 # ruff: noqa: F811
 

@@ -19,7 +19,7 @@ from mcp import Client, StdioServerParameters
 
 from aip.actors.launch import launcher
 from aip.actors.records import processes, running
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -20,7 +20,7 @@ from ray_kit import CommandLine, until
 
 from aip.actors.launch import launcher
 from aip.client import Platform
-from aip.settings import Home
+from aip.storage.settings import Home
 
 AGENTS = '''
 import asyncio

@@ -17,9 +17,9 @@ from aip.client import Platform
 from aip.client.interface import Place
 from aip.client.remote import RemotePlatform
 from aip.errors import NotFound
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

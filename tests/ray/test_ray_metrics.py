@@ -13,7 +13,7 @@ from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import session_port
 from aip.client import connect
 from aip.errors import AIPError, PlatformUnavailable
-from aip.settings import Home
+from aip.storage.settings import Home
 from aip.telemetry.metrics import metric_of
 
 pytestmark = pytest.mark.ray

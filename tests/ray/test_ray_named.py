@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from ray_kit import until
 
+from aip.base.ids import base_type
 from aip.errors import PlanInvalid
 from aip.governance import audit
-from aip.ids import base_type
 
 pytestmark = pytest.mark.ray
 

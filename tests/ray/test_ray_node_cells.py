@@ -23,7 +23,7 @@ from aip.models.chat import Request
 from aip.models.config import ModelConfig
 from aip.models.meter import bound
 from aip.secret import keep_in_file
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

@@ -21,7 +21,7 @@ from aip.errors import AIPError, Denied, Killed
 from aip.governance.audit import log_path
 from aip.governance.audit.signed_log import witness_verifiers
 from aip.secret import keep_in_file
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

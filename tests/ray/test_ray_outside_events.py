@@ -16,9 +16,9 @@ from aip.compute.sandbox import Demand
 from aip.errors import AIPError, Sleeping, UsageError
 from aip.gateway.app import application
 from aip.governance.effects.webhook import signatures
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.stored_runs.service_activity import health
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.orchestration.stored_runs.service_activity import health
 
 pytestmark = pytest.mark.ray
 

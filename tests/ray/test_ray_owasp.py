@@ -21,7 +21,7 @@ from ray_kit import CommandLine, kill9, pids, until
 sys.path.insert(0, str(Path(__file__).parents[1] / "examples" / "owasp"))
 from owasp_kit import ATTACKS, DENIED, ROOT, WITHOUT, Attack, Outside, lay_out
 
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

@@ -14,12 +14,13 @@ import pytest
 from ray_kit import CommandLine, contents, kill9, pids, until
 from test_ray_replicas import lose_control_node
 
-from aip import File, connect, stores
+from aip import File, connect
 from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import free_port
 from aip.client import Place, RemotePlatform, remote
-from aip.settings import Home
-from aip.stores.lookup import declared, is_draft
+from aip.storage import stores
+from aip.storage.settings import Home
+from aip.storage.stores.lookup import declared, is_draft
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

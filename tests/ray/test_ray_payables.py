@@ -12,8 +12,8 @@ from test_ray_console import link  # noqa: F401
 from test_ray_teams import Say, scripted
 
 from aip.client import Place, RemotePlatform
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "payables"
 INVOICE = {"number": "A17", "vendor": "Lamps Ltd", "usd": "80", "issued": "2026-01-15"}

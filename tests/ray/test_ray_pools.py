@@ -13,7 +13,7 @@ from ray_kit import pids, until
 from aip.actors.records.run_spec import read_spec
 from aip.client import Platform
 from aip.governance.audit import log_path, read
-from aip.stored_runs import stored_events
+from aip.orchestration.stored_runs import stored_events
 
 pytestmark = pytest.mark.ray
 

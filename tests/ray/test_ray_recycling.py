@@ -9,7 +9,7 @@ from ray_kit import CommandLine, pids, until
 
 from aip.actors.launch import launcher
 from aip.client import connect
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart]
 

@@ -27,9 +27,9 @@ from aip.client import Place, RemotePlatform, connect
 from aip.errors import AIPError, NotFound, PlanInvalid, UsageError
 from aip.gateway.app import application
 from aip.gateway.listen import Endpoint
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint, origin_of
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint, origin_of
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray]
 nightly = pytest.mark.nightly

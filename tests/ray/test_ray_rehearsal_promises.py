@@ -19,9 +19,9 @@ from test_ray_rehearsal_engine import CLERK, desk, people  # noqa: F401
 
 from aip.client import Place, RemotePlatform
 from aip.errors import BudgetExceeded, Killed, PlanInvalid, UsageError
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.rehearsals import report, violations
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.orchestration.rehearsals import report, violations
 
 # ruff: noqa: F811
 

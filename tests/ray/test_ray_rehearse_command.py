@@ -17,7 +17,7 @@ from test_ray_rehearsal_engine import desk, people  # noqa: F401
 from aip.cli.framework import platforms
 from aip.cli.main import aip
 from aip.cli.run import follow
-from aip.deployment.rehearsal import AT_ONCE
+from aip.client.deployment.rehearsal import AT_ONCE
 
 # ruff: noqa: F811
 

@@ -26,7 +26,7 @@ from aip.errors import NoMajority, NotFound, UsageError
 from aip.governance.audit import entries, log_path
 from aip.governance.audit.signed_log import own_checkpoint
 from aip.secret import keep_in_file
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

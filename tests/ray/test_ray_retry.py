@@ -18,7 +18,7 @@ from aip.cli.main import aip
 from aip.client import Platform
 from aip.errors import UsageError
 from aip.gateway.app import application
-from aip.projects import Role
+from aip.governance.projects import Role
 
 pytestmark = pytest.mark.ray
 

@@ -13,9 +13,9 @@ from test_ray_gateway import contained
 from test_ray_rehearsal_engine import desk as desk
 from test_ray_rehearsal_engine import payments
 
-from aip import stores
 from aip.errors import AIPError
 from aip.governance.policy import rollout
+from aip.storage import stores
 
 pytestmark = pytest.mark.ray
 

@@ -13,7 +13,7 @@ from aip.actors.records.health import HealthPage
 from aip.actors.root.run_supervisors import SHARED_SPEC_BYTES_MAX
 from aip.client import connect
 from aip.governance.audit import log_path, read
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart]
 

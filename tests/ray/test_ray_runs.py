@@ -20,8 +20,8 @@ from aip.actors.records import processes
 from aip.client import connect
 from aip.errors import PlanInvalid, UsageError
 from aip.governance.audit import log_path, read
-from aip.settings import Home
-from aip.stored_runs import stored_events, stored_run
+from aip.orchestration.stored_runs import stored_events, stored_run
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

@@ -17,12 +17,12 @@ from aip.actors.records.declarations import FORM, Declarations
 from aip.actors.records.run_spec import RunSpec
 from aip.actors.root.schedules import Schedules
 from aip.errors import NotFound, UsageError
+from aip.governance.projects import QuotaExceeded
 from aip.orchestration.schedules import CatchUp, Overlap, Schedule
-from aip.projects import QuotaExceeded
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.records import Record
 from aip.runtime.journal.state_journal import StateJournal
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

@@ -19,9 +19,9 @@ from aip.client import Platform, connect
 from aip.client.interface import Place
 from aip.client.remote import RemotePlatform
 from aip.errors import BudgetExceeded, NotFound, UsageError
-from aip.projects import DEFAULT
-from aip.settings import Home
-from aip.settings.file import FILE
+from aip.governance.projects import DEFAULT
+from aip.storage.settings import Home
+from aip.storage.settings.file import FILE
 
 pytestmark = pytest.mark.ray
 

@@ -10,7 +10,7 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
 from scripted_server import Say, Status, scripted
 
-from aip.deployment import build
+from aip.client.deployment import build
 
 pytestmark = pytest.mark.ray
 

@@ -18,7 +18,7 @@ from aip.client import Platform, connect
 from aip.client.chat import ChatAPI
 from aip.compute.sandbox import Demand
 from aip.errors import Refused
-from aip.settings import Home
+from aip.storage.settings import Home
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "surface"))
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))

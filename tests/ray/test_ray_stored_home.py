@@ -17,7 +17,7 @@ from starlette.testclient import TestClient
 from aip.client import connect
 from aip.errors import EffectInDoubt, Killed
 from aip.gateway.app import application
-from aip.settings import Home
+from aip.storage.settings import Home
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "surface"))
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))

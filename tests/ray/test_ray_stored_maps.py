@@ -14,7 +14,7 @@ from ray_kit import CommandLine, until
 from aip.actors.sandboxed import host_features
 from aip.client import Platform, connect
 from aip.compute.sandbox import Demand
-from aip.settings import Home
+from aip.storage.settings import Home
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "surface"))
 from stored_home import record_of, unpack_at_its_time

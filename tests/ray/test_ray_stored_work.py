@@ -14,7 +14,7 @@ import pytest
 from ray_kit import CommandLine, until
 
 from aip.client import Platform, connect
-from aip.settings import Home
+from aip.storage.settings import Home
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "surface"))
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))

@@ -26,7 +26,7 @@ from aip.cli.init import MODELS
 from aip.cli.main import aip
 from aip.client import Platform
 from aip.governance.policy import rollout
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

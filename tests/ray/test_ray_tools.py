@@ -14,7 +14,7 @@ from ray_kit import kill9, until
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
 from scripted_server import Say, scripted
 
-from aip.deployment.build import prepare
+from aip.client.deployment.build import prepare
 from aip.errors import PlanInvalid
 from aip.protocols.mcp.config import ServerConfig
 

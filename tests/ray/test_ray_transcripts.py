@@ -15,9 +15,9 @@ from test_ray_teams import PLAN, TASKS, obeying, scripted, submitted
 from aip.client import RemotePlatform
 from aip.client.interface import Place
 from aip.errors import NotFound
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
 
 # ruff: noqa: F811
 

@@ -14,7 +14,7 @@ import pytest
 from manual_kit import ROOT, STAND_IN_URL, Reader, is_shown, stand_in
 
 from aip.actors.launch import launcher
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 

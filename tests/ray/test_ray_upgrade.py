@@ -13,8 +13,8 @@ from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.clients.registry import RegistryClient
 from aip.actors.clients.shard import ShardClient
 from aip.client import Platform
+from aip.client.deployment.upgrade import upgrade
 from aip.client.local import whoami
-from aip.deployment.upgrade import upgrade
 from aip.errors import AgentFailed, NotFound, PlatformUnavailable
 from aip.governance.audit import entries
 

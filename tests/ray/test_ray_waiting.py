@@ -11,8 +11,8 @@ from aip.actors.launch import launcher
 from aip.client import Platform, connect
 from aip.client.local import whoami
 from aip.errors import ApprovalNeeded
-from aip.settings import Home
-from aip.stored_runs import stored_run
+from aip.orchestration.stored_runs import stored_run
+from aip.storage.settings import Home
 
 pytestmark = pytest.mark.ray
 

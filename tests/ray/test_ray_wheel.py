@@ -14,7 +14,7 @@ from uv import find_uv_bin
 from wheel_kit import build, install, limit_files, run_assistant
 
 from aip.actors.launch import launcher
-from aip.settings import Home
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -28,9 +28,9 @@ from aip.errors import NotFound, PlanInvalid
 from aip.gateway.app import application
 from aip.gateway.front_ends import OPENAI
 from aip.gateway.listen import Endpoint
-from aip.projects import DEFAULT, ProjectStore, Role
-from aip.projects.project import mint
-from aip.settings import Home
+from aip.governance.projects import DEFAULT, ProjectStore, Role
+from aip.governance.projects.project import mint
+from aip.storage.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart]
 

@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.errors import UsageError
-from aip.ids import (
+from aip.base.ids import (
     check_address,
     is_standing,
     is_well_known,
@@ -17,6 +16,7 @@ from aip.ids import (
     project_of,
     well_known,
 )
+from aip.errors import UsageError
 
 RUN = "r-0123456789abcdefgh"
 

@@ -7,6 +7,7 @@ from datetime import date
 from typing import Any
 
 import pytest
+from simulation.clock import VirtualLoop
 
 import aip
 from aip import testing
@@ -15,8 +16,7 @@ from aip.governance.audit import entry_fields
 from aip.runtime.delivery.mailbox import Mailbox
 from aip.runtime.turns.activation import Activation
 from aip.runtime.turns.agent_type import AgentType
-from aip.settings import DEFAULT_LIMITS
-from aip.simulation.clock import VirtualLoop
+from aip.storage.settings import DEFAULT_LIMITS
 
 
 class Clerk(aip.Agent):

@@ -7,11 +7,12 @@ import random
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 
+from simulation.clock import VirtualLoop
+
 from aip.errors import DeadlineExceeded
 from aip.runtime.delivery.calls import NEVER, Call, OpenCalls
 from aip.runtime.delivery.placement import Membership, Placement
 from aip.runtime.envelope import Envelope, Kind
-from aip.simulation.clock import VirtualLoop
 
 
 def virtual(story: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:

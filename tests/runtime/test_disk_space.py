@@ -14,9 +14,10 @@ from pathlib import Path
 import pytest
 from small_disk import fill, free, small_disk
 
-from aip import system
 from aip.actors.base.run_log import RunLogs, log_path
 from aip.actors.records.health import read_all
+from aip.base import system
+from aip.base.system.private_file import append_private
 from aip.errors import NotFound
 from aip.governance.kill import Fence, operations
 from aip.governance.kill.orders import new_order
@@ -24,8 +25,7 @@ from aip.governance.session_labels import SessionLabels
 from aip.runtime.journal import disk_space
 from aip.runtime.journal.disk_space import Reserve, typed, with_room
 from aip.runtime.journal.log import DiskFull
-from aip.settings import Home
-from aip.system.private_file import append_private
+from aip.storage.settings import Home
 
 MIB = 2**20
 

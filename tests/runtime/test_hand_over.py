@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 import pytest
+from simulation.clock import VirtualLoop
 
 import aip
 import aip.testing
@@ -19,7 +20,6 @@ from aip.runtime.delivery.placement import CellRecord, Membership
 from aip.runtime.hosting.host import HAND_OVER_WAIT_S
 from aip.runtime.ports import Activated
 from aip.runtime.state.checkpoint import FORM, CheckpointTable, decode_record, encode_record
-from aip.simulation.clock import VirtualLoop
 
 STARTS: list[tuple[float, str]] = []
 

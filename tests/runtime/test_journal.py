@@ -28,7 +28,7 @@ from aip.runtime.journal.records import (
     valid_behind,
 )
 from aip.runtime.journal.simulated_disk import SimulatedDisk
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 
 SMALL = DEFAULT_LIMITS.but(
     segment_bytes_max=400, record_bytes_max=200

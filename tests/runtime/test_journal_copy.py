@@ -10,7 +10,7 @@ import pytest
 from aip.runtime.journal.disk import DiskStorage, JournalHeld
 from aip.runtime.journal.log import COPY_TRIES_MAX, Journal, journal_files, open_copy
 from aip.runtime.journal.records import Record
-from aip.settings import Limits
+from aip.storage.settings import Limits
 
 SMALL = Limits(segment_bytes_max=4_096, record_bytes_max=1_024)
 COUNT = 40

@@ -12,7 +12,7 @@ from aip.errors import Corrupt
 from aip.runtime.journal.log import DiskFull, Journal, JournalFailed, Position
 from aip.runtime.journal.records import Record
 from aip.runtime.journal.simulated_disk import Crash, SimulatedDisk
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 
 SMALL = DEFAULT_LIMITS.but(segment_bytes_max=700, record_bytes_max=200)
 

@@ -26,7 +26,7 @@ from aip.errors import (
 )
 from aip.runtime.delivery.router import Router
 from aip.runtime.hosting.host import TURNS_IN_A_ROW_MAX
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 
 
 class Teapot(AgentFailed):

@@ -8,7 +8,7 @@ import pytest
 
 from aip.errors import NotFound
 from aip.secret import keep_in_file, resolve
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 def test_a_missing_secret_is_told_whose_environment_it_is_missing_from(tmp_path: Path) -> None:

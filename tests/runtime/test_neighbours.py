@@ -16,7 +16,7 @@ import aip
 import aip.testing
 from aip.errors import AgentFailed, DeadlineExceeded, UsageError
 from aip.runtime import executor
-from aip.settings import DEFAULT_LIMITS
+from aip.storage.settings import DEFAULT_LIMITS
 
 
 class Panic(BaseException):

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 
 import aip
+from aip.base.ids import check_address, event_queue
 from aip.errors import EventTimeout, InvalidPayload, Sleeping, UsageError
-from aip.ids import check_address, event_queue
 from aip.runtime.waits import each, event_in
 from aip.testing import platform
 

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from aip.at_rest.conversion import open_home, seal_home
-from aip.at_rest.sealing import HomeKeyNeeded
 from aip.errors import Corrupt
 from aip.runtime.journal.disk import _SEALING, DiskStorage, JournalHeld, convert_journals
 from aip.runtime.journal.log import Journal, journal_files, open_copy
 from aip.runtime.journal.records import RECORD_HEAD_BYTES
 from aip.runtime.journal.sealed import HEAD_BYTES
-from aip.settings import Home, Limits
+from aip.storage.at_rest.conversion import open_home, seal_home
+from aip.storage.at_rest.sealing import HomeKeyNeeded
+from aip.storage.settings import Home, Limits
 
 SMALL = Limits().but(record_bytes_max=200, segment_bytes_max=1_000)
 WORD = b"known word"

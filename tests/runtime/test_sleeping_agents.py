@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from aip.at_rest.conversion import open_files, seal_home
 from aip.consensus.home_files import Treatment, treatment_of
 from aip.errors import AIPError, Corrupt, Fenced
 from aip.runtime.journal import sealed as sealed_journal
@@ -25,7 +24,8 @@ from aip.runtime.journal.state_journal import StateJournal, replay
 from aip.runtime.ports import Activated
 from aip.runtime.state import agent_store, sleepers
 from aip.runtime.state.checkpoint import FORM, CheckpointTable, Record, ShardState, encode_record
-from aip.settings import Home
+from aip.storage.at_rest.conversion import open_files, seal_home
+from aip.storage.settings import Home
 
 TYPES = [f"clerk@{number:012}" for number in range(3)]
 CLERK = TYPES[0]

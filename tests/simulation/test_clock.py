@@ -7,8 +7,7 @@ import random
 from collections.abc import Iterator
 
 import pytest
-
-from aip.simulation.clock import Stalled, VirtualLoop
+from simulation.clock import Stalled, VirtualLoop
 
 
 @pytest.fixture

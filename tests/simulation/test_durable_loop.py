@@ -1,4 +1,4 @@
-"""A model's loop pays its refund once, whatever crashes at whichever step (`aip/simulation/durable.py`)."""
+"""A model's loop pays its refund once, whatever crashes at whichever step (`scripts/simulation/durable.py`)."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
+from simulation.durable import CRASHES, STAGES, StepShard
+from simulation.invariants import DURABLE
+from simulation.processes import CheckpointShard
+from simulation.simulate import simulate
 
 from aip.runtime.durable.recorder import Recorder
 from aip.runtime.guard import approval
 from aip.runtime.state.checkpoint import CheckpointTable
-from aip.simulation.durable import CRASHES, STAGES, StepShard
-from aip.simulation.invariants import DURABLE
-from aip.simulation.processes import CheckpointShard
-from aip.simulation.simulate import simulate
 
 SEEDS, SEEDS_OF_ALL = 20, 500  # In every run, and with `scripts/test --random`.
 

@@ -1,4 +1,4 @@
-"""Stops, upgrades, questions and cells that leave, in any combination, lose nothing (`aip/simulation/lifecycle.py`)."""
+"""Stops, upgrades, questions and cells that leave, in any combination, lose nothing (`scripts/simulation/lifecycle.py`)."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
+from simulation.invariants import LIFECYCLE
+from simulation.lifecycle import USERS
+from simulation.simulate import simulate
 
 from aip.messaging import Delivery, states
 from aip.orchestration.run_driver import RunDriver
 from aip.runtime.delivery.calls import OpenCalls
 from aip.runtime.hosting.drain import CellDrain
-from aip.simulation.invariants import LIFECYCLE
-from aip.simulation.lifecycle import USERS
-from aip.simulation.simulate import simulate
 
 SEEDS, SEEDS_OF_ALL = 20, 500  # In every run, and with `scripts/test --random`.
 

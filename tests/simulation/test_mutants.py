@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import mutants
 import pytest
-
-from aip.simulation.simulate import simulate
+from simulation.simulate import simulate
 
 SEEDS_MAX = 150
 

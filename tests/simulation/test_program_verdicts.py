@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from simulation.clock import VirtualLoop
+from simulation.simulate import end_tasks
 
 from aip.errors import Cancelled
-from aip.simulation.clock import VirtualLoop
-from aip.simulation.simulate import end_tasks
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
 from simulate_programs import outside

@@ -7,9 +7,8 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-
-from aip.simulation.invariants import Violation
-from aip.simulation.simulate import Result
+from simulation.invariants import Violation
+from simulation.simulate import Result
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
 from simulate_programs import releases

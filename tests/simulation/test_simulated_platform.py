@@ -11,12 +11,12 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from simulation.invariants import ROWS
+from simulation.network import Fate
+from simulation.scenario import PROFILES
+from simulation.simulate import Result, simulate
 
 from aip.runtime.delivery.platform_time import NANO, PlatformTime
-from aip.simulation.invariants import ROWS
-from aip.simulation.network import Fate
-from aip.simulation.scenario import PROFILES
-from aip.simulation.simulate import Result, simulate
 
 SEEDS, SEEDS_OF_ALL = (
     50,
@@ -93,7 +93,7 @@ def test_a_seed_replays_to_the_last_event() -> None:
 
 def test_a_seed_does_not_depend_on_the_order_of_sets() -> None:
     """Seeds of every profile, in processes with different hash seeds."""
-    program = "from aip.simulation.simulate import simulate; print([simulate(s).digest for s in range(6)])"
+    program = "from simulation.simulate import simulate; print([simulate(s).digest for s in range(6)])"
 
     def digests(hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)}

@@ -17,7 +17,7 @@ from aip.runtime.journal.log import Journal, open_copy
 from aip.runtime.journal.records import Record
 from aip.runtime.journal.state_journal import replay
 from aip.runtime.state import checkpoint
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 def declared(home: Home) -> Declarations:

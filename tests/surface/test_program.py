@@ -214,7 +214,7 @@ def test_former_functions_work_on_a_stored_home(tmp_path: Path) -> None:
 
     from aip.client import stored_runs
     from aip.governance.audit import entry_hash
-    from aip.settings import Home
+    from aip.storage.settings import Home
 
     assert [row["run"] for row in stored_runs(Home(unpack(tmp_path)))] == [WAITS, ENDED]
     entry = json.loads(min(tmp_path.glob("audit/audit*.jsonl")).read_bytes().splitlines()[0])

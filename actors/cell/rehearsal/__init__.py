@@ -1,4 +1,4 @@
-"""The cell of a rehearsal. `aip/rehearsals/__init__.py` maps the other parts."""
+"""The cell of a rehearsal. `aip/orchestration/rehearsals/__init__.py` maps the other parts."""
 
 from .confinement import Confinement, Rehearser
 

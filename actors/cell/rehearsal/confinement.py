@@ -20,7 +20,9 @@ import msgspec
 from msgspec.structs import replace
 
 from aip.agent import Agent, Context, capability
+from aip.base.ids import WORKSPACE, child_key, levels_below, project_of_pool, served_key, type_of
 from aip.compute.sandbox.playback import DATA_BYTES_MAX
+from aip.compute.workspace.steps import BEFORE, MemoryWorkspaces
 from aip.errors import (
     AgentLost,
     AIPError,
@@ -36,11 +38,11 @@ from aip.governance.kill.orders import Level
 from aip.governance.policy import rollout
 from aip.governance.policy.engine import RegoCppEngine, RegorusEngine
 from aip.governance.policy.input import DATA_LABEL
-from aip.ids import WORKSPACE, child_key, levels_below, project_of_pool, served_key, type_of
-from aip.model_profiles.serving import Served, served
+from aip.models.profiles.serving import Served, served
 from aip.orchestration.budget import BudgetCheck
 from aip.orchestration.parse import agents, parse
-from aip.rehearsals.recorded_turn import Course, RecordedTurn
+from aip.orchestration.rehearsals.recorded_turn import Course, RecordedTurn
+from aip.orchestration.stored_runs.transcripts import transcript_reader
 from aip.runtime import codec
 from aip.runtime.delivery.mailbox import PASSED_ON
 from aip.runtime.delivery.placement import Placement
@@ -72,8 +74,6 @@ from aip.runtime.transcripts.transcript import (
 from aip.runtime.turns.actions import cell_turn
 from aip.runtime.turns.services import TurnServices
 from aip.runtime.turns.turn import CellTurn
-from aip.stored_runs.transcripts import transcript_reader
-from aip.workspace.steps import BEFORE, MemoryWorkspaces
 
 from ...base.process import Process
 from ...clients.checkpoints import ShardCheckpoints

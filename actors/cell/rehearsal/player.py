@@ -9,8 +9,15 @@ from typing import Any, Protocol
 
 from aip.compute.sandbox.wire import RAISED
 from aip.errors import AgentFailed, AIPError, ApprovalDenied, ApprovalNeeded, from_record, to_record
-from aip.rehearsals.call_arguments import changes, words_in
-from aip.rehearsals.recorded_turn import OWN_STEP, Call, Course, RecordedTurn, Verdict, verdict_of
+from aip.orchestration.rehearsals.call_arguments import changes, words_in
+from aip.orchestration.rehearsals.recorded_turn import (
+    OWN_STEP,
+    Call,
+    Course,
+    RecordedTurn,
+    Verdict,
+    verdict_of,
+)
 from aip.runtime import codec
 from aip.runtime.durable.blocked_io import FLAG
 from aip.runtime.durable.playback import NotReplayed, Player
@@ -65,7 +72,7 @@ class RehearsalPlayer(Player):
                 answer = await make(asked.target, asked.key)
         if asked.kind == "model":
             self.course.hear(codec.decode(answer))
-        elif asked.is_own and asked.name.startswith("tools-"):  # `aip/model_input/tool_list.py`
+        elif asked.is_own and asked.name.startswith("tools-"):  # `aip/models/input/tool_list.py`
             answer = codec.encode(lists := self._with_programs(asked, codec.decode(answer)))
             for reference, tools in lists.items():
                 server = ".".join(reference.split(".")[:2])

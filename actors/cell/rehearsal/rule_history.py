@@ -10,10 +10,11 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+from aip.base.ids import unversioned
 from aip.errors import AIPError, ApprovalDenied, ApprovalNeeded
 from aip.governance.policy.rule_memory import Change, LocalMemory, Query, Recalled, RuleMemory
-from aip.ids import unversioned
-from aip.rehearsals.recorded_turn import RecordedTurn
+from aip.orchestration.rehearsals.recorded_turn import RecordedTurn
+from aip.orchestration.stored_runs.transcript_reader import TranscriptReader
 from aip.runtime import codec
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.checks import Callee
@@ -22,7 +23,6 @@ from aip.runtime.guard.sessions import REPLACED
 from aip.runtime.terms import Terms
 from aip.runtime.transcripts.step_log import Log
 from aip.runtime.transcripts.transcript import Step, Work
-from aip.stored_runs.transcript_reader import TranscriptReader
 
 from ...guard.call_rules import CallRules, Past
 

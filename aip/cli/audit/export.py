@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import click
 import msgspec
 
+from ...base.ids import RUN as WHOLE_ID
+from ...base.system.private_file import private_file
 from ...errors import NotFound, UsageError
-from ...ids import RUN as WHOLE_ID
-from ...system.private_file import private_file
 from ..framework import text
 from ..framework.arguments import RUN
 from ..framework.command import Command

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
-from ... import stores
+from ...base.ids import LAST
 from ...errors import Corrupt, NotFound, UsageError
-from ...ids import LAST
+from ...storage import stores
 from ..framework.arguments import TIME, find_run
 from ..framework.session import Session, current_session, person
 

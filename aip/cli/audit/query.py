@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...base.ids import RUN as WHOLE_ID
 from ...errors import AIPError, UsageError
-from ...ids import RUN as WHOLE_ID
 from ..framework import text
 from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command
@@ -253,7 +253,7 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
 
 def message_fields(message: Envelope, salt: Salt | None = None) -> Json:
     """The recorded fields of a message that have a value."""
-    from ...formats.spelling import spelled
+    from ...base.formats.spelling import spelled
 
     fields = {
         "id": message.id,

@@ -55,7 +55,7 @@ def erase(session: Session, name: str, reason: str, namesakes: bool, dry_run: bo
     from ...client.namesakes import known_people, namesakes_of, refusal
     from ...governance.audit.log_writer import count_sealed_with
     from ...governance.audit.segments import lines
-    from ...stored_runs.transcript_reader import TranscriptReader
+    from ...orchestration.stored_runs.transcript_reader import TranscriptReader
 
     log = log_of(session, None)
     keys = vault_of(session).spellings(name, lines(log))

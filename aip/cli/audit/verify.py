@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...base.system import usable_cpus
 from ...errors import Corrupt, NotFound
-from ...system import usable_cpus
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value

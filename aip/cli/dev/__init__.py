@@ -19,8 +19,8 @@ from urllib.parse import urlencode
 
 import click
 
+from ...base.system.private_file import try_lock
 from ...errors import NotFound, PlatformUnavailable, UsageError
-from ...system.private_file import try_lock
 from ..framework import text
 from ..framework.arguments import collect_inputs, input_option
 from ..framework.command import Command
@@ -63,7 +63,7 @@ def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_op
     stored comes from the nearest .env in or above the folder.
     """
     from ...compute.inspection_server import serving
-    from ...settings.dev_records import offer
+    from ...storage.settings.dev_records import offer
 
     session, file = current_session(), plan_file(path)
     collect_inputs(inputs)  # Raises before anything starts.

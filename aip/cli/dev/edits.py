@@ -13,9 +13,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from ...base.formats.env_file import nearest_files
 from ...compute.bundle import files_of
 from ...errors import UsageError
-from ...formats.env_file import nearest_files
 
 LOOK_EVERY_S = 0.1
 QUIET_S = 0.05  # Between the files of one save, and between the steps of saving one.

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import msgspec
 
 from ...errors import PlatformUnavailable, UsageError
-from ...settings.dev_records import offer
+from ...storage.settings.dev_records import offer
 from ..console import PORT, SHUTDOWN_S, gateway_url
 from ..framework.server import LOOPBACK, http_server, listen, url_of
 from ..framework.session import Session, person
@@ -53,8 +53,8 @@ def gateway(session: Session, port: int | None) -> Iterator[str]:
 @contextmanager
 def access_key(session: Session) -> Iterator[str]:
     """A key of this person as an operator, which is revoked at the end."""
-    from ...projects import DEFAULT, ProjectStore, Role
-    from ...projects.project import mint
+    from ...governance.projects import DEFAULT, ProjectStore, Role
+    from ...governance.projects.project import mint
     from ..audit.log import recorder
 
     store = ProjectStore(session.home)

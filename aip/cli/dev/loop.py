@@ -14,11 +14,11 @@ from aip.actors.records.run_spec import read_spec
 from aip.actors.records.running import find
 
 from ... import secret
+from ...base.formats.env_file import NAMES, EnvFiles, read_env
+from ...base.ids import project_of_pool
 from ...errors import AIPError, PlatformUnavailable, UsageError
-from ...formats.env_file import NAMES, EnvFiles, read_env
-from ...ids import project_of_pool
 from ...orchestration.run_lifecycle import ENDED
-from ...stored_runs import LogPlace, log_lines
+from ...orchestration.stored_runs import LogPlace, log_lines
 from ..framework import text
 from ..framework.output import report_error
 from ..framework.session import Json, Session, person
@@ -180,7 +180,7 @@ class Loop:
         return ""
 
     def _run_again(self) -> None:
-        from ...deployment.build import prepare, read_plan
+        from ...client.deployment.build import prepare, read_plan
 
         platform, file = self._platform, self._file
         density = platform.record.in_force.density

@@ -25,9 +25,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 from click.shell_completion import CompletionItem
 
+from ...base.ids import LAST
 from ...errors import AIPError, NotFound, PlanInvalid, UsageError
-from ...ids import LAST
-from ...settings import DEFAULT_LIMITS
+from ...storage.settings import DEFAULT_LIMITS
 from . import text
 from .session import Session
 
@@ -71,7 +71,7 @@ class RunAddress:
 
 def find_run(typed: str, runs: TaskReader) -> str:
     """The id of the run that an id, an abbreviation or `last` stands for."""
-    from ...stored_runs.listing import run_list
+    from ...orchestration.stored_runs.listing import run_list
 
     return run_list(runs).named(typed)
 
@@ -111,7 +111,7 @@ class RunAddressType(click.ParamType):  # type: ignore[type-arg]  # Generic in n
             tasks = known.run(find_run(run, known)).get("tasks") or {}
             names = [name for name in tasks if name.startswith(task)][:COMPLETIONS_MAX]
             return [CompletionItem(f"{run}/{name}", help=str(tasks[name].get("state", ""))) for name in names]
-        from ...stored_runs.listing import run_list
+        from ...orchestration.stored_runs.listing import run_list
 
         runs = run_list(known)
         matching = runs.beginning_with(incomplete, COMPLETIONS_MAX)
@@ -285,7 +285,7 @@ def _input_value(name: str, given: str) -> Any:
 
 
 def _read_text(name: str, path: Path) -> str:
-    from ...formats.text_file import NotText, decoded
+    from ...base.formats.text_file import NotText, decoded
 
     try:
         with path.open("rb") as file:
@@ -312,7 +312,7 @@ def _read_text(name: str, path: Path) -> str:
 
 
 def _parse_json(name: str, path: Path, content: str) -> Any:
-    from ...formats.text_file import stray_in
+    from ...base.formats.text_file import stray_in
 
     def refuse(constant: str) -> Any:
         raise UsageError(f"{name}: {path}: {constant} is not valid JSON", input=name)
@@ -364,7 +364,7 @@ class AmountType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer
         unit, given = KEY_VALUE.convert(value, param, ctx)
         digits = given.strip().replace("_", "").replace(",", "")
         if unit.rpartition(".")[2] == "usd":
-            from ...formats.amounts import usd_micro
+            from ...base.formats.amounts import usd_micro
 
             micro = usd_micro(digits)
             if micro is None:
@@ -377,7 +377,7 @@ class AmountType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer
 
 def budget_of(given: tuple[tuple[str, int], ...], units: tuple[str, ...]) -> dict[str, int]:
     """The values of a repeated `--budget`, of which only these units are counted. Raises `UsageError`."""
-    from ...formats.amounts import unit_name
+    from ...base.formats.amounts import unit_name
     from ...orchestration.budget import AMOUNT_MAX
 
     if len(dict(given)) < len(given):
@@ -402,7 +402,7 @@ class DollarsType(click.ParamType):  # type: ignore[type-arg]  # Generic in newe
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
-        from ...formats.amounts import usd_micro
+        from ...base.formats.amounts import usd_micro
 
         micro = usd_micro(str(value).strip().removeprefix("$").replace("_", "").replace(",", ""))
         if micro is None:
@@ -418,7 +418,7 @@ class DurationType(click.ParamType):  # type: ignore[type-arg]  # Generic in new
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if isinstance(value, float) and value:
             return value  # A default.
-        from ...formats.amounts import duration_s
+        from ...base.formats.amounts import duration_s
 
         seconds = duration_s(str(value))
         if not seconds:

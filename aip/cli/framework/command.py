@@ -26,7 +26,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from ...errors import UsageError
-from ...settings import Home
+from ...storage.settings import Home
 from .exit_code import ExitCode
 from .session import Format, Session
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ...errors import PlatformUnavailable, UsageError
-from ...settings import Home
+from ...storage.settings import Home
 
 ANYWHERE = ("cluster", "doctor")
 OF_SUPERVISOR = ("up", "down", "dev", "gateway")
@@ -21,7 +21,7 @@ def refuse_in_pod(words: Sequence[str], home: Home, lease: str) -> None:
     if not words or words[0] in ANYWHERE or not needs_platform(words):
         return
     if words[0] == "restore":
-        from ...pod.messages import AWAITING
+        from ...operations.pod.messages import AWAITING
 
         if (home.platform / AWAITING).exists():
             return

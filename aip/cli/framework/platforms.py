@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ...base.ids import OWN_CODE
+from ...base.system.private_file import write_private
 from ...client.interface import Place
 from ...errors import Corrupt, Denied, NotFound, UsageError
-from ...ids import OWN_CODE
-from ...settings import Home
-from ...system.private_file import write_private
+from ...storage.settings import Home
 
 if TYPE_CHECKING:
     from ...client.interface import Json, PlatformAPI, TaskReader
@@ -177,7 +177,7 @@ class LocalClient:
             return None  # The folder is too large to be submitted, or is changing. Its code can still be inspected.
 
     def inspect_contained(self, folder: Path, entries: Sequence[str], image: str = "") -> Mapping[str, Json]:
-        from ...deployment.build import inspect_contained
+        from ...client.deployment.build import inspect_contained
 
         return inspect_contained(folder, entries, image)
 

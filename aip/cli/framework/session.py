@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import click
 
-from ... import stores
 from ...errors import AIPError, PlatformUnavailable
-from ...settings import Home
-from ...stores.formats import refuse_later
+from ...storage import stores
+from ...storage.settings import Home
+from ...storage.stores.formats import refuse_later
 from . import text
 
 if TYPE_CHECKING:

@@ -125,12 +125,12 @@ def clock_time(at_s: float) -> str:
 
 
 def amount(unit: str, value: int) -> str:
-    from ...formats.amounts import figure  # Not for `aip --help`.
+    from ...base.formats.amounts import figure  # Not for `aip --help`.
 
     return figure(unit, value)
 
 
 def unit_name(unit: str) -> str:
-    from ...formats import amounts
+    from ...base.formats import amounts
 
     return amounts.unit_name(unit)

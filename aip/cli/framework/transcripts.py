@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
+from ...base.ids import LAST
 from ...errors import NotFound
-from ...ids import LAST
 from .session import Json, Session, current_session
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ def transcripts_of(session: Session) -> Iterator[TranscriptSource]:
     """The transcripts of this machine, from their files, or those behind a gateway."""
     _, place = session.place
     if place is None:
-        from ...stored_runs.transcripts import transcript_reader
+        from ...orchestration.stored_runs.transcripts import transcript_reader
 
         yield transcript_reader(session.home, now=session.clock())
         return
@@ -49,7 +49,7 @@ def views_of_run(source: TranscriptSource, run: str) -> Iterator[Json]:
 
 
 def transcript_rows(source: TranscriptSource, most: int, **filters: str) -> Iterator[Json]:
-    from ...stored_runs.transcript_reader import LISTED_MAX
+    from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
 
     before: str | None = ""
     while before is not None and most > 0:

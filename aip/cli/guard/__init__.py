@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...base.formats.amounts import spending, usd_micro
 from ...errors import NotFound, UsageError
-from ...formats.amounts import spending, usd_micro
 from ..framework import text
 from ..framework.arguments import AMOUNT, KEY_VALUE, budget_of
 from ..framework.command import Command

@@ -29,13 +29,13 @@ from aip.actors.serving.guarded_program import CURE, VARIABLE, GuardedProgram, T
 from aip.actors.serving.model_proxy import KINDS, ModelProxy
 from aip.actors.serving.proxy_transcript import ProxyTranscript
 
+from ...base.ids import GUARDED
+from ...base.system import raise_open_files
 from ...errors import AIPError, UsageError
 from ...gateway.proxy_http import HttpReply, keyed_app
-from ...ids import GUARDED
 from ...models.meter import reasoning_allowance
 from ...models.proxy.request import ProxyRequest
 from ...runtime.transcripts.transcript import Work
-from ...system import raise_open_files
 from ..framework.server import LOOPBACK, http_server, listen, url_of
 from ..framework.session import Session
 from .vendors import Vendors

@@ -9,12 +9,12 @@ from contextlib import suppress
 
 from ... import secret
 from ...errors import NotFound, UsageError
-from ...model_profiles.names import PROVIDERS
 from ...models.api_key import ApiKey
 from ...models.config import ModelConfig
 from ...models.prices import Prices
+from ...models.profiles.names import PROVIDERS
 from ...models.proxy.upstream import KEY_CHARS_MIN, Upstream
-from ...settings import Home
+from ...storage.settings import Home
 from ..framework.server import LOOPBACK
 from .dotenv import dotenv_files
 

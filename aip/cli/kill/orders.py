@@ -11,9 +11,9 @@ from typing import Any
 
 import click
 
-from ... import stores
+from ...base.ids import GUARDED, LAST
 from ...errors import UsageError
-from ...ids import GUARDED, LAST
+from ...storage import stores
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import Column, show_rows, show_value

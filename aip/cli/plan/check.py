@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ... import stores
 from ...errors import AIPError, NotFound, PlanInvalid, UsageError
-from ...settings import DEFAULT_LIMITS
+from ...storage import stores
+from ...storage.settings import DEFAULT_LIMITS
 from ..framework import text
 from ..framework.command import Command, chosen_output
 from ..framework.output import DrawnPlanInvalid, show_value
@@ -65,7 +65,7 @@ def check_file(path: Path, client: Client) -> Plan:
     with_prices(plan, path)
     problems = check(plan, known := manifests(plan, path, client))
     if any("folders" in one for one in known.values()):
-        from ...deployment.folders import with_folder_agents
+        from ...client.deployment.folders import with_folder_agents
 
         problems += with_folder_agents(plan, known, path.parent, Path(), path.parent)[1]
     if problems:
@@ -92,7 +92,7 @@ def with_prices(plan: Plan, path: Path) -> Plan:
     """The plan with the prices that a run would get now. Raises `DrawnPlanInvalid` for unknown models and refused settings."""
     if not has_models(plan):
         return plan
-    from ...deployment import model_settings
+    from ...client.deployment import model_settings
 
     priced, problems = model_settings.with_prices(plan, time.time(), {})
     if problems:
@@ -104,7 +104,7 @@ def model_warnings(session: Session, plan: Plan, *, runs_here: bool = True) -> l
     """Costs that budgets miss, and keys that are missing if the plan is to run on this machine."""
     if not has_models(plan):
         return []
-    from ...deployment.model_settings import incomplete_prices, unbounded_models, unused_prefixes
+    from ...client.deployment.model_settings import incomplete_prices, unbounded_models, unused_prefixes
     from .models import missing_keys
 
     keys = missing_keys(plan, session.home) if runs_here and not session.is_remote else ()

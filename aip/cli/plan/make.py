@@ -13,7 +13,7 @@ import click
 
 from ... import secret
 from ...errors import NotFound, UsageError
-from ...settings import Home
+from ...storage.settings import Home
 from ..framework import text
 from ..framework.arguments import (
     YAML_ENDINGS,
@@ -237,7 +237,7 @@ def read_source(path: Path) -> bytes:
 
 def _model(url: str | None, name: str | None, key: str) -> dict[str, Any]:
     """The settings of the model that the options name."""
-    from ...model_profiles.names import with_defaults
+    from ...models.profiles.names import with_defaults
 
     if key and not secret.is_reference(key):
         raise UsageError("--api-key takes a secret's name, not the key", hint="write --api-key secret:NAME")

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from ...base.formats.amounts import dollars
 from ...errors import AIPError, NotFound
-from ...formats.amounts import dollars
-from ...model_profiles.catalogue import version
-from ...model_profiles.names import how_to_get_a_model
+from ...models.profiles.catalogue import version
+from ...models.profiles.names import how_to_get_a_model
 from ...orchestration.parse import Problem
 from ...orchestration.parse.agents import models_of
 from ...orchestration.parse.check import MODELS
 from ...orchestration.parse.vocabulary import CLOUD_KEYS
 from ...orchestration.plan import Plan
-from ...settings import Home
+from ...storage.settings import Home
 from ..framework import text
 
 Json = dict[str, Any]

@@ -101,7 +101,7 @@ def history(session: Session, plan: Plan) -> Measured:
     """Measurements of earlier runs of plans with this name. A run that cannot be read is skipped with a message."""
     from ...orchestration.planner import measure as measured_of
     from ...orchestration.planner.history import RUNS_MAX
-    from ...stored_runs.listing import run_list
+    from ...orchestration.stored_runs.listing import run_list
 
     known = session.client.stored_runs(session.home)
     runs = []

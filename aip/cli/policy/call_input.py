@@ -14,11 +14,11 @@ from aip.actors.guard.recall import Call, CallRecall
 from aip.actors.guard.rule_conditions import verdict_of
 from aip.actors.guard.rule_needs import Needs
 
+from ...base.ids import SERVERS
 from ...errors import UsageError
 from ...governance.policy.bundle import Bundle
 from ...governance.policy.rule_memory import LocalMemory
 from ...governance.policy.rules import RuleBook, config_of
-from ...ids import SERVERS
 from ...runtime.envelope import Envelope, Kind
 from ...runtime.guard.checks import Callee
 from ...runtime.guard.credential import OWNER_ROLE

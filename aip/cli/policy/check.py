@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ... import stores
 from ...errors import AIPError, Corrupt, NotFound, Unavailable, UsageError
+from ...storage import stores
 from ..framework import text
 from ..framework.command import Command
 from ..framework.exit_code import ExitCode
@@ -125,7 +125,7 @@ def warn_of_names(session: Session, bundle: Bundle, plans: Sequence[Path] = ()) 
     from aip.actors.guard.rule_names import KnownTool, unknown_names, unknown_server_tools
     from aip.actors.records.deployed_types import deployed_types
 
-    from ...ids import plain_type
+    from ...base.ids import plain_type
 
     tools: list[KnownTool] = []
     if plans:
@@ -363,9 +363,9 @@ def check(
 
 def _verify_signature(bundle: Bundle, key: Path) -> str:
     """The id of the key that signed the policy. Raises `Corrupt` if it is not this key."""
-    from ...crypto.key_pair import name_of
     from ...governance.policy.decision import BundleRejected
     from ...governance.policy.signature import Trust, verify
+    from ...storage.crypto.key_pair import name_of
 
     if not key.is_file():
         raise NotFound(f"there is no key at {key}", hint="`aip policy key FILE` creates one")

@@ -95,7 +95,7 @@ def _rules_of(tool: KnownTool, name: str) -> Iterator[str]:
 
 
 def _pattern(tool: KnownTool) -> str:
-    from ...formats.spelling import normal_name
+    from ...base.formats.spelling import normal_name
 
     return f"{tool.names[0]}.{normal_name(tool.capability)}"
 

@@ -58,7 +58,7 @@ def key(session: Session, path: Path) -> None:
     Copy the public key into policy/trust/ of the data directory. From then on the platform accepts only policies that are signed
     with a key in that folder.
     """
-    from ...crypto.key_pair import create, name_of
+    from ...storage.crypto.key_pair import create, name_of
 
     public = create(path)
     line = f"{path} is the private key, {public} the public key; its id is {name_of(path)}"
@@ -84,9 +84,9 @@ def key(session: Session, path: Path) -> None:
 @click.option("--out", type=PATH, required=True, help="The signed archive to write.")
 def sign(session: Session, path: Path, signer: Path, name: str, out: Path) -> None:
     """Pack and sign a policy. The signature covers every file."""
-    from ...crypto.key_pair import name_of
     from ...governance.policy import bundle as bundles
     from ...governance.policy.signature import sign as sign_files
+    from ...storage.crypto.key_pair import name_of
 
     name = name or name_of(signer)
     signed = bundles.from_files(sign_files(read_bundle(path, None).files, _read_private_key(signer), name))

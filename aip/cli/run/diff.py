@@ -20,7 +20,7 @@ from typing import Any
 import click
 
 from ...errors import AIPError
-from ...settings import Home
+from ...storage.settings import Home
 from ..framework import text
 from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command

@@ -64,8 +64,8 @@ RUN_COLUMNS = (
 )
 def list_runs(session: Session, states: tuple[str, ...], search: str, by: str, limit: int) -> None:
     """List runs, newest first."""
-    from ...stored_runs.index import RunFilter
-    from ...stored_runs.listing import run_list
+    from ...orchestration.stored_runs.index import RunFilter
+    from ...orchestration.stored_runs.listing import run_list
 
     wanted = RunFilter(frozenset(states), search, by)
     with session.runs() as known:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ...errors import UsageError
-from ...settings import VERSION
+from ...storage.settings import VERSION
 from ..framework import text
 from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command, chosen_output

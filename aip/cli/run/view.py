@@ -11,9 +11,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from ...base.formats.amounts import dollars
+from ...base.ids import council_of
 from ...errors import UsageError
-from ...formats.amounts import dollars
-from ...ids import council_of
 from ...orchestration.run_lifecycle import ENDED
 from ..framework import text
 

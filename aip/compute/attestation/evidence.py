@@ -24,10 +24,10 @@ from pathlib import Path
 
 import msgspec
 
+from ...base.formats.text_file import NotText, decoded
+from ...base.system import require_linux
+from ...base.system.private_file import write_private
 from ...errors import NotFound, Unavailable, UsageError
-from ...formats.text_file import NotText, decoded
-from ...system import require_linux
-from ...system.private_file import write_private
 from .claims import NotAttested
 
 REPORTS = Path("/sys/kernel/config/tsm/report")

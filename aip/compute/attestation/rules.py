@@ -22,7 +22,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from ...errors import NotFound
-from ...settings.file import Section, SettingsInvalid, read_other
+from ...storage.settings.file import Section, SettingsInvalid, read_other
 from . import sev_snp, tdx
 from .claims import SEV_SNP, TDX, Claims, NotAttested
 from .evidence import Evidence

@@ -8,8 +8,8 @@ from typing import Annotated
 
 from pydantic import ConfigDict, Field
 
-from ...settings import Home
-from ...settings.file import Section, section
+from ...storage.settings import Home
+from ...storage.settings.file import Section, section
 
 NAME = "nodes"
 

@@ -26,8 +26,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
+from ...base.system import require_linux
 from ...errors import Unavailable, UsageError
-from ...system import require_linux
 
 
 class HostFeature(StrEnum):

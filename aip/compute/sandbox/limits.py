@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from ...settings import DEFAULT_LIMITS
+from ...storage.settings import DEFAULT_LIMITS
 
 MIB = 2**20
 

@@ -35,9 +35,9 @@ import msgspec
 from msgspec import Meta
 
 from ...agent import Context, turn_of
+from ...base.formats.uri_template import UriTemplate
+from ...base.ids import check_capability
 from ...errors import AIPError, InvalidPayload, PlanInvalid, to_record
-from ...formats.uri_template import UriTemplate
-from ...ids import check_capability
 from ...runtime import codec
 from ...runtime.terms import Approval
 from ...runtime.token_bucket import TokenBucket

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 from pathlib import Path
 
-from ...system.private_file import sync_folder
+from ...base.system.private_file import sync_folder
 from .compressed import compress
 from .segments import (
     DAY_S,

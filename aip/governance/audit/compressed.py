@@ -18,8 +18,8 @@ from pathlib import Path
 from struct import Struct
 from typing import Any, BinaryIO
 
+from ...base.system.private_file import private_file
 from ...errors import Corrupt, FromLater
-from ...system.private_file import private_file
 
 SUFFIX = ".gz"
 VERSION = 1

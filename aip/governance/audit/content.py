@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ...ids import name_of_key, person_name
+from ...base.ids import name_of_key, person_name
 from ...runtime.guard.conversations import NAME_CHARS_MAX, conversation_owner
 from ...runtime.turns.audit_note import PREFIX
 from .entry_fields import AGENT_FIELDS, run_said

@@ -21,8 +21,8 @@ from typing import Any
 
 import msgspec
 
+from ...base.formats.canonical_json import NotCanonical, canonical, make_canonical, number
 from ...errors import InvalidPayload
-from ...formats.canonical_json import NotCanonical, canonical, make_canonical, number
 
 GENESIS = "0" * 64
 LINE_BYTES_MAX = 1 << 20

@@ -36,15 +36,15 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from ... import stores
-from ...at_rest import held, opened, sealed
-from ...at_rest.sealing import HomeKeyNeeded
+from ...base.formats.canonical_json import canonical, from_base64, make_canonical
+from ...base.ids import person_name
+from ...base.system.private_file import shred, write_private
 from ...errors import Corrupt, InvalidPayload
-from ...formats.canonical_json import canonical, from_base64, make_canonical
-from ...ids import person_name
 from ...runtime.turns.audit_note import PERSON_CHARS_MAX, PERSONAL, is_person
-from ...settings import Home
-from ...system.private_file import shred, write_private
+from ...storage import stores
+from ...storage.at_rest import held, opened, sealed
+from ...storage.at_rest.sealing import HomeKeyNeeded
+from ...storage.settings import Home
 from .content import CONTENT, holder
 from .entry import ERASED, OWN_NUMBER, Note, decode_head
 from .lookup import lines_of_kinds
@@ -160,7 +160,7 @@ def _bound_to(kind: str, key_id: str) -> bytes:
 class PersonKeyFolder:
     """Persons' keys as private files, named by a hash of the person's name, so that a listing shows no names.
 
-    They are sealed if the home is (`aip/at_rest`). One process adds and destroys keys; others may read meanwhile.
+    They are sealed if the home is (`aip/storage/at_rest`). One process adds and destroys keys; others may read meanwhile.
     """
 
     def __init__(self, home: Home) -> None:

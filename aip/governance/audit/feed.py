@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
+from ...base.formats.spelling import normal_name, spelled
 from ...errors import AIPError, PlatformUnavailable
-from ...formats.spelling import normal_name, spelled
 from ...runtime.envelope import Envelope, Salt, record
 from ...runtime.guard.credential import person_of
 from ...runtime.tick import next_tick

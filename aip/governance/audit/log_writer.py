@@ -34,11 +34,11 @@ from typing import Any, NoReturn, Self
 
 import msgspec
 
+from ...base.system import sync_data
+from ...base.system.private_file import cut_file, sync_folder, try_lock, write_private
 from ...errors import AIPError, Corrupt
 from ...runtime.turns.audit_note import PERSONAL
-from ...settings import Home
-from ...system import sync_data
-from ...system.private_file import cut_file, sync_folder, try_lock, write_private
+from ...storage.settings import Home
 from .content import CONTENT
 from .entry import DROPPED, ERASED, Batch
 from .erasure import Vault

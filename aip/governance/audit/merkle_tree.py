@@ -31,9 +31,9 @@ from itertools import repeat
 from pathlib import Path
 from typing import Protocol
 
+from ...base.system import sync_data
+from ...base.system.private_file import cut_file
 from ...errors import AIPError, Corrupt, UsageError
-from ...system import sync_data
-from ...system.private_file import cut_file
 
 HASH_BYTES = 32
 TILE_HEIGHT = 8

@@ -25,8 +25,8 @@ from typing import Any
 
 import msgspec
 
+from ...base.system.private_file import cut_file
 from ...errors import Corrupt, NotFound
-from ...system.private_file import cut_file
 from .entry import OWN_NUMBER
 from .merkle_tree import HASH_BYTES, inclusion_proof, leaf_hashes, merkle_root
 from .segments import INDEX_DIGITS

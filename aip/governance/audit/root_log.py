@@ -32,8 +32,8 @@ from typing import Self
 
 import msgspec
 
+from ...base.system.private_file import append_private, write_private
 from ...errors import Corrupt
-from ...system.private_file import append_private, write_private
 from . import signed_note
 from .merkle_tree import (
     Tree,

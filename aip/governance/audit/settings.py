@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from ...settings.file import Section
+from ...storage.settings.file import Section
 
 NAME = "audit"
 MIB = 2**20

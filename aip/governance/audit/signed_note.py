@@ -28,11 +28,11 @@ from pathlib import Path
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from ...at_rest import opener_at, write_file
-from ...at_rest.sealing import is_sealed
+from ...base.formats.canonical_json import from_base64
+from ...base.system.private_file import is_exposed
 from ...errors import AIPError, UsageError
-from ...formats.canonical_json import from_base64
-from ...system.private_file import is_exposed
+from ...storage.at_rest import opener_at, write_file
+from ...storage.at_rest.sealing import is_sealed
 from .merkle_tree import EMPTY_ROOT, HASH_BYTES, Unverified
 
 ED25519 = 0x01

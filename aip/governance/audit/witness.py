@@ -28,8 +28,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
+from ...base.system.private_file import append_private, write_private
 from ...errors import AIPError, UsageError
-from ...system.private_file import append_private, write_private
 from .merkle_tree import EMPTY_ROOT, PROOF_HASHES_MAX, Unverified, verify_consistency
 from .signed_note import Checkpoint, Signer, Verifier, open_note, parse
 

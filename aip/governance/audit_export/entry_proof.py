@@ -27,8 +27,8 @@ from typing import Any
 
 import msgspec
 
+from ...base.formats.canonical_json import from_base64
 from ...errors import NotFound
-from ...formats.canonical_json import from_base64
 from ...runtime.envelope import Envelope, decode_record
 from ..audit import signed_note
 from ..audit.entry import LINE_BYTES_MAX, line_hash

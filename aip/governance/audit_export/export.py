@@ -36,8 +36,8 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from ...base.formats.canonical_json import from_base64
 from ...errors import NotFound
-from ...formats.canonical_json import from_base64
 from ..audit import entry_fields
 from ..audit.entry import LINE_BYTES_MAX
 from ..audit.entry_fields import Selection

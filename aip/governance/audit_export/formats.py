@@ -11,7 +11,7 @@ import csv
 from datetime import UTC, datetime
 from typing import Any, Protocol
 
-from ...formats.spreadsheet import csv_row, formula_safe
+from ...base.formats.spreadsheet import csv_row, formula_safe
 from ..audit import entry_fields
 
 COLUMNS = (

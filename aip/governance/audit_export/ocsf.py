@@ -30,8 +30,8 @@ from typing import Any
 
 import msgspec
 
-from ...formats.canonical_json import canonical
-from ...settings import VERSION
+from ...base.formats.canonical_json import canonical
+from ...storage.settings import VERSION
 from ..audit import entry_fields
 from ..audit.entry_fields import Entry
 

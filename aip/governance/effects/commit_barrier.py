@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from ...system import shared_words
+from ...base.system import shared_words
 
 SUFFIX = ".commits"
 WAIT_S_MAX = 0.1  # A step is some system calls; what takes longer has stopped.

@@ -27,7 +27,7 @@ from typing import Any, ClassVar, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from ...system import sync_file
+from ...base.system import sync_file
 from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Request
 from .vault import Vault
 

@@ -48,6 +48,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ...base.ids import project_of
 from ...errors import (
     AIPError,
     DeadlineExceeded,
@@ -60,7 +61,6 @@ from ...errors import (
     from_record,
     to_record,
 )
-from ...ids import project_of
 from ...runtime.backoff import ASKED_S_MAX, asked_in, retry_after_s
 from ...runtime.envelope import Envelope
 from ...runtime.guard.credential import person_of

@@ -34,7 +34,7 @@ from typing import Any, ClassVar, Literal, cast
 import h11
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from ...formats.amounts import duration_s
+from ...base.formats.amounts import duration_s
 from ...runtime.envelope import Envelope
 from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Request, json_body
 from .destination import (

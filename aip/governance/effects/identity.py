@@ -17,7 +17,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.algorithms import ECAlgorithm
 
-from ...ids import check_address
+from ...base.ids import check_address
 from ...runtime.envelope import Envelope
 from ...runtime.guard.credential import Credentials
 

@@ -25,9 +25,9 @@ from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
+from ...base.formats.amounts import duration_s
+from ...base.ids import id_of_number
 from ...errors import InvalidPayload
-from ...formats.amounts import duration_s
-from ...ids import id_of_number
 from .connector import EffectFailed
 from .request_auth import Stamp
 

@@ -23,8 +23,8 @@ from typing import Any, ClassVar, Literal
 import msgspec
 from pydantic import Field, field_validator
 
+from ...base.ids import base_type, check_address, check_capability
 from ...errors import UsageError
-from ...ids import base_type, check_address, check_capability
 from ...runtime.backoff import retry_after_s
 from ...runtime.guard.credential import CAPABILITIES_FORM, is_named
 from .connector import EffectFailed, NotAllowed, Prepared, Request, json_body

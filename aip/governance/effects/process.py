@@ -32,7 +32,7 @@ from typing import Any, ClassVar, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from ...system import is_linux
+from ...base.system import is_linux
 from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Request
 from .vault import Vault
 

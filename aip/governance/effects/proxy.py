@@ -38,9 +38,9 @@ from pydantic import AfterValidator, Field, model_validator
 
 from ... import secret
 from ...errors import AIPError
-from ...settings import Home
-from ...settings.current import CurrentSettings
-from ...settings.file import Section
+from ...storage.settings import Home
+from ...storage.settings.current import CurrentSettings
+from ...storage.settings.file import Section
 from .connector import EffectFailed
 from .destination import ADDRESSES_MAX, LOCALHOST, Resolve, Url, ip_literal, is_allowed, resolve
 from .vault import Vault, check_reference

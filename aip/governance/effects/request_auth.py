@@ -39,8 +39,8 @@ from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 
+from ...base.ids import base_type, pool_of, type_of
 from ...errors import PlatformUnavailable, Refused
-from ...ids import base_type, pool_of, type_of
 from ...runtime.envelope import Envelope, Kind
 
 KEY_BYTES = 32

@@ -22,9 +22,9 @@ from dataclasses import dataclass
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
+from ...base.system import shared_words
 from ...errors import PlatformUnavailable
 from ...runtime.envelope import Envelope
-from ...system import shared_words
 from .check import KillCheck
 from .fence import Fence
 from .orders import DRILL, KillOrder

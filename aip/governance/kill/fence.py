@@ -34,9 +34,9 @@ from pathlib import Path
 
 import msgspec
 
+from ...base.system import allocate_ahead, shared_words, sync_file
+from ...base.system.private_file import append_whole, cut_file, write_private
 from ...errors import Corrupt
-from ...system import allocate_ahead, shared_words, sync_file
-from ...system.private_file import append_whole, cut_file, write_private
 from .lease import ALONE_WORD, FenceChanged, LeaseWord
 from .orders import DRILL, KillOrder, KillOrders, new_order, not_lifted
 

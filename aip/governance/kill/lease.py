@@ -34,8 +34,8 @@ from collections.abc import Callable, MutableSequence
 
 import msgspec
 
+from ...base.system import BOOT_CLOCK
 from ...errors import Refused, UsageError
-from ...system import BOOT_CLOCK
 from .orders import KillOrder
 
 LIFE_S = 2.0  # The longest time until an order holds on a disconnected node.

@@ -18,9 +18,9 @@ from typing import Any
 
 import msgspec
 
+from ...base.system.private_file import write_private
 from ...errors import UsageError
 from ...runtime.delivery.platform_time import OFF_S_TOLD
-from ...system.private_file import write_private
 from .lease import LIFE_S, NodeReport
 
 FORGOTTEN_AFTER_S = 86_400.0  # A node that was silent for a day is no longer listed.

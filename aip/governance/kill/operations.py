@@ -9,10 +9,10 @@ from __future__ import annotations
 import os
 import secrets
 
-from ... import stores
+from ...base.ids import RUN, run_named
 from ...errors import NotFound, UsageError
-from ...ids import RUN, run_named
-from ...settings import Home
+from ...storage import stores
+from ...storage.settings import Home
 from ..effects.commit_barrier import wait_for_commits
 from . import reset as operators
 from .fence import Fence

@@ -42,9 +42,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ...base.formats.spelling import identity, normal_name, shortened
+from ...base.ids import KEY, RUN, TYPE, base_type, check_address, name_in_plan, plain_type
 from ...errors import Denied, UsageError
-from ...formats.spelling import identity, normal_name, shortened
-from ...ids import KEY, RUN, TYPE, base_type, check_address, name_in_plan, plain_type
 
 if TYPE_CHECKING:
     from ...runtime.envelope import Envelope

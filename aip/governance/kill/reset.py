@@ -30,13 +30,13 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from ... import stores
-from ...crypto.key_pair import PRIVATE_HEAD
+from ...base.formats.canonical_json import canonical, from_base64
+from ...base.ids import KEY
+from ...base.system.private_file import is_exposed, write_private
 from ...errors import Corrupt, Denied, InvalidPayload, NotFound, UsageError
-from ...formats.canonical_json import canonical, from_base64
-from ...ids import KEY
-from ...settings import Home
-from ...system.private_file import is_exposed, write_private
+from ...storage import stores
+from ...storage.crypto.key_pair import PRIVATE_HEAD
+from ...storage.settings import Home
 from .orders import KillOrder, KillOrders, Level
 
 KIND = "aip.kill.reset/1"  # Signed too, so that a signature over another kind of document is not valid here.

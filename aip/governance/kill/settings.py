@@ -15,9 +15,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ... import stores
-from ...settings import Home
-from ...settings.file import Section, section
+from ...storage import stores
+from ...storage.settings import Home
+from ...storage.settings.file import Section, section
 
 NAME = "kill"
 SIGNERS_ON_LAPTOP, SIGNERS_ON_CLUSTER = 1, 2

@@ -22,10 +22,10 @@ from typing import Annotated, Any
 import msgspec
 from pydantic import AfterValidator, Field, model_validator
 
+from ...base.formats.amounts import DURATION_MAX_S, duration_s
+from ...base.system.private_file import write_private
 from ...errors import UsageError
-from ...formats.amounts import DURATION_MAX_S, duration_s
-from ...settings.file import Section
-from ...system.private_file import write_private
+from ...storage.settings.file import Section
 from ..effects.destination import check_gateway
 from ..effects.vault import check_reference
 from .orders import DRILL, KillOrder, KillOrders, new_order, stricter

@@ -17,8 +17,8 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from ...base.formats.amounts import figure, unit_name
 from ...errors import NotFound
-from ...formats.amounts import figure, unit_name
 from .orders import PLATFORM, KillOrder, Level, not_lifted, strictest
 from .settings import AuditFailure, BreakerStorm, LostQuorum, SpendRate, Triggers
 

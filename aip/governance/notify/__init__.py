@@ -1,0 +1,1 @@
+"""Notifications to people: their settings, their queue and their senders."""

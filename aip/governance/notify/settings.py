@@ -24,8 +24,8 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, model_validator
 
-from ...ids import KEY, PROJECT
-from ...settings.file import Section
+from ...base.ids import KEY, PROJECT
+from ...storage.settings.file import Section
 from ..effects.smtp import check_mailbox
 from ..effects.vault import check_reference
 from ..kill.orders import Level

@@ -16,8 +16,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from ...base.ids import base_type, name_of
 from ...errors import AIPError, ApprovalNeeded, plain, to_record
-from ...ids import base_type, name_of
 from ...runtime import codec
 from ...runtime.guard.approval import QUESTION_CHARS_MAX, Asked
 from ...runtime.guard.approval import asked as asked_of

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from ...formats.json_schema import kind_of
+from ...base.formats.json_schema import kind_of
 
 WHOLE_TEST = "test_the_configuration_of_this_bundle_is_whole"
 CONFIG, EXAMPLE = "aip/config", "aip/fixture_test/config"  # Paths below `data`.

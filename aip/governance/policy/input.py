@@ -15,8 +15,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from ...base.ids import base_type
 from ...errors import InvalidPayload
-from ...ids import base_type
 from ...runtime.envelope import Envelope
 from ...runtime.envelope import Kind as EnvelopeKind
 from ...runtime.guard.approval import APPROVED

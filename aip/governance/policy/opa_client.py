@@ -37,8 +37,8 @@ import msgspec
 from pydantic import AfterValidator, Field, model_validator
 
 from ...errors import Refused, Unavailable
-from ...settings import Home
-from ...settings.file import Section, section
+from ...storage.settings import Home
+from ...storage.settings.file import Section, section
 from ..effects.destination import is_this_machine
 from ..effects.vault import check_reference
 from .decision import DECISION_PATH, UNDEFINED, Decision, Reason, encode_input, read_decision

@@ -30,11 +30,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ... import stores
-from ...crypto.key_pair import name_of
+from ...base.system.private_file import write_private
 from ...errors import Corrupt, NotFound, UsageError
-from ...settings import Home
-from ...system.private_file import write_private
+from ...storage import stores
+from ...storage.crypto.key_pair import name_of
+from ...storage.settings import Home
 from . import bundle as bundles
 from .bundle import Bundle, pack, unpack
 from .decision import BundleRejected
@@ -188,7 +188,10 @@ def ensure_active(home: Home) -> Version:
 
 def is_reference_only(home: Home) -> bool:
     """Whether aip.yaml lets only rego-cpp evaluate policies. While the file is invalid, the choice in force holds."""
-    from ...settings.file import SettingsInvalid, section  # Imported late: most commands need no pydantic.
+    from ...storage.settings.file import (  # Imported late: most commands need no pydantic.
+        SettingsInvalid,
+        section,
+    )
     from .settings import NAME, PolicySettings
 
     try:

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ...base.ids import RUN
 from ...errors import BulkheadFull
-from ...ids import RUN
 from ...runtime.guard.conversations import HASH_CHARS, conversation_owner
 from ...runtime.journal.records import Form, Record
 from ...runtime.spending import DAY_S, period_end_s

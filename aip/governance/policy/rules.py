@@ -16,7 +16,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from ...formats.spelling import identity
+from ...base.formats.spelling import identity
 from .decision import BundleRejected
 
 RULES, UNTRUSTED_TEXT = "argument_rules", "untrusted_text"  # Keys of `data.aip.config`.

@@ -10,8 +10,8 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 import yaml
 
-from ...formats.amounts import duration_s
-from ...formats.text_file import NotText, decoded, nearest
+from ...base.formats.amounts import duration_s
+from ...base.formats.text_file import NotText, decoded, nearest
 from .config_faults import FREE
 from .data_file import parse
 from .decision import BundleRejected

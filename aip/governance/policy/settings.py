@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ...settings.file import Section
+from ...storage.settings.file import Section
 
 NAME = "policy"
 EngineChoice = Literal["both", "rego-cpp"]

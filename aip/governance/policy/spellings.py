@@ -1,4 +1,4 @@
-"""Decisions that hold under every spelling of a tool (`aip/formats/spelling.py`), and of an e-mail address. Pure.
+"""Decisions that hold under every spelling of a tool (`aip/base/formats/spelling.py`), and of an e-mail address. Pure.
 
 Rules compare texts, and a policy may say `get-sum` where a message says `get_sum`. Two steps close that gap, without a change to
 any rule, so they also hold for policies that are stored already:
@@ -22,8 +22,8 @@ from typing import Any
 
 import msgspec
 
-from ...formats.spelling import identity, normal_name
-from ...principals import AS_SENT, address_parts, is_address, is_same, spellings_by, unlisted_spelling
+from ...base.formats.spelling import identity, normal_name
+from ...base.principals import AS_SENT, address_parts, is_address, is_same, spellings_by, unlisted_spelling
 from ...runtime.envelope import OWN
 from .bundle import Bundle
 from .decision import Decision, is_fault

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from ...model_profiles.names import ANSWER_TOKENS
-from ...model_profiles.traits import traits_of
 from ..config import ModelConfig
 from ..meter import most_usd_micro
+from ..profiles.names import ANSWER_TOKENS
+from ..profiles.traits import traits_of
 from .request import ProxyRequest
 
 SHARES = 4  # The output of one call takes at most one of so many shares of a budget.

@@ -17,11 +17,11 @@ from typing import Any, Literal
 import msgspec
 
 from ...errors import InvalidPayload, NotFound
-from ...model_profiles.traits import traits_of
 from ..config import TOKENS_MAX
 from ..embeddings import TEXT_TOKENS
 from ..errors import Unbounded
 from ..meter import MESSAGE_TOKENS, PICTURE_TOKENS, REQUEST_TOKENS, TOOL_TOKENS
+from ..profiles.traits import traits_of
 
 Json = dict[str, Any]
 Api = Literal["chat", "responses", "messages", "embeddings", "free"]

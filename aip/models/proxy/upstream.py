@@ -15,13 +15,13 @@ import aiohttp
 import httpx2
 
 from ...errors import UsageError
-from ...model_profiles import catalogue
-from ...model_profiles.names import PROVIDERS, with_defaults
 from ..api_key import REFUSED, ApiKey
 from ..config import ModelConfig
 from ..endpoint import CONNECT_S_MAX, KEEP_ALIVE_S, proxy_for
 from ..errors import Rejected, Unreachable
 from ..prices import Prices
+from ..profiles import catalogue
+from ..profiles.names import PROVIDERS, with_defaults
 from .request import ProxyRequest
 
 KEY_HEADER = "x-api-key"

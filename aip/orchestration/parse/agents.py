@@ -28,10 +28,10 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ...formats.amounts import unit_of
-from ...formats.spelling import identity, normal_name
-from ...formats.text_file import nearest
-from ...ids import OWN_CODE
+from ...base.formats.amounts import unit_of
+from ...base.formats.spelling import identity, normal_name
+from ...base.formats.text_file import nearest
+from ...base.ids import OWN_CODE
 from ..cel import ExpressionInvalid
 from ..expression import Expression
 from ..plan import AgentSpec, Isolation, Restart
@@ -217,7 +217,7 @@ def _refuse_in_container(found: Section) -> None:
 
 def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
     """An entry of `models:`."""
-    from ...model_profiles.names import PROVIDERS, with_defaults
+    from ...models.profiles.names import PROVIDERS, with_defaults
 
     if isinstance(node.value, str):
         node = Node({"model": node}, node.line, node.column, keys={"model": (node.line, node.column)})
@@ -355,7 +355,7 @@ def _agent_config(found: Section) -> Mapping[str, Any]:
     config = _constants(found, "config")
     if "use" not in found or str(found["use"].value) not in MODEL_AGENTS:
         return config
-    from ...model_profiles.names import with_defaults
+    from ...models.profiles.names import with_defaults
 
     # Here and not in the agent's process: the rules of projects and policies have to see its address and its key.
     return with_defaults(config)
@@ -367,7 +367,7 @@ def refuse_unpriced(
     """Require prices of every model if any budget limits money, since spending without prices cannot be counted."""
     limited = next((where for where, budget in budgets.items() if "usd_micro" in map(unit_of, budget)), None)
     for one in models_of(agents) if limited is not None else ():
-        # A provider's model gets its prices when the plan is submitted (`aip/deployment/model_settings.py`).
+        # A provider's model gets its prices when the plan is submitted (`aip/client/deployment/model_settings.py`).
         if "prices" not in one.config and "provider" not in one.config:
             reader.problem(
                 "plan.price",

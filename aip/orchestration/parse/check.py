@@ -32,9 +32,9 @@ from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import Any
 
-from ...formats.json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
-from ...formats.spelling import normal_name
-from ...formats.text_file import nearest, quoted_kind
+from ...base.formats.json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
+from ...base.formats.spelling import normal_name
+from ...base.formats.text_file import nearest, quoted_kind
 from ..cel import ExpressionInvalid
 from ..conditions import check_condition
 from ..expression import Expression, Template
@@ -160,7 +160,7 @@ class _Check:
             message = f"agents.{agent.name}.config.serves is for the plan's `models`"
             yield _problem("check.config", agent.position, message, "move this model there")
             return
-        from ...model_profiles.serving import clashes
+        from ...models.profiles.serving import clashes
 
         for other in takewhile(lambda one: one is not agent, self._plan.agents.values()):
             theirs = other.config.get("serves", ()) if other.name.startswith(MODELS) else ()

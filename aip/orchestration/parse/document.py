@@ -21,9 +21,9 @@ from typing import Any
 
 import yaml
 
-from ...formats.json_schema import kind_of
-from ...formats.text_file import NotText, decoded, stray_in
-from ...settings import Limits
+from ...base.formats.json_schema import kind_of
+from ...base.formats.text_file import NotText, decoded, stray_in
+from ...storage.settings import Limits
 from .problem import PROBLEMS_MAX, Problem, invalid, pointed, quoted
 
 NODES_MAX = 1_000_000  # 50 for each of 20,000 tasks; about 300 MB while the plan is read.

@@ -15,9 +15,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from ...base.formats.json_schema import violations
+from ...base.formats.text_file import nearest, quoted_kind
 from ...errors import UsageError
-from ...formats.json_schema import violations
-from ...formats.text_file import nearest, quoted_kind
 from ..plan import InputSpec, Plan
 from .document import Node
 from .problem import quoted
@@ -122,7 +122,7 @@ def _check_pattern(found: Section) -> None:
     if text is None:
         return
     # Brings pydantic's core, and few inputs have a pattern.
-    from ...formats.pattern import PatternUnusable, pattern
+    from ...base.formats.pattern import PatternUnusable, pattern
 
     try:
         pattern(text)

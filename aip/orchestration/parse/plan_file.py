@@ -25,12 +25,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from ...base.formats.amounts import PER_PERSON, duration_s
+from ...base.formats.text_file import nearest
+from ...base.ids import OWN_CODE
+from ...base.system.sized_cache import SizedCache
 from ...errors import InvalidPayload, UsageError
-from ...formats.amounts import PER_PERSON, duration_s
-from ...formats.text_file import nearest
-from ...ids import OWN_CODE
-from ...settings import DEFAULT_LIMITS, Limits
-from ...system.sized_cache import SizedCache
+from ...storage.settings import DEFAULT_LIMITS, Limits
 from ..expression import LATE_RUN_FIELDS, Template
 from ..graph import cycle
 from ..plan import AgentSpec, Defaults, InputSpec, Isolation, OnExceeded, Plan, PlanLimits, Role, TaskSpec

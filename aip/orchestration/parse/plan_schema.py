@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...formats.amounts import DURATION_FORM, SIZE_FORM
-from ...model_profiles.names import PROVIDERS
+from ...base.formats.amounts import DURATION_FORM, SIZE_FORM
+from ...models.profiles.names import PROVIDERS
 from ...runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
-from ...settings import DEFAULT_LIMITS
+from ...storage.settings import DEFAULT_LIMITS
 from ..budget import AMOUNT_MAX
 from ..plan import OnExceeded, When
 from . import vocabulary as v

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+from ...base.formats.text_file import NotText, Stray, decoded, stray_in
 from ...errors import PlanInvalid
-from ...formats.text_file import NotText, Stray, decoded, stray_in
 
 PROBLEMS_MAX = 100  # A generated plan can have the same mistake 20,000 times.
 EXCERPT_CHARS_MAX = 100  # A line of a minified plan can be megabytes long.

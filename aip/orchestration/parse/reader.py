@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
-from ...formats.amounts import DURATION_MAX_S, SIZE_BYTES_MAX, duration_s, size_bytes, usd_micro
-from ...formats.text_file import nearest, quoted_kind
-from ...settings import Limits
+from ...base.formats.amounts import DURATION_MAX_S, SIZE_BYTES_MAX, duration_s, size_bytes, usd_micro
+from ...base.formats.text_file import nearest, quoted_kind
+from ...storage.settings import Limits
 from ..budget import AMOUNT_MAX
 from ..cel import ExpressionInvalid
 from ..expression import Expression, Reference, Template, split

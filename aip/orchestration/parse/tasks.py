@@ -10,8 +10,8 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from ...formats.text_file import nearest
-from ...ids import COUNCIL
+from ...base.formats.text_file import nearest
+from ...base.ids import COUNCIL
 from ...runtime.backoff import Backoff
 from ..expression import Template
 from ..plan import (

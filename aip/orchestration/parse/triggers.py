@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Any
 
+from ...base.formats.amounts import OF_TRIGGER
+from ...base.ids import event_queue
 from ...errors import AIPError, UsageError
-from ...formats.amounts import OF_TRIGGER
-from ...ids import event_queue
 from ...runtime.guard.sessions import PLAN_SETTING
 from ..event_names import parts_of
 from ..plan import Plan, Retry

@@ -25,7 +25,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ...formats.json_schema import (
+from ...base.formats.json_schema import (
     Compatibility,
     compatibility,
     items_of,

@@ -38,10 +38,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from ...base.formats.json_schema import Compatibility, compatibility, items_of, list_of
+from ...base.formats.text_file import nearest
 from ...errors import AIPError, PlanInvalid, UsageError
-from ...formats.json_schema import Compatibility, compatibility, items_of, list_of
-from ...formats.text_file import nearest
-from ...settings import DEFAULT_LIMITS, Limits
+from ...storage.settings import DEFAULT_LIMITS, Limits
 from ..expression import Template
 from ..parse import check, parse
 from ..parse.check import VOTE_OUTPUT

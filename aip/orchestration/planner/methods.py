@@ -32,9 +32,9 @@ from functools import lru_cache
 from itertools import takewhile
 from typing import Any
 
+from ...base.formats.text_file import nearest
 from ...errors import PlanInvalid
-from ...formats.text_file import nearest
-from ...settings import DEFAULT_LIMITS, Limits
+from ...storage.settings import DEFAULT_LIMITS, Limits
 from ..parse.document import Node
 from ..parse.document import read as read_yaml
 from ..parse.problem import invalid, quoted

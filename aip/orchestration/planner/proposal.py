@@ -19,9 +19,9 @@ from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from ...base.formats.json_schema import violations
 from ...errors import PlanInvalid, UsageError
-from ...formats.json_schema import violations
-from ...settings import DEFAULT_LIMITS, Limits
+from ...storage.settings import DEFAULT_LIMITS, Limits
 from ..parse.vocabulary import INPUT_TYPES, NAME_FORM
 from ..plan import Plan
 from .arguments import given_input, schema_of

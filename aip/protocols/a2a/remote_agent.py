@@ -36,17 +36,17 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from ... import secret
 from ...agent import Agent, Context
+from ...base.ids import capability_name
 from ...errors import AgentFailed, AIPError, DeadlineExceeded, Denied, InputDeclined, InputNeeded
 from ...governance.effects.connector import EffectFailed
 from ...governance.effects.destination import Url, named_range, resolve
 from ...governance.effects.http import BODY_BYTES_MAX, WebClient, WebConfig, is_later
 from ...governance.effects.proxy import Proxy
 from ...governance.effects.vault import Vault
-from ...ids import capability_name
 from ...message import Message as WholeMessage
-from ...model_input.model_tools import digest
+from ...models.input.model_tools import digest
 from ...runtime.backoff import Backoff, retry_after_s
-from ...settings import Home
+from ...storage.settings import Home
 from ..mcp.untrusted import clean
 from .card import BINDINGS, LEGACY, VERSION, WELL_KNOWN
 from .interface import JSONRPC, Interface, Request, Unreadable, interfaces_of, read_card

@@ -32,8 +32,8 @@ from datetime import UTC, datetime
 from itertools import groupby
 from typing import Any
 
+from ...base.ids import ID_RANDOM_BITS, base_type, id_of_number, number_of_id
 from ...errors import InvalidPayload, NotFound
-from ...ids import ID_RANDOM_BITS, base_type, id_of_number, number_of_id
 from ...message import TYPE, is_message
 from ...runtime.codec import as_json
 from ..questions import question_of

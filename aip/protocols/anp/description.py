@@ -15,7 +15,7 @@ from typing import Any
 
 from ...errors import InvalidPayload
 from ...identity.card import Card
-from ...model_input.model_tools import DOC_CHARS_MAX
+from ...models.input.model_tools import DOC_CHARS_MAX
 
 PATH, WELL_KNOWN = "/anp", "/.well-known/agent-descriptions"
 DESCRIPTION = "ad.json"

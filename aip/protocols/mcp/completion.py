@@ -7,7 +7,7 @@ from typing import Any
 
 from mcp_types import Completion
 
-from ...formats.json_schema import resolved
+from ...base.formats.json_schema import resolved
 
 VALUES_MAX = 100  # The protocol's limit.
 LEVELS_MAX = 4  # Of alternatives in alternatives. Recursive types lead back to themselves.

@@ -12,11 +12,11 @@ from urllib.parse import urlsplit
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
+from ...base.formats.spelling import identity, normal_name
 from ...errors import UsageError
-from ...formats.spelling import identity, normal_name
 from ...runtime.terms import Approval
 from ...secret import is_reference
-from ...settings import Home
+from ...storage.settings import Home
 from .untrusted import ALL, NAME_CHARS_MAX, RESULT_BYTES_MAX, TOOLS_MAX
 
 SECRET = re.compile(

@@ -29,7 +29,7 @@ from mcp_types.version import MODERN_PROTOCOL_VERSIONS
 from pydantic import TypeAdapter, ValidationError
 
 from ...errors import AgentLost, AIPError, DeadlineExceeded, InvalidPayload
-from ...settings import VERSION
+from ...storage.settings import VERSION
 from .config import PERSONAL, ServerConfig, resolve_secrets
 from .open_call import OpenCall, Respond
 from .server_resources import CALL_TOOL, LISTED_MAX, Reading, readings

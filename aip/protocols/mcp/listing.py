@@ -23,9 +23,9 @@ from typing import Any, Literal, TypeVar
 
 from pydantic import BaseModel
 
+from ...base.formats.spelling import shortened
 from ...errors import InvalidPayload
-from ...formats.spelling import shortened
-from ...model_input.model_tools import NAME_CHARS_MAX, free_name
+from ...models.input.model_tools import NAME_CHARS_MAX, free_name
 from .schemas import Output
 from .untrusted import clean
 

@@ -50,10 +50,10 @@ from mcp.shared.auth import (
 )
 from pydantic import AnyUrl, BaseModel, ValidationError
 
+from ...base.system.private_file import try_lock
 from ...errors import AgentFailed, AIPError, Corrupt, UsageError
 from ...secret import PREFIX, file_of, in_file, keep_in_file
-from ...settings import VERSION, Home
-from ...system.private_file import try_lock
+from ...storage.settings import VERSION, Home
 from .bounded import bound_response
 from .untrusted import ERROR_CHARS_MAX, Redaction, clean
 

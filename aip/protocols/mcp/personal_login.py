@@ -34,18 +34,18 @@ from mcp.client.auth import OAuthFlowError, PKCEParameters
 from mcp.client.auth.utils import union_scopes, validate_authorization_response_iss
 from pydantic import BaseModel
 
-from ... import stores
 from ...agent import Context
-from ...at_rest import held
-from ...at_rest.sealing import Cipher, HomeKeyNeeded, Seal
+from ...base.system.private_file import make_folder, sync_folder, write_private
 from ...errors import Corrupt, Denied, InputDeclined
 from ...governance.audit.erasure import KEY_BYTES, KEY_ID_BYTES, PersonKeyFolder
 from ...runtime.guard.question import LOGIN_FIELD
 from ...secret import resolve
-from ...settings import Home
-from ...settings.dev_records import offered
-from ...stores.removal import person_folder
-from ...system.private_file import make_folder, sync_folder, write_private
+from ...storage import stores
+from ...storage.at_rest import held
+from ...storage.at_rest.sealing import Cipher, HomeKeyNeeded, Seal
+from ...storage.settings import Home
+from ...storage.settings.dev_records import offered
+from ...storage.stores.removal import person_folder
 from .config import ServerConfig
 from .login import Login, LoginFailed, LoginStorage, consent_page, new_tokens, post_form
 

@@ -22,9 +22,9 @@ from typing import Any
 import msgspec
 from mcp_types import BlobResourceContents, Resource, ResourceTemplate, TextResourceContents
 
+from ...base.formats.uri_template import UriTemplate
 from ...errors import NotFound
-from ...formats.uri_template import UriTemplate
-from ...model_input.model_tools import DOC_CHARS_MAX, mime_of
+from ...models.input.model_tools import DOC_CHARS_MAX, mime_of
 from .listing import PAGE_BYTES_MAX, Call, Manifest, address, offered, page
 from .tools import as_base64, mime_in
 from .untrusted import RESULT_PARTS_MAX, clean

@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from ...formats.json_schema import VALUE_DEPTH_MAX, SchemaUnusable, UntrustedSchema, resolved
+from ...base.formats.json_schema import VALUE_DEPTH_MAX, SchemaUnusable, UntrustedSchema, resolved
 
 Schema = Mapping[str, Any]
 

@@ -39,12 +39,12 @@ from mcp.shared.dispatcher import ProgressFnT
 from mcp_types import CallToolResult, Result
 
 from ...agent import Agent, Context
+from ...base.ids import type_of
 from ...errors import AIPError, Denied, Fenced, InputDeclined, InputNeeded, InvalidPayload
-from ...ids import type_of
-from ...model_input.model_tools import digest
-from ...model_routing.vendor_call import vendor_slot
-from ...model_routing.vendor_gate import Lane
-from ...projects import DEFAULT
+from ...governance.projects import DEFAULT
+from ...models.input.model_tools import digest
+from ...models.routing.vendor_call import vendor_slot
+from ...models.routing.vendor_gate import Lane
 from ...runtime.guard.conversations import is_of_another
 from ...runtime.terms import Terms
 from ...runtime.turns.actions import cell_turn

@@ -34,7 +34,7 @@ from mcp_types import (
 )
 
 from ...errors import AIPError, InvalidPayload, NotFound, UnknownCapability
-from ...model_input.model_tools import DOC_CHARS_MAX, TOOLS_MAX, error_text, result_text, text_and_pictures
+from ...models.input.model_tools import DOC_CHARS_MAX, TOOLS_MAX, error_text, result_text, text_and_pictures
 from . import long_runs, waiting_calls
 from .listing import PAGE_BYTES_MAX, Call, Manifest, address, kind_of, named, offered, page, whole_names
 from .schemas import Output, as_json, published, read_texts

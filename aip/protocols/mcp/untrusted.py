@@ -64,10 +64,10 @@ from mcp_types.methods import validate_server_result
 from mcp_types.version import LATEST_HANDSHAKE_VERSION, MODERN_PROTOCOL_VERSIONS
 from pydantic import ValidationError
 
+from ...base.formats import json_schema
+from ...base.formats.spelling import normal_name
+from ...base.ids import capability_name
 from ...errors import AgentFailed, InvalidPayload, UnknownCapability, UserError
-from ...formats import json_schema
-from ...formats.spelling import normal_name
-from ...ids import capability_name
 
 TOOLS_MAX = 512  # A language model loses its way far below this; a server that offers more floods.
 NAME_CHARS_MAX = 128  # The specification's own bound for tool names.
@@ -142,7 +142,7 @@ class ToolSchemaUnusable(ValueError):
 
 
 class ToolSchema(json_schema.UntrustedSchema):
-    """A tool's JSON Schema, within the bounds of `aip.formats.json_schema`, with problems that are fit to be shown.
+    """A tool's JSON Schema, within the bounds of `aip.base.formats.json_schema`, with problems that are fit to be shown.
 
     Its regular expressions are not evaluated: the server checks its own, in its own dialect, and an argument that it would have
     taken must not be refused here.

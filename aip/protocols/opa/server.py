@@ -38,7 +38,7 @@ from ...governance.policy import rollout
 from ...governance.policy.bundle import BUNDLE_BYTES_MAX, MODULE_BYTES_MAX, Bundle
 from ...governance.policy.decision import BundleRejected
 from ...governance.policy.engine import RegorusEngine, reference_name
-from ...settings import VERSION, Home
+from ...storage.settings import VERSION, Home
 from .document import DEPTH_MAX, MISSING, DataPath, get, patch, put, remove, too_deep
 from .errors import INTERNAL, Problem, Rejected, invalid, not_found
 from .partial_evaluation import DEFAULT_UNKNOWNS, partial_result

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from ...formats.amounts import dollars
+from ...base.formats.amounts import dollars
 from .errors import PaymentMalformed, PaymentNeeded
 
 REQUIRED, SIGNATURE, RESPONSE = "PAYMENT-REQUIRED", "PAYMENT-SIGNATURE", "PAYMENT-RESPONSE"

@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from ...governance.effects.destination import check_gateway
 from ...governance.effects.vault import check_reference
-from ...settings.file import Section
+from ...storage.settings.file import Section
 
 NAME = "facilitator"
 

@@ -26,8 +26,8 @@ prove no identity, and nothing is checked.
 
 from __future__ import annotations
 
+from ...base.ids import project_account
 from ...errors import Refused
-from ...ids import project_account
 from ..envelope import Cancel, Claim, Credit, Envelope, Frame, HandOver, Item, Kind, Probe
 from ..guard.approval import APPROVED
 from ..ports import Locator

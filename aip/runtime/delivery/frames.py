@@ -24,7 +24,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from ...errors import AIPError, to_record
-from ...settings import Limits
+from ...storage.settings import Limits
 from ..envelope import (
     Ack,
     Envelope,

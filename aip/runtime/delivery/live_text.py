@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from contextvars import Context
 from typing import Any
 
-from ...settings import Limits
+from ...storage.settings import Limits
 from .. import codec
 from ..envelope import Envelope, Follow, Item, Kind, Text
 

@@ -37,8 +37,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from ...errors import AIPError, NotFound, PlatformUnavailable, UsageError
-from ...ids import (
+from ...base.ids import (
     check_address,
     is_well_known,
     name_of,
@@ -48,6 +47,7 @@ from ...ids import (
     record_name,
     type_of,
 )
+from ...errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from ..ports import Clock, Locator
 
 CELLS_MAX = 10_000  # One push carries them all; at about 100 bytes each that stays a megabyte.

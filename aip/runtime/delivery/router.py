@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 
 from ...errors import AIPError, MailboxFull, Undelivered, to_record
-from ...settings import Limits
+from ...storage.settings import Limits
 from ..backoff import Backoff
 from ..envelope import Cancel, Claim, Credit, Envelope, HandOver, Item, Kind, Reply, Taken, Waited
 from ..executor import Tasks

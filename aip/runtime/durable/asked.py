@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass, field
 
-from ...ids import is_well_known, name_in_plan, plain_type
+from ...base.ids import is_well_known, name_in_plan, plain_type
 from ..terms import Terms
 from ..transcripts.transcript import ACTS, EMBED, Origin, Step, StepKind
 from .older_requests import older_request

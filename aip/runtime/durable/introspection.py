@@ -268,7 +268,12 @@ def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
 
 def is_platforms(module: str) -> bool:
     """Whether a module moves messages for the agent, so that its tasks and timers are not the agent's."""
-    return module.startswith(("aip.runtime.", "aip.actors.", "aip.compute.")) and not is_wrapper(module)
+    is_agent = module.startswith("aip.compute.workspace")
+    return (
+        module.startswith(("aip.runtime.", "aip.actors.", "aip.compute."))
+        and not is_agent
+        and not is_wrapper(module)
+    )
 
 
 def is_wrapper(module: str) -> bool:

@@ -26,6 +26,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from ...base.ids import plain_type
 from ...errors import (
     AgentLost,
     AIPError,
@@ -40,7 +41,6 @@ from ...errors import (
     from_record,
     to_record,
 )
-from ...ids import plain_type
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims
 from ..outages import outside_cause

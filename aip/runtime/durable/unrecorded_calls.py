@@ -17,8 +17,8 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
+from ...base.ids import capability_name
 from ...errors import ApprovalNeeded, UsageError
-from ...ids import capability_name
 from .. import codec
 from ..transcripts.transcript import ACTS, Step, StepBegun, Transcript
 from ..waits import records

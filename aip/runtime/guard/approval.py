@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from ...base.ids import name_in_plan, name_of, plain_type
 from ...errors import AIPError, ApprovalDenied, ApprovalNeeded, ErrorRecord, InvalidPayload
-from ...ids import name_in_plan, name_of, plain_type
 from .. import codec
 from ..envelope import OWN, Envelope
 from ..waits import DOUBT, combined, each

@@ -2,8 +2,8 @@
 
 from collections.abc import Collection, Sequence
 
+from ...base.principals import is_same, spelled_in
 from ...errors import Denied
-from ...principals import is_same, spelled_in
 
 PENDING_HINT = "`aip approve` lists your pending approvals"
 

@@ -15,8 +15,8 @@ import hashlib
 import re
 from functools import lru_cache
 
+from ...base.ids import key_of
 from ...errors import UsageError
-from ...ids import key_of
 
 HASH_CHARS = 32  # 128 bits.
 NAME_CHARS_MAX = 64  # Of a person's name in a key, which has 128 characters at most.

@@ -133,7 +133,7 @@ def _same(one: Any, other: Any) -> bool:
 
 def check_schema(schema: Any, before: Any, after: Any) -> None:
     """Raise `InvalidPayload` for the violations that a correction adds. A default need not fit its own schema."""
-    from ...formats.json_schema import UntrustedSchema
+    from ...base.formats.json_schema import UntrustedSchema
 
     problems: list[str] = []
     with suppress(AIPError):  # An unusable schema leaves it to the recipient.

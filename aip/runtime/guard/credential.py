@@ -34,8 +34,8 @@ from typing import Any
 
 import msgspec
 
+from ...base.formats.spelling import identity, normal_name
 from ...errors import Denied, UsageError
-from ...formats.spelling import identity, normal_name
 from ..envelope import Envelope
 
 CREDENTIAL_BYTES_MAX = 16 * 2**10  # Travels with every message that the call causes.

@@ -28,8 +28,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from ...base.ids import base_type, name_of
 from ...errors import AIPError, InputNeeded, InvalidPayload, UsageError
-from ...ids import base_type, name_of
 from .. import codec
 from ..envelope import Envelope
 from .approval import LOGIN_FIELD as LOGIN_FIELD
@@ -136,7 +136,7 @@ def form(schema: Mapping[str, Any]) -> dict[str, Any]:
     """
     if len(msgspec.json.encode(schema)) > SCHEMA_BYTES_MAX:
         raise UsageError(f"the schema of a question is too large: the limit is {SCHEMA_BYTES_MAX} bytes")
-    from ...formats.json_schema import resolved  # Every client imports this module, and few agents ask.
+    from ...base.formats.json_schema import resolved  # Every client imports this module, and few agents ask.
 
     whole = resolved(schema, schema)
     if not isinstance(whole, Mapping) or whole.get("type") != "object":
@@ -159,7 +159,7 @@ def with_defaults(fields: Mapping[str, Any], answer: Any) -> Any:
 
 
 def _field(name: str, schema: Any, root: Any) -> dict[str, Any]:
-    from ...formats.json_schema import resolved
+    from ...base.formats.json_schema import resolved
 
     given = schema if isinstance(schema, Mapping) else {}
     found = resolved(schema, root)

@@ -6,8 +6,8 @@ import json
 from datetime import UTC, datetime
 from pathlib import Path
 
-from ... import stores
-from ...settings import Home
+from ...storage import stores
+from ...storage.settings import Home
 
 WARNING = "Restored from a backup of"
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
-from ...ids import ANY, RUN, base_type, is_standing, unversioned
+from ...base.ids import ANY, RUN, base_type, is_standing, unversioned
 from ..envelope import Envelope
 from .conversations import conversation_owner
 from .credential import person_of

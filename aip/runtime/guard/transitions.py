@@ -28,8 +28,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
 
+from ...base.ids import council_of
 from ...errors import Denied, UsageError
-from ...ids import council_of
 from ..waits import not_a_decision
 from .approval import Asked, Grant, denial
 from .approvers import PENDING_HINT, approving_role, check_not_excluded

@@ -28,9 +28,9 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
+from ...base.ids import name_in_plan, plain_type
+from ...base.principals import is_same
 from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
-from ...ids import name_in_plan, plain_type
-from ...principals import is_same
 from ..failure_selection import failure_id
 from ..waits import doubt_in, event_in, records
 from .approval import Asked, asked
@@ -277,7 +277,7 @@ def of_run(
 
 
 def budget_warning(status: BudgetStatus) -> str:
-    from ...formats.amounts import dollars, figure, unit_name
+    from ...base.formats.amounts import dollars, figure, unit_name
 
     def amount(of: int) -> str:
         return dollars(round(of, -4) or of) if name.endswith("usd_micro") else figure(name, of)

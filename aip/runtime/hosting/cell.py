@@ -40,7 +40,7 @@ from ...errors import (
     InvalidPayload,
     Upgraded,
 )
-from ...settings import DEFAULT_LIMITS, Limits
+from ...storage.settings import DEFAULT_LIMITS, Limits
 from .. import codec
 from ..delivery.calls import Call, Durations, Listener, receipt_check
 from ..delivery.frames import FrameReceiver

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ...base.ids import is_standing, levels_below, project_of, type_of
 from ...errors import (
     AgentFailed,
     AIPError,
@@ -40,7 +41,6 @@ from ...errors import (
     Upgraded,
     UserError,
 )
-from ...ids import is_standing, levels_below, project_of, type_of
 from .. import codec
 from ..agent_error import agent_error, log_exception
 from ..delivery.calls import Durations, deadlock

@@ -13,12 +13,12 @@ import os
 import time
 from pathlib import Path
 
-from ...at_rest import sealed_home_of
-from ...at_rest.places import JOURNALS
+from ...base.system import NO_ROOM, sync_data, sync_file
+from ...base.system.private_file import cut_file, sync_folder, try_lock
 from ...errors import AIPError
-from ...settings import Home
-from ...system import NO_ROOM, sync_data, sync_file
-from ...system.private_file import cut_file, sync_folder, try_lock
+from ...storage.at_rest import sealed_home_of
+from ...storage.at_rest.places import JOURNALS
+from ...storage.settings import Home
 from . import sealed as sealed_journal
 from .sealed import SealedFile
 

@@ -24,10 +24,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from ... import stores
+from ...base.system import NO_ROOM, allocate
 from ...errors import AIPError
-from ...settings import Home
-from ...system import NO_ROOM, allocate
+from ...storage import stores
+from ...storage.settings import Home
 from .log import DiskFull
 
 T = TypeVar("T")

@@ -5,14 +5,14 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from ... import stores
-from ...at_rest.sealing import is_sealed
+from ...base.system.private_file import write_private
 from ...errors import AIPError, FromLater
-from ...settings import Home
-from ...stores import formats
-from ...stores.lookup import Declared
-from ...stores.store import Encryption
-from ...system.private_file import write_private
+from ...storage import stores
+from ...storage.at_rest.sealing import is_sealed
+from ...storage.settings import Home
+from ...storage.stores import formats
+from ...storage.stores.lookup import Declared
+from ...storage.stores.store import Encryption
 from .log import open_copy
 from .records import Form, Lift, segment_version, segments
 from .sealed import CLEAR_BYTES, HEAD_BYTES

@@ -57,9 +57,9 @@ from pathlib import Path
 from typing import NoReturn, Protocol
 from zlib import crc32
 
+from ...base.system import NO_ROOM
 from ...errors import AIPError, InvalidPayload, UsageError
-from ...settings import DEFAULT_LIMITS, Limits
-from ...system import NO_ROOM
+from ...storage.settings import DEFAULT_LIMITS, Limits
 from ..batcher import Batcher
 from .disk import JournalHeld
 from .records import (

@@ -1,4 +1,4 @@
-"""The files of a journal in a sealed home (`aip/at_rest`). Journals and their owners see none of it: `disk.py` reads and writes.
+"""The files of a journal in a sealed home (`aip/storage/at_rest`). Journals and their owners see none of it: `disk.py` reads and writes.
 
     file    mark 0xf8 | salt 16s | the first 24 bytes of the open file: format, index, term | frames
     frame   a record (`records.py`) of what one write brought, sealed
@@ -17,9 +17,9 @@ import os
 from pathlib import Path
 from zlib import crc32
 
-from ...at_rest import cipher_at, opener_at
-from ...at_rest.places import JOURNAL
-from ...at_rest.sealing import VERSION, Cipher, is_sealed
+from ...storage.at_rest import cipher_at, opener_at
+from ...storage.at_rest.places import JOURNAL
+from ...storage.at_rest.sealing import VERSION, Cipher, is_sealed
 from .records import corrupt, encode_record, record_at, valid_behind
 
 SALT_BYTES = 16

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ...base.ids import is_standing, lineage, type_of
 from ...errors import Corrupt
-from ...ids import is_standing, lineage, type_of
 from .sleepers import BEFORE, HELD, PAGE_BYTES, STATE, Directory, Sleeper, Sleepers, can_sleep
 
 if TYPE_CHECKING:

@@ -50,8 +50,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ...base.ids import base_type, lineage, type_of
 from ...errors import Corrupt, Fenced, NotFound, UsageError
-from ...ids import base_type, lineage, type_of
 from ..journal.records import Form, Lift
 from ..journal.records import Record as JournalRecord
 from ..ports import Activated, EffectGrant

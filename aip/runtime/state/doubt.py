@@ -45,7 +45,7 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def outcome(self, happened: bool, result: Any) -> bytes | None:
         """A person's word as the ledger keeps it. Raises `UsageError` and `InvalidPayload`."""
-        from ...formats.json_schema import UntrustedSchema
+        from ...base.formats.json_schema import UntrustedSchema
 
         if not happened:
             if result is not None:

@@ -23,8 +23,8 @@ from zlib import compress, crc32, decompress
 
 import msgspec
 
+from ...base.ids import is_standing, type_of
 from ...errors import UsageError
-from ...ids import is_standing, type_of
 from ..journal.records import corrupt, encode_record, page_name, record_at
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from ...ids import lineage, name_in_plan, type_of
+from ...base.ids import lineage, name_in_plan, type_of
 from .trial import Tally
 
 ALL = 100  # The share of a whole upgrade, in percent.

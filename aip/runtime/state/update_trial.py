@@ -21,8 +21,8 @@ from collections.abc import Iterable
 
 import msgspec
 
+from ...base.ids import type_of
 from ...errors import AgentFailed, AgentLost, AIPError, UsageError
-from ...ids import type_of
 from ..envelope import Envelope
 from ..unknown_outcome import UNKNOWN
 from .trial import FALSE_ALARM, LOOKS, MEASURES, TURNS_MIN, chance

@@ -19,10 +19,10 @@ from pathlib import Path, PurePath
 
 import msgspec
 
-from ... import stores
-from ...at_rest import cipher_at, held, read_file, remove_file
+from ...base.system.private_file import append_private, make_folder, sync_folder
 from ...errors import Corrupt, FromLater, UsageError
-from ...system.private_file import append_private, make_folder, sync_folder
+from ...storage import stores
+from ...storage.at_rest import cipher_at, held, read_file, remove_file
 from . import lifetime
 from .index import TranscriptIndex
 from .step_log import Log

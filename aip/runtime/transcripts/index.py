@@ -22,8 +22,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from ...ids import name_in_plan, person_name, plain_type
-from ...system.private_file import append_private, cut_file, make_folder, sync_folder, write_private
+from ...base.ids import name_in_plan, person_name, plain_type
+from ...base.system.private_file import append_private, cut_file, make_folder, sync_folder, write_private
 from . import lifetime
 from .step_log import Log
 from .transcript import Work

@@ -21,8 +21,8 @@ import math
 
 import msgspec
 
+from ...base.ids import person_name
 from ...errors import Refused
-from ...ids import person_name
 from .step_log import Log
 from .transcript import Work, work_id
 

@@ -26,6 +26,7 @@ from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
 
+from ...base.ids import name_in_plan, plain_type
 from ...errors import (
     AgentLost,
     AIPError,
@@ -40,7 +41,6 @@ from ...errors import (
     Undelivered,
     from_record,
 )
-from ...ids import name_in_plan, plain_type
 from .. import codec
 from ..waits import WAITS
 

@@ -14,6 +14,7 @@ from typing import Any, cast
 import msgspec
 
 from ...agent import Context, Principal, turn_of
+from ...base.ids import base_type, check_address, is_channel, plain_type, type_name
 from ...errors import (
     AIPError,
     EffectFailed,
@@ -24,7 +25,6 @@ from ...errors import (
     Upgraded,
     UsageError,
 )
-from ...ids import base_type, check_address, is_channel, plain_type, type_name
 from .. import codec
 from ..agent_error import sendable
 from ..envelope import WAITED_S_MAX, Envelope, Kind, Progress

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ...settings import Limits
+from ...storage.settings import Limits
 from ..delivery.mailbox import Mailbox
 
 if TYPE_CHECKING:

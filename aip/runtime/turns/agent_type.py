@@ -61,7 +61,7 @@ class AgentType:
             except AttributeError as error:
                 raise UserError(f"{self.entry}: {error}") from error
             except Exception as error:
-                from ...system.extras import hint_for
+                from ...base.system.extras import hint_for
 
                 raise UserError(
                     f"{self.entry} cannot be imported: {type(error).__name__}: {error}",

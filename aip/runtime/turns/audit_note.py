@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 
 from ...errors import InvalidPayload, UsageError
-from ...settings import Limits
+from ...storage.settings import Limits
 from .. import codec
 
 PREFIX = "note."

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ...base.ids import project_of
 from ...errors import AIPError, BudgetExceeded, EffectFailed, EffectInDoubt, Fenced
-from ...ids import project_of
 from .. import codec
 from ..agent_error import agent_error
 from ..envelope import OWN, Envelope, Kind

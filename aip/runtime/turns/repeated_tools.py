@@ -18,8 +18,8 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
+from ...base.ids import capability_name, project_of
 from ...errors import AIPError, Fenced
-from ...ids import capability_name, project_of
 from .. import codec
 from ..durable.asked import Asked, Repeat
 from ..guard.credential import person_of

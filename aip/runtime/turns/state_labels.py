@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from ...ids import is_standing
+from ...base.ids import is_standing
 from ..envelope import Envelope, Kind
 from ..guard.conversations import conversation_owner
 from ..guard.sessions import AGENTS_MAX, UNTRUSTED, state_session

@@ -19,8 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 
 import msgspec
 
-from ...errors import AIPError, ApprovalNeeded, InputDeclined, UsageError
-from ...ids import (
+from ...base.ids import (
     WELL_KNOWN,
     WORKSPACE,
     is_well_known,
@@ -30,6 +29,7 @@ from ...ids import (
     type_of,
     well_known,
 )
+from ...errors import AIPError, ApprovalNeeded, InputDeclined, UsageError
 from .. import codec
 from ..agent_error import agent_error, sendable
 from ..current_turn import TURNS
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from ...agent import Context
-    from ...settings import Limits
+    from ...storage.settings import Limits
     from ..delivery.live_text import LiveText
     from ..delivery.router import Router
     from ..durable.playback import Player
@@ -78,7 +78,7 @@ class Fallback(Protocol):
 
 
 class Extension(Protocol):
-    """The part of a cell that knows some capabilities by name. `aip/model_routing/model_calls.py` has that for models."""
+    """The part of a cell that knows some capabilities by name. `aip/models/routing/model_calls.py` has that for models."""
 
     def fallback(self, turn: CellTurn, failed: Envelope, timeout_s: float | None) -> Fallback | None: ...
     def references(self, envelope: Envelope) -> References | None: ...

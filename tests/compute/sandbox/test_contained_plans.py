@@ -13,13 +13,13 @@ from aip.actors import sandboxed
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import RunSpec
 from aip.actors.sandboxed import SANDBOXED, SANDBOXED_REENTRANT, SandboxedConfig
+from aip.base.ids import plain_type
+from aip.client.deployment.build import SANDBOXES_PER_CELL, inspect_contained, prepare, single
 from aip.compute import sandbox
 from aip.compute.sandbox import Demand, HostFeature, HostFeatureMissing, ImageUnavailable
-from aip.deployment.build import SANDBOXES_PER_CELL, inspect_contained, prepare, single
 from aip.errors import PlanInvalid
-from aip.ids import plain_type
 from aip.orchestration.plan import Isolation
-from aip.settings import Home
+from aip.storage.settings import Home
 
 AGENTS = '''
 import pathlib

@@ -15,8 +15,8 @@ import aip.testing
 from aip.actors.sandboxed import Sandboxed
 from aip.compute.sandbox import Demand, inspect_sandboxed
 from aip.errors import ApprovalNeeded, EffectInDoubt, InputNeeded, Killed, to_record
-from aip.model_routing.fallback import NEXT
 from aip.models import Unreachable
+from aip.models.routing.fallback import NEXT
 from aip.runtime.guard.approval import APPROVED, Grant, asked, label
 
 FOLDER, ENTRY = Path(__file__).parent / "looping", "looping_agents:Support"

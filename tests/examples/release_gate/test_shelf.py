@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.records import Records
-from aip.settings import Home
+from aip.storage.settings import Home
 from aip.testing import RUN, configured, platform
 
 JSON = st.recursive(

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 from effects_kit import PLATFORM_KEY, Bell, Ring, Wish, World
+from simulation.clock import NoThreads, VirtualLoop
 
 from aip.actors.broker.kept_effects import KeptEffects
 from aip.actors.clients.broker import Offer
@@ -32,7 +33,6 @@ from aip.messaging.messages import KEPT_S
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.journal.state_journal import StateJournal
-from aip.simulation.clock import NoThreads, VirtualLoop
 
 KEEP_S = 86_400.0
 encode = msgspec.msgpack.encode

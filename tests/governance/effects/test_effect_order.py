@@ -11,6 +11,7 @@ from effects_kit import AGENT, NOW, World, unavailable
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from aip.base.ids import type_of
 from aip.errors import (
     AIPError,
     DeadlineExceeded,
@@ -24,7 +25,6 @@ from aip.errors import (
 )
 from aip.governance.effects.connector import ConnectorBusy, ConnectorConfig, EffectFailed
 from aip.governance.effects.gateway import BEFORE_RECORD, RESULT_BYTES_MAX, Ruling, Step
-from aip.ids import type_of
 from aip.runtime.state import checkpoint
 
 ORDER = [

@@ -33,7 +33,7 @@ from aip.governance.notify.settings import NotifySettings
 from aip.protocols.x402.facilitator import Facilitator
 from aip.protocols.x402.payment import State
 from aip.runtime.notifications import NotDelivered, Notification
-from aip.settings import Home
+from aip.storage.settings import Home
 
 HERE, PUBLIC = "127.0.0.1", "127.77.0.1"
 PUBLIC_RANGE = ipaddress.ip_network("127.77.0.0/16")

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from written_log import EVERY_KIND, T0
 
-from aip.formats.spreadsheet import formula_safe
+from aip.base.formats.spreadsheet import formula_safe
 from aip.governance.audit.entry import AuditChain, Batch, Note
 from aip.governance.audit_export.formats import AGENTS_MAX, COLUMNS, Csv
 

@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from written_log import EVERY_KIND, T0, WrittenLog
 
-from aip.formats.canonical_json import canonical
+from aip.base.formats.canonical_json import canonical
 from aip.governance.audit.entry import AuditChain, Batch, Note
 from aip.governance.audit_export.ocsf import BY_KIND, Ocsf, encode_event, events_of
 

@@ -20,7 +20,7 @@ from aip.governance.policy.decision import FAULT, UNDEFINED, PolicyError
 from aip.governance.policy.engine import RegorusEngine
 from aip.governance.policy.opa_client import OpaClient, OpaSettings, OpaUnanswered, connect, load_settings
 from aip.orchestration.breaker import BreakerConfig, BreakerState, CircuitBreaker
-from aip.settings import Home
+from aip.storage.settings import Home
 
 Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

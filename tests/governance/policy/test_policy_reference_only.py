@@ -18,7 +18,7 @@ from aip.governance.policy import engine, rollout
 from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.input import read_input
 from aip.governance.policy.rules import config_of
-from aip.settings import Home
+from aip.storage.settings import Home
 
 ALONE = "policy: {engine: rego-cpp}"
 RULES = "rules: [{name: large, capability: refund, when: args.usd > 500, then: deny}]"

@@ -18,7 +18,7 @@ from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.load_gate import Certificate
 from aip.governance.policy.rollout import GOOD_MAX, Version, Versions
 from aip.governance.policy.signature import sign
-from aip.settings import Home
+from aip.storage.settings import Home
 
 KEY = Ed25519PrivateKey.from_private_bytes(bytes(32))
 

@@ -23,20 +23,20 @@ from test_tool_plan_keys import plan_of
 from test_tool_server_web import bound, listening
 
 import aip
-from aip.at_rest.conversion import open_files, seal_home, seal_rest
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command
 from aip.errors import AIPError, Denied, InputDeclined, InputNeeded, UnknownCapability
 from aip.gateway.app import application
-from aip.projects import ProjectStore, Role
-from aip.projects.project import mint
+from aip.governance.projects import ProjectStore, Role
+from aip.governance.projects.project import mint
 from aip.protocols.mcp import personal_login, tool_server
 from aip.protocols.mcp.login import LoginFailed
 from aip.protocols.mcp.personal_login import erase_logins, logins_of
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.guard.credential import Claims
 from aip.runtime.guard.question import encode_answers
-from aip.settings import Home
+from aip.storage.at_rest.conversion import open_files, seal_home, seal_rest
+from aip.storage.settings import Home
 from aip.testing import CREDENTIALS, ScriptedModel, configured, platform
 
 ADA, BOB = "user:ada", "user:bob"

@@ -47,7 +47,7 @@ from aip.protocols.mcp.login import (
 )
 from aip.protocols.mcp.untrusted import ToolFailed
 from aip.secret import keep_in_file
-from aip.settings import Home
+from aip.storage.settings import Home
 
 LOGIN = "secret:NOTES"
 

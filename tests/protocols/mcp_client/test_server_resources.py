@@ -13,7 +13,7 @@ from served import Served, hostile, served
 import aip
 import aip.testing
 from aip.errors import BudgetExceeded, InvalidPayload, UnknownCapability
-from aip.model_input.model_tools import Reference, chosen, offered
+from aip.models.input.model_tools import Reference, chosen, offered
 from aip.protocols.mcp import server_resources
 from aip.protocols.mcp.tool_server import ToolServer
 from aip.protocols.mcp.untrusted import ToolServerUnusable

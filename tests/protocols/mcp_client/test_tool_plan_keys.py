@@ -24,7 +24,7 @@ from aip.protocols.mcp import transport
 from aip.protocols.mcp.config import ServerConfig
 from aip.protocols.mcp.connection import ToolServerLost
 from aip.secret import keep_in_file
-from aip.settings import Home
+from aip.storage.settings import Home
 
 HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: keys}\n"
 TASK = "tasks:\n  t: {agent: tools.x, capability: c}\n"

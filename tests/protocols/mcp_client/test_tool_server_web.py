@@ -21,8 +21,8 @@ from aip.errors import AIPError, DeadlineExceeded, InvalidPayload
 from aip.protocols.mcp.connection import ToolServerLost
 from aip.protocols.mcp.lines import MESSAGE_BYTES_MAX
 from aip.protocols.mcp.untrusted import ToolFailed
-from aip.settings import Home
-from aip.settings.dev_records import offer
+from aip.storage.settings import Home
+from aip.storage.settings.dev_records import offer
 
 SEEN: list[dict[str, str]] = []
 PIXEL = b"\x89PNG\r\n\x1a\n0000"

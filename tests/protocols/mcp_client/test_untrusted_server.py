@@ -19,8 +19,8 @@ from mcp_types import (
 )
 from mcp_types import Tool as ToolRecord
 
+from aip.base.ids import CAPABILITY, capability_name
 from aip.errors import InvalidPayload, UnknownCapability
-from aip.ids import CAPABILITY, capability_name
 from aip.protocols.mcp.config import ServerConfig, resolve_secrets
 from aip.protocols.mcp.tool_server import BACKOFF, RESTART_WINDOW_S, RESTARTS_MAX, RestartBackoff
 from aip.protocols.mcp.transport import refusal_of

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.ids import TYPE, plain_type
+from aip.base.ids import TYPE, plain_type
 from aip.protocols.mcp.server_name import NAME, server_name
 
 

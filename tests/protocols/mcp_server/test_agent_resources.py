@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 import aip
 from aip.agent import capability, manifest
+from aip.base.formats.uri_template import URI_CHARS_MAX, UriTemplate
 from aip.errors import AgentFailed, NotFound, UsageError
-from aip.formats.uri_template import URI_CHARS_MAX, UriTemplate
 from aip.protocols.mcp.prompts import messages
 from aip.protocols.mcp.resources import AgentResources, contents
 from aip.protocols.mcp.tools import AgentTools

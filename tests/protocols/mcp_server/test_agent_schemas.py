@@ -15,9 +15,9 @@ from pydantic.alias_generators import to_camel
 
 import aip
 from aip.agent import manifest
-from aip.formats.spelling import PUBLISHED_CHARS_MAX, shortened
-from aip.model_input.model_tools import TOOLS_MAX
+from aip.base.formats.spelling import PUBLISHED_CHARS_MAX, shortened
 from aip.models import LLMAgent
+from aip.models.input.model_tools import TOOLS_MAX
 from aip.protocols.mcp import long_runs
 from aip.protocols.mcp.prompts import AgentPrompts
 from aip.protocols.mcp.schemas import Output, published, read_texts

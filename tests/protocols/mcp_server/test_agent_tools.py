@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aip.errors import Denied, InvalidPayload, NotFound, UnknownCapability
-from aip.model_input.model_tools import NAME_CHARS_MAX, TOOLS_MAX
+from aip.models.input.model_tools import NAME_CHARS_MAX, TOOLS_MAX
 from aip.protocols.mcp.tools import AgentTools, Call, Manifest, answer, content, failure
 
 words = st.from_regex(r"[a-z]{1,8}", fullmatch=True)

@@ -28,7 +28,7 @@ from aip.governance.policy.load_gate import INPUTS, Certificate
 from aip.protocols.opa import app
 from aip.protocols.opa import server as in_force
 from aip.protocols.opa.server import PolicyFollower
-from aip.settings import Home
+from aip.storage.settings import Home
 
 
 def bundle(revision: str, allow: str = "true") -> Bundle:

@@ -32,6 +32,7 @@ from aip.actors.records.run_spec import Addresses
 
 from .... import testing
 from ....agent import Agent, Context
+from ....base.ids import SERVED_BY, WORKSPACE_CLASS, project_of, type_of
 from ....compute.working_copy import kept_copy
 from ....errors import (
     AIPError,
@@ -42,12 +43,13 @@ from ....errors import (
     UsageError,
     to_record,
 )
-from ....ids import SERVED_BY, WORKSPACE_CLASS, project_of, type_of
 from ....orchestration import run_events as ev
 from ....orchestration.decision import answers_for
 from ....orchestration.run import RunMachine
 from ....orchestration.run_tasks import TaskRun
 from ....orchestration.run_values import Scopes
+from ....orchestration.stored_runs.transcript_reader import LISTED_MAX
+from ....orchestration.stored_runs.transcripts import transcript_reader
 from ....runtime.durable.blocked_io import ATTEMPTS_MAX, BLOCKED_HINT, Watch, watching
 from ....runtime.durable.playback import NotReplayed, Player, is_of_older_release
 from ....runtime.durable.recorder import Asked
@@ -55,9 +57,7 @@ from ....runtime.guard.credential import Claims
 from ....runtime.ports import Activated, Checkpoints, EffectGrant
 from ....runtime.state.checkpoint import CheckpointTable
 from ....runtime.turns.agent_type import AgentType
-from ....settings import DEFAULT_LIMITS
-from ....stored_runs.transcript_reader import LISTED_MAX
-from ....stored_runs.transcripts import transcript_reader
+from ....storage.settings import DEFAULT_LIMITS
 from ....testing.transcripts import other_end
 from .debugger import Debugger
 from .journal import StoredRun, arguments_hash, recorded_effects

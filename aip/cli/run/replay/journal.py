@@ -18,8 +18,6 @@ from typing import Any
 
 from aip.actors.records.run_spec import RunSpec, folder, read_spec
 
-from .... import stores
-from ....at_rest import read_file
 from ....errors import AIPError, NotFound
 from ....orchestration import run_events as ev
 from ....orchestration.artifact import ArtifactStore
@@ -31,12 +29,14 @@ from ....orchestration.run_state import Run
 from ....orchestration.run_tasks import TaskRun
 from ....orchestration.run_values import Load, Scopes, encoded_arguments
 from ....orchestration.run_view import view
+from ....orchestration.stored_runs import VIEW_FILE
 from ....runtime import codec
 from ....runtime.journal import state_journal
 from ....runtime.journal.log import open_copy
 from ....runtime.state.checkpoint import FORM, CheckpointTable, ShardState
-from ....settings import DEFAULT_LIMITS, Home
-from ....stored_runs import VIEW_FILE
+from ....storage import stores
+from ....storage.at_rest import read_file
+from ....storage.settings import DEFAULT_LIMITS, Home
 from ...framework import text
 from ..diff import DIFFERENCES_MAX, difference_lines, differences
 

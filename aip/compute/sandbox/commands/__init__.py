@@ -1,4 +1,4 @@
-"""Runs confined shell commands in a folder that lies in memory. `aip/workspace` keeps that folder equal to a stored tree.
+"""Runs confined shell commands in a folder that lies in memory. `aip/compute/workspace` keeps that folder equal to a stored tree.
 
     cell ── launcher ── keeper ── bash ── its programs
 

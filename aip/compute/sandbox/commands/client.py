@@ -15,9 +15,9 @@ from typing import Any
 
 import msgspec
 
+from ....base.system import require_linux
 from ....errors import AgentLost, Unavailable
-from ....settings import Home
-from ....system import require_linux
+from ....storage.settings import Home
 from ..confinement import interpreter_view
 from ..host_features import Demand, HostFeatureMissing, HostFeatures
 from ..limits import SandboxLimits

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
+from ....base.system import require_linux
 from ....errors import Unavailable
-from ....system import require_linux
 from ..confinement import CODE, TMP
 from ..limits import IMAGE_CORES, IMAGE_FILES_MAX, IMAGE_PROCESSES_MAX, IMAGE_SHARED_BYTES, SandboxLimits
 from ..wire import line

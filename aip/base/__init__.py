@@ -1,0 +1,8 @@
+"""What every other package may use. It knows nothing of agents or platforms. Begin with `ids.py`.
+
+ids.py           addresses of agents, names of capabilities, ids of messages and runs
+principals.py    ids of the people and programs on whose behalf work is done
+formats          amounts, canonical JSON, JSON Schema, cron lines and text files
+system           the differences between Linux and macOS, private files, optional dependencies
+former_names     the names under which older programs and stored data know a module
+"""

@@ -1,0 +1,77 @@
+"""Times that repeat on a local clock: cron expressions of five fields, and whole days.
+
+Daylight saving. An expression with hours (`30 2 * * *`, `0 */6 * * *`) means local times: a time that the clock jumps over comes
+once, at the end of the gap, and a time that comes twice counts once, the first time. An expression without hours (`*/10 * * * *`)
+means an interval, which continues evenly through the repeated hour. (Vixie cron makes the same distinction.)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from itertools import count
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim, CronSimError
+
+from ...errors import UsageError
+
+CRON_CHARS_MAX = 200  # Five fields with lists.
+_FORMS = (
+    "a field is *, a number, a range 1-5, a list 1,3,5 or a step */10; days and months can be English names"
+)
+
+
+def check_cron(cron: str) -> None:
+    """Raises `UsageError`."""
+    if len(cron) > CRON_CHARS_MAX or len(cron.split()) != 5:
+        raise UsageError(
+            f"cron: {cron[:80]!r} does not have five fields",
+            hint='write minute hour day month weekday, such as "0 9 * * 1-5"',
+        )
+    try:
+        CronSim(cron, datetime.fromtimestamp(0, UTC))
+    except CronSimError as error:
+        field = str(error).removeprefix("Bad ")
+        raise UsageError(f"cron: the {field} of {cron!r} is not valid", hint=_FORMS) from None
+
+
+@lru_cache(64)
+def zone(name: str) -> ZoneInfo:
+    try:
+        return ZoneInfo(name)
+    except (LookupError, ValueError, OSError):
+        raise UsageError(
+            f"timezone: {name[:80]!r} is not known", hint="write a name like Europe/Zurich or UTC"
+        ) from None
+
+
+def cron_times(cron: str, timezone: str, after: float) -> Iterator[int]:
+    """The times later than `after`, in order, each once."""
+    place = zone(timezone)
+    local = datetime.fromtimestamp(after, place)
+    on_the_wall = cron.split()[1] != "*"
+    for found in CronSim(cron, local.replace(tzinfo=None, fold=0) if on_the_wall else local):
+        if (at := _instant(found, place) if on_the_wall else int(found.timestamp())) > after:
+            yield at
+            after = at
+
+
+def next_day(first: float, every_s: float, timezone: str, after: float) -> int:
+    """The first time later than `after` that is whole periods of days from `first`, on the local clock."""
+    place = zone(timezone)
+    wall = datetime.fromtimestamp(int(first), place).replace(tzinfo=None, fold=0)
+    walls = (
+        wall + timedelta(seconds=number * every_s) for number in count(max(1, (after - first) // every_s))
+    )
+    return next(at for one in walls if (at := _instant(one, place)) > after)
+
+
+def _instant(wall: datetime, place: ZoneInfo) -> int:
+    """When the local clock first shows this time; the end of the gap if it never does."""
+    while True:
+        at = wall.replace(tzinfo=place, fold=0).timestamp()
+        if datetime.fromtimestamp(at, place).replace(tzinfo=None, fold=0) == wall:
+            return int(at)
+        wall += timedelta(minutes=1)

@@ -1,0 +1,78 @@
+"""Templates of URIs, such as `notes://{name}`: level 1 of RFC 6570. Pure.
+
+A variable stands for one or more characters. Reserved ones (`/`, `?`, `:` and others) are percent-encoded in the URI, and one of
+them has to stand between two variables. So a URI fits a template in one way only, and the time of a match grows with its length
+alone, whoever wrote the template and the URI.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from urllib.parse import unquote
+
+from ...errors import UsageError
+
+URI_CHARS_MAX = (
+    8_000  # RFC 9110, section 4.1, asks servers to support as many; longer ones hardly work anywhere.
+)
+
+_RESERVED = ":/?#[]@!$&'()*+,;="  # RFC 3986, section 2.2.
+_LITERAL = re.compile(rf"(?:[A-Za-z0-9._~{re.escape(_RESERVED)}-]|%[0-9A-Fa-f]{{2}})*")
+_VARIABLE = re.compile(r"\{([A-Za-z_][A-Za-z0-9_]*)\}")
+_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:")
+# More than a URI may have: clients also send spaces and letters of all languages as they are.
+_VALUE = rf"((?:[^%{re.escape(_RESERVED)}\x00-\x1f\x7f\ud800-\udfff]|%[0-9A-Fa-f]{{2}})+)"
+
+
+@dataclass(frozen=True, slots=True)
+class UriTemplate:
+    """A template, or a whole URI, which is one without variables."""
+
+    text: str
+    variables: tuple[str, ...]
+    literal_chars: int  # Of the text outside its variables.
+    _pattern: re.Pattern[str]
+
+    @classmethod
+    def parse(cls, text: str) -> UriTemplate:
+        """Raises `UsageError`."""
+        pieces = _VARIABLE.split(text)
+        literals, variables = pieces[::2], tuple(pieces[1::2])
+        if len(text) > URI_CHARS_MAX:
+            raise UsageError(
+                f"URI too long: {len(text)} characters, limit {URI_CHARS_MAX}", hint="shorten it"
+            )
+        if not _SCHEME.match(literals[0]):
+            raise UsageError(f"{text!r} is not a URI", hint="begin it with a scheme, as in notes://{name}")
+        for literal in literals:
+            if rest := _LITERAL.sub("", literal, count=1):
+                raise UsageError(
+                    f"{text!r} is not a URI template: {rest!r} is not allowed in one",
+                    hint="write variables as {name}, and percent-encode what no URI may have",
+                )
+        if len(set(variables)) < len(variables):
+            raise UsageError(f"{text!r} has a variable twice", hint="give each one a name of its own")
+        if not all(set(literal) & set(_RESERVED) for literal in literals[1:-1]):
+            raise UsageError(
+                f"{text!r} does not say where one variable ends and the next begins",
+                hint="put a / or another reserved character between them",
+            )
+        pattern = re.compile(_VALUE.join(map(re.escape, literals)))
+        return cls(text, variables, sum(map(len, literals)), pattern)
+
+    @property
+    def shape(self) -> str:
+        """The same for templates that differ only in the names of their variables."""
+        return self._pattern.pattern
+
+    def match(self, uri: str) -> dict[str, str] | None:
+        """The values of the variables, decoded; None for a URI that does not fit."""
+        found = self._pattern.fullmatch(uri) if len(uri) <= URI_CHARS_MAX else None
+        if found is None:
+            return None
+        try:
+            values = [unquote(value, errors="strict") for value in found.groups()]
+        except UnicodeDecodeError:
+            return None
+        return dict(zip(self.variables, values, strict=True))

@@ -1,0 +1,395 @@
+"""Former names of modules, under which older programs import them and stored data names them.
+
+`import actors.cell` gives the module `aip.actors.cell`: the same object, never a second copy of its classes. A program's own
+`actors.py` comes first. A wheel also installs this folder as the package `actors`, for programs that import it before `aip`.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Sequence
+from functools import wraps
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from operator import attrgetter
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Any
+
+# Modules that have kept their name in another package: (former package, today's) -> modules.
+_MOVED = {
+    ("aip", "aip.base"): "formats former_names ids principals system",
+    ("aip", "aip.client"): "deployment stored_task",
+    ("aip", "aip.compute"): "workspace",
+    ("aip", "aip.consensus"): "council",
+    ("aip", "aip.governance"): "projects",
+    ("aip", "aip.identity"): "threshold",
+    ("aip", "aip.operations"): "backup cluster pod",
+    ("aip", "aip.orchestration"): "rehearsals stored_runs",
+    ("aip", "aip.storage"): "at_rest crypto settings stores",
+    ("aip", "aip.storage.crypto"): "key_pair sealed_box",
+    ("aip", "aip.base.formats"): "amounts canonical_json json_schema pattern spelling text_file uri_template",
+    ("aip", "aip.runtime"): "backoff model_tools notifications terms",
+    ("aip.models", "aip.runtime"): "window",
+    ("aip", "aip.base.system"): "extras private_file",
+    ("aip.actors", "aip.actors.bank"): "paid_calls sales slot_payments stakes",
+    ("aip.actors", "aip.actors.base"): "metrics process supervisor",
+    ("aip.actors", "aip.actors.broker"): "kept_effects webhooks",
+    ("aip.actors", "aip.actors.cell"): "watchdog",
+    ("aip.actors", "aip.actors.clients"): "client_cell waiting_calls",
+    ("aip.actors", "aip.actors.guard"): "central_opa local_policy principal",
+    ("aip.actors", "aip.actors.ipc"): "label_sync link peers platform_keys",
+    ("aip.actors", "aip.actors.kill"): "headquarters",
+    (
+        "aip.actors",
+        "aip.actors.records",
+    ): "declarations deployed_types health live_settings membership name_resolution pool",
+    (
+        "aip.actors",
+        "aip.actors.registry",
+    ): "agent_directory reputation_records resource_updates seen_signatures",
+    ("aip.actors", "aip.actors.retention"): "background_sealing",
+    ("aip.actors", "aip.actors.root"): "leftovers orchestrator project_quotas readiness schedules well_known",
+    ("aip.actors", "aip.actors.serving"): "guarded_server issuer shared_port",
+    ("aip.actors", "aip.actors.shard"): "step_store trial_watch",
+    ("aip.actors", "aip.cli"): "doctor",
+    ("aip.actors.consensus", "aip.actors.launch"): "formation",
+    ("aip.actors.keys", "aip.actors.launch"): "unsealing",
+    ("aip.actors.launch", "aip.actors.records"): "processes running",
+    ("aip.actors.nodes", "aip.actors.base"): "clock",
+    ("aip.actors.nodes", "aip.actors.ipc"): "paths",
+    ("aip.actors.nodes", "aip.actors.root"): "autoscaler_hints capacity colocation",
+    ("aip.actors.runs", "aip.actors.root"): "slot_markets",
+    ("aip.models.input", "aip.models.routing"): "fallback model_calls vendor_call vendor_gate vendor_queue",
+    ("aip.runtime", "aip.models.input"): "chat_history history_refs model_tools tool_list window",
+    ("aip.runtime", "aip.models.routing"): "fallback vendor_call vendor_gate vendor_queue",
+    (
+        "aip.runtime",
+        "aip.runtime.delivery",
+    ): "calls frame_auth frames mailbox peer_identity placement platform_time router",
+    (
+        "aip.runtime",
+        "aip.runtime.durable",
+    ): "branches introspection playback recorder replay sequencer turn_keys",
+    (
+        "aip.runtime",
+        "aip.runtime.guard",
+    ): "approval arguments conversations credential question restore_note sessions",
+    ("aip.runtime", "aip.runtime.hosting"): "cell drain host own_call",
+    ("aip.runtime", "aip.runtime.journal"): "disk disk_space paged_map simulated_disk state_journal",
+    ("aip.runtime", "aip.runtime.state"): "agent_store checkpoint doubt sleepers succession trial",
+    ("aip.runtime", "aip.runtime.transcripts"): "step_log transcript typed_values",
+    (
+        "aip.runtime",
+        "aip.runtime.turns",
+    ): "activation audit_note caller_log context_propagation durable_turn own_effect state_labels turn",
+    ("aip.runtime", "aip.orchestration.stored_runs"): "transcript_reader transcript_search transcript_view",
+    (
+        "aip.orchestration.stored_runs",
+        "aip.orchestration.rehearsals",
+    ): "call_arguments recorded_turn turn_changes",
+}
+# Former name -> today's; each stands for what lies below it too.
+MODULES = {
+    "actors": "aip.actors",
+    "aip.actors.audit_log": "aip.actors.audit.process",
+    "aip.actors.audit_witnesses": "aip.actors.nodes.witnesses",
+    "aip.actors.bank_client": "aip.actors.clients.bank",
+    "aip.actors.broker_approvals": "aip.actors.broker.approvals",
+    "aip.actors.broker_chat": "aip.actors.broker.chat",
+    "aip.actors.broker_client": "aip.actors.clients.broker",
+    "aip.actors.broker_expiry": "aip.actors.broker.expiry",
+    "aip.actors.broker_guard": "aip.actors.broker.guard",
+    "aip.actors.broker_requests": "aip.actors.broker.requests",
+    "aip.actors.cell.rehearsal_player": "aip.actors.cell.rehearsal.player",
+    "aip.actors.cell.rehearsal_sandbox": "aip.actors.cell.rehearsal.sandbox",
+    "aip.actors.checkpoint_shard": "aip.actors.shard.process",
+    "aip.actors.effect_gateway": "aip.actors.effects.process",
+    "aip.actors.effects_client": "aip.actors.clients.effects",
+    "aip.actors.gateway": "aip.actors.serving.deployment",
+    "aip.actors.kill_enforcement": "aip.actors.kill.enforcement",
+    "aip.actors.kill_report": "aip.actors.kill.report",
+    "aip.actors.kill_service": "aip.actors.kill.service",
+    "aip.actors.kill_switch": "aip.actors.kill.process",
+    "aip.actors.launch.record": "aip.actors.records.platform",
+    "aip.actors.process_node": "aip.actors.launch.local_nodes",
+    "aip.actors.runs.log": "aip.actors.base.run_log",
+    "aip.actors.runs.queue": "aip.actors.root.run_queue",
+    "aip.actors.runs.resting": "aip.actors.clients.run",
+    "aip.actors.runs.spec": "aip.actors.records.run_spec",
+    "aip.actors.stamping": "aip.actors.clients.effects",
+    "aip.adapters.own_model": "aip.adapters.adapted_agent",
+    "aip.cli.replay": "aip.cli.run.replay",
+    "aip.gateway.house": "aip.gateway.service",
+    "aip.governance.note": "aip.governance.audit.signed_note",
+    "aip.governance.notify.delivery": "aip.runtime.notifications",
+    "aip.llm": "aip.models.input",
+    "aip.model_catalogue": "aip.models.profiles.catalogue",
+    "aip.model_input": "aip.models.input",
+    "aip.model_profiles": "aip.models.profiles",
+    "aip.model_providers": "aip.models.profiles.names",
+    "aip.model_routing": "aip.models.routing",
+    "aip.orchestration.planner.method_file": "aip.orchestration.planner.methods",
+    "aip.place": "aip.client.interface",
+    "aip.providers": "aip.models.profiles",
+    "aip.remote": "aip.client.remote",
+    "aip.run_catalog": "aip.orchestration.stored_runs.catalog",
+    "aip.run_index": "aip.orchestration.stored_runs.index",
+    "aip.run_list": "aip.orchestration.stored_runs.listing",
+    "aip.runtime.journal_format": "aip.runtime.journal.records",
+    "aip.runtime.journal_pages": "aip.runtime.journal.pages",
+    "aip.runtime.replicated_journal": "aip.runtime.journal.replicated",
+    "aip.runtime.sealed_journal": "aip.runtime.journal.sealed",
+    "aip.runtime.supervisor_runner": "aip.runtime.supervision.runner",
+    "aip.runtime.transcript_files": "aip.runtime.transcripts.files",
+    "aip.runtime.transcript_index": "aip.runtime.transcripts.index",
+    "aip.runtime.transcript_lifetime": "aip.runtime.transcripts.lifetime",
+    "aip.runtime.turn_rules": "aip.runtime.turns.rules",
+    "aip.runtime.turn_services": "aip.runtime.turns.services",
+    "aip.testing.work": "aip.testing.local_platform",
+    "aip.testing_effects": "aip.testing",
+    "aip.testing_transcripts": "aip.testing.transcripts",
+    **{f"{old}.{one}": f"{new}.{one}" for (old, new), names in _MOVED.items() for one in names.split()},
+}
+# Modules that were split, by today's name: the other modules, with the classes and functions that have moved there.
+# One that was renamed is written FORMER=TODAY.
+SPLIT = {
+    "aip.actors.bank": {"aip.actors.bank.process": "Bank"},
+    "aip.actors.broker": {"aip.actors.broker.process": "Broker ProjectMessages"},
+    "aip.actors.broker.chat": {"aip.actors.broker.live_turns": "LiveTurns"},
+    "aip.actors.broker.process": {"aip.actors.broker.project": "Senders"},
+    "aip.actors.cell": {
+        "aip.actors.cell.process": "CellProcess guard_of",
+        "aip.actors.clients.checkpoints": "ShardCheckpoints",
+        "aip.actors.clients.resolver": "RegistryResolver choose",
+    },
+    "aip.actors.ipc.platform_keys": {"aip.actors.keys.issuing": "issuing_key is_spread"},
+    "aip.actors.launch": {"aip.actors.launch.launcher": "add_nodes find start stop"},
+    "aip.actors.launch.boot": {
+        "aip.actors.launch.step": "join_ray",
+        "aip.actors.records.running": "sockets_of",
+    },
+    "aip.actors.launch.launcher": {"aip.actors.records.processes": "stop_from_inside"},
+    "aip.actors.launch.replicas": {"aip.actors.clients.replicas": "await_majority is_confirmed"},
+    "aip.actors.registry": {"aip.actors.registry.process": "Registry"},
+    "aip.actors.runs.budget": {"aip.actors.clients.ledger": "LedgerClient"},
+    "aip.actors.runs.run": {"aip.actors.runs.host": "RunProcess"},
+    "aip.adapters.openai_agents": {"aip.adapters.openai_agents_sdk": "DISTRIBUTION"},
+    "aip.cli.transcript": {"aip.cli.framework.transcripts": "views_of_run"},
+    "aip.client.local": {"aip.client.local_runs": "StoredRuns"},
+    "aip.cli.run.replay": {"aip.cli.run.replay.command": "replay"},
+    "aip.client": {
+        "aip.compute.inspection": "inspect_code",
+        "aip.client.deployment.build": "inspect_contained",
+        "aip.base.former_names.functions": "stored_runs",
+        "aip.orchestration.stored_runs": "stored_events stored_files stored_logs stored_run",
+    },
+    "aip.compute.sandbox": {
+        "aip.compute.sandbox": "Mean=HostFeature Means=HostFeatures MeansMissing=HostFeatureMissing"
+    },
+    "aip.client.deployment.releases": {"aip.client.deployment.releases.source": "code_of"},
+    "aip.client.deployment.schedule": {"aip.client.deployment.build": "prepare_schedule"},
+    "aip.gateway.chat": {"aip.gateway.chat_load": "ChatLoad RETRY_AFTER_S"},
+    "aip.gateway.service": {
+        "aip.gateway.service": "House=Service",
+        "aip.errors": "AIPError PlatformUnavailable",
+    },
+    "aip.governance.audit": {
+        "aip.base.former_names.functions": "entry_hash",
+        "aip.governance.audit.entry": "GENESIS Noted=Note canonical line_hash",
+        "aip.governance.audit.verification": "PROBLEMS_MAX",
+    },
+    "aip.governance.audit.signed_note": {
+        "aip.base.former_names.functions": "cosign",
+        "aip.governance.audit.signed_note": "Opened=VerifiedNote opened=open_note",
+    },
+    "aip.governance.kill": {
+        "aip.governance.kill.orders": "Conduct=LevelRules Fate=Treatment LADDER=LEVEL_RULES"
+    },
+    "aip.governance.kill.lease": {"aip.governance.kill.renewal": "LeaseHolder LeaseIssuer"},
+    "aip.messaging.failures": {"aip.messaging.states": "AGAIN FRESH"},
+    "aip.models.structured_output": {"aip.models.chat": "response_format"},
+    "aip.orchestration.planner": {
+        "aip.orchestration.planner.capabilities": "Capability Offer=Capability Offers=Capabilities "
+        "offers_of=capabilities_of offers_of_registry=capabilities_of_registry",
+        "aip.orchestration.planner.make": "Made=MadePlan",
+        "aip.orchestration.planner.methods": "templates",
+    },
+    "aip.governance.projects": {
+        "aip.governance.projects": "Book=ProjectStore Change=ProjectChange InLine=RunQueued Living=LiveAgents "
+        "Sharing=FairScheduler Tally=ProjectUsage"
+    },
+    "aip.orchestration.rehearsals": {
+        "aip.orchestration.rehearsals.reporting": "DEFAULT_MAXIMA FALSE_ALARM GROWTHS KINDS NOISY_SHARE_MAX growth"
+    },
+    "aip.runtime.durable.recorder": {"aip.runtime.durable.entry_writer": "WORK_BYTES_MAX"},
+    "aip.runtime.journal": {
+        "aip.runtime.journal.log": "COPY_TRIES_MAX Chain DiskFull FAST_SYNC_S FIRST Form Found GroupCommit INDEX_MAX "
+        "Journal JournalFailed JournalHeld Position RECORD_HEAD_BYTES Record "
+        "SEGMENT_HEAD_BYTES SNAPSHOTS_KEPT SegmentHead SimulatedDisk Snapshot Storage "
+        "corrupt decode_head decode_snapshot encode_record encode_snapshot journal_files "
+        "needed open_copy opened page_name segment_name segments snapshot_name "
+        "snapshots valid_behind"
+    },
+    "aip.runtime.supervision": {
+        "aip.runtime.supervision.supervisor": "CHILDREN_MAX ChildExited ChildSpec ChildStarted ChildState Command Desired "
+        "Escalate Event Exit Phase REASON_CHARS_MAX RESTART_BACKOFF Restart Start "
+        "StartFailed Stop StopRequested Stopped Strategy Supervisor SupervisorSpec Timer"
+    },
+    "aip.runtime.guard": {
+        "aip.runtime.guard.checks": "Callee Check EffectCheck Fence Guard Judge Permit RULED"
+    },
+    "aip.runtime.ports": {"aip.runtime.transcripts.transcript": "Steps"},
+    "aip.runtime.turns.activation": {"aip.runtime.turns.agent_type": "AgentType"},
+    "aip.runtime.turns.turn": {
+        "aip.runtime.agent_error": "agent_error",
+        "aip.runtime.turns.actions": "OWN_CALL_S_MAX PART PARTS_MAX SENT URI_CHARS_MAX",
+    },
+    "aip.secret": {"aip.base.system": "SERVICE=KEYRING_SERVICE"},
+    "aip.testing": {
+        "aip.governance.effects.connector": "EffectFailed",
+        "aip.orchestration.budget": "BudgetLeases",
+        "aip.testing.local_platform": "ACCOUNT Approver CLIENT CREDENTIALS RUN Work",
+        "aip.testing.ports": "AllowAll CallableConnector CallableEffect EffectLedger LocalBudgets LocalEffects LocalFence "
+        "LocalKillOrders LocalLabels LocalResolver Outside STAMP_KEY effect_gateway gateway=effect_gateway",
+    },
+    "aip.identity.threshold.groups": {"aip.identity.threshold.records": "group_named"},
+}
+# Members and keywords that were renamed, by today's module: `Class.FORMER=TODAY`, and `function:FORMER=TODAY`.
+RENAMED = {
+    "aip.actors.audit.process": "AuditLog.whereabouts=node_name",
+    "aip.actors.broker.process": "Broker.accept=store.accept Broker.admitted=store.admitted Broker.keep=store.keep "
+    "Broker.project=store.project Broker.projects_of=store.projects_of Broker.approved=store.approved",
+    "aip.compute.sandbox.host_features": "Demand.means=features Demand.__init__:means=features",
+    "aip.compute.sandbox.sandbox": "Sandbox.open:means=features inspect_sandboxed:means=features",
+    "aip.governance.kill.check": "KillCheck.take=begin KillCheck.born=record_spawn KillCheck.conduct=rules "
+    "KillCheck.__init__:on_birth=on_spawn KillCheck.__init__:look_again=invalidate",
+    "aip.governance.kill.fence": "Fence.untold=unreported Fence.born=record_spawn Fence.look_again=invalidate",
+    "aip.governance.kill.orders": "KillOrders.inherit:born=children",
+    "aip.orchestration.planner.capabilities": "Capability.capability=name Capability.__init__:capability=name "
+    "Capabilities.capabilities=names Capabilities.of=named Capabilities.lexicon=words "
+    "Capabilities.__init__:offers=capabilities Capabilities.named:capability=name",
+    "aip.orchestration.planner.make": "make:offers=capabilities",
+    "aip.orchestration.planner.proposal": "answer_schema:offers=capabilities propose:offers=capabilities",
+    "aip.models.errors": "ModelFailed.tried_again=retried",
+    "aip.governance.projects.fair_scheduler": "FairScheduler.came=enqueue FairScheduler.starts=start_next "
+    "FairScheduler.enqueue:rooms=pools FairScheduler.began:rooms=pools",
+    "aip.governance.projects.quota": "ProjectUsage.crowd=agents_and_slots ProjectUsage.lodge=admit_agents",
+    "aip.runtime.new_message": "NewMessage.content=payload",
+    "aip.testing.ports": "LocalTransport.deliver=transmit",
+}
+
+
+def current(name: str) -> str:
+    """Today's name of a module, or of a class as `module:Class`."""
+    former = name.partition(":")[0]
+    while former and former not in MODULES:
+        former = former.rpartition(".")[0]
+    return current(MODULES[former] + name[len(former) :]) if former else name
+
+
+class _Alias:
+    """Loads a module under its former name by importing today's."""
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = importlib.import_module(current(module.__name__))
+
+    def get_code(self, name: str) -> CodeType:
+        """Return the code that `python -m` runs. Files for `ray up` that users have kept name modules this way."""
+        return compile(
+            f"import runpy; runpy.run_module({current(name)!r}, None, '__main__', True)", name, "exec"
+        )
+
+
+class _Member:
+    """Gives a member of a class, or of its instances, under a former name."""
+
+    def __init__(self, today: str) -> None:
+        self._read = attrgetter(today)
+
+    def __get__(self, instance: object, owner: type) -> object:
+        return self._read(owner if instance is None else instance)
+
+
+def _with_keyword(function: Any, former: str, today: str) -> Any:
+    if isinstance(function, classmethod):
+        return classmethod(_with_keyword(function.__func__, former, today))
+
+    @wraps(function)
+    def call(*arguments: Any, **named: Any) -> Any:
+        renamed = {today: named.pop(former)} if former in named else {}
+        return function(*arguments, **named, **renamed)
+
+    vars(call)["former_keywords"] = {**vars(function).get("former_keywords", {}), former: today}
+    return call
+
+
+class _Split(SourceFileLoader):
+    """Loads a module that also gives the names that have left it or were renamed."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        for one in RENAMED.get(self.name, "").split():
+            former, _, today = one.partition("=")
+            path, _, keyword = former.partition(":")
+            kind, _, name = path.rpartition(".")
+            owner = getattr(module, kind) if kind else module
+            setattr(
+                owner, name, _with_keyword(vars(owner)[name], keyword, today) if keyword else _Member(today)
+            )
+        own = vars(module).get("__getattr__")
+
+        def find(name: str) -> object:
+            for other, names in SPLIT.get(self.name, {}).items():
+                for former, _, today in (one.partition("=") for one in names.split()):
+                    if name == former:
+                        return getattr(importlib.import_module(other), today or name)
+            if own is None:
+                raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
+            return own(name)
+
+        vars(module)["__getattr__"] = find
+
+
+class FormerNames:
+    """The finder of former names, first on `sys.meta_path`."""
+
+    @staticmethod
+    def find_spec(
+        name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if (name in SPLIT or name in RENAMED) and (spec := PathFinder.find_spec(name, path)) and spec.origin:
+            spec.loader = _Split(name, spec.origin)
+            return spec
+        if current(name) == name:
+            return None
+        parent = name.rpartition(".")[0]
+        if name.startswith("aip."):  # A file of this name only serves type checkers.
+            ours = True
+        elif parent in MODULES:
+            ours = sys.modules.get(parent) is sys.modules.get(MODULES[parent])
+        else:
+            found = PathFinder.find_spec(name, path)
+            ours = found is None or _is_ours(found)
+        return ModuleSpec(name, _Alias()) if ours else None  # type: ignore[arg-type]
+
+
+def _is_ours(found: ModuleSpec) -> bool:
+    package = Path(__file__).resolve().parents[2]
+    places = (package / "actors", package.parent / "actors")
+    return found.origin is not None and not {place.resolve() for place in places}.isdisjoint(
+        Path(found.origin).resolve().parents
+    )
+
+
+def install() -> None:
+    """Have this interpreter find modules by their former names."""
+    if FormerNames not in sys.meta_path:
+        sys.meta_path.insert(0, FormerNames)
+
+
+if __name__ in MODULES:
+    sys.modules[__name__] = importlib.import_module(MODULES[__name__])

@@ -1,0 +1,355 @@
+"""The differences between Linux and macOS. Other modules call these functions instead of those that only one system has.
+
+                        Linux                               macOS
+    sync of a file      fsync, fdatasync                    F_FULLFSYNC: fsync leaves the data in the drive's cache
+    room for a file     fallocate                           written zeros; none for later appends
+    other processes     /proc, which needs no import        psutil
+    processors          those of the affinity mask          all
+    path of a socket    107 bytes                           103 bytes
+    fork without exec   starts workers and inspections      is avoided: Apple's frameworks may crash in the child
+
+Features that need Linux's kernel call `require_linux`: sandboxes, replicas, attestation, and keys in shared memory.
+`tests/base/test_system.py` lists their modules. No Mac has run this code; `tests/ray/as_macos` imitates one on Linux.
+
+Sources: fsync(2), fcntl(2), setrlimit(2), clock_gettime(3) and unix(4) of macOS; proc(5) and unix(7) of Linux; psutil 7.2.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import mmap
+import os
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from ...errors import Unavailable
+
+if TYPE_CHECKING:
+    import psutil
+
+SOCKET_PATH_BYTES_MAX = 107 if sys.platform == "linux" else 103  # sun_path less its terminating zero.
+# A clock that goes on while the machine sleeps. On macOS CLOCK_MONOTONIC does, although `time.monotonic` does not.
+BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - only Linux has it; its users check what they find there
+MACOS_EPHEMERAL_PORT_MIN = 49_152  # The default of net.inet.ip.portrange.first.
+MACOS_OPEN_MAX = 10_240  # A limit of open files that macOS accepts, also where it refuses a higher one.
+NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE of fallocate(2).
+_NO_FULL_SYNC = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})  # Answers of a file system without it.
+KEYRING_SERVICE = "aip"
+
+
+def is_linux() -> bool:
+    return sys.platform == "linux"
+
+
+def require_linux(feature: str, hint: str, error: type[Unavailable] = Unavailable) -> None:
+    """Raise `error` on any other system. `hint` names the way that works there."""
+    if not is_linux():
+        system = "macOS" if sys.platform == "darwin" else sys.platform
+        raise error(
+            f"{feature} cannot be used on {system}, only on Linux",
+            hint=f"{hint}; or run AIP on Linux, such as in a virtual machine",
+        )
+
+
+# Files
+
+
+def sync_file(descriptor: int) -> None:
+    """Make a file or a folder survive a power cut."""
+    if sys.platform == "darwin":
+        import fcntl
+
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            if error.errno not in _NO_FULL_SYNC:
+                raise  # An fsync after a failed write would report success over lost data.
+    os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Make the content and size of a file survive a power cut, but perhaps not its times."""
+    if sys.platform == "linux":
+        os.fdatasync(descriptor)
+    else:
+        sync_file(descriptor)
+
+
+def allocate(descriptor: int, size_bytes: int) -> None:
+    """Give a file at least this size, with blocks on the disk, and keep its content.
+
+    A memory-mapped file needs that: on a full disk, touching a page without a block ends the process by SIGBUS.
+    """
+    found = os.fstat(descriptor)
+    if found.st_size >= size_bytes and found.st_blocks:
+        return
+    if sys.platform == "linux":
+        try:
+            os.posix_fallocate(descriptor, 0, size_bytes)
+            return
+        except OSError as error:
+            if error.errno not in _NO_FULL_SYNC:
+                raise
+    if found.st_size < size_bytes:
+        import fcntl
+
+        # Appended, since another process may have extended the file meanwhile, and written to it.
+        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
+        try:
+            while (left_bytes := size_bytes - os.fstat(descriptor).st_size) > 0:
+                os.write(descriptor, bytes(left_bytes))
+        finally:
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, flags)
+
+
+def shared_words(path: Path, size_bytes: int = mmap.PAGESIZE) -> memoryview:
+    """A private file, made if it is missing, as 64-bit words that processes share. A store of a word is whole."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    try:
+        allocate(descriptor, size_bytes)
+        return memoryview(mmap.mmap(descriptor, size_bytes)).cast("Q")
+    finally:
+        os.close(descriptor)
+
+
+def allocate_ahead(descriptor: int, size_bytes: int) -> bool:
+    """Reserve blocks behind the end of a file, so that appends succeed on a full disk. Returns whether the system did."""
+    if not is_linux():
+        return False
+    import ctypes
+
+    end = ctypes.c_int64(os.fstat(descriptor).st_size)
+    return bool(ctypes.CDLL(None).fallocate(descriptor, _KEEP_SIZE, end, ctypes.c_int64(size_bytes)) == 0)
+
+
+def other_spelling(path: Path) -> str:
+    """The name of an existing file that this path opens although its case differs, as on a Mac's disk; or ""."""
+    swapped = path.name.swapcase()
+    if swapped == path.name or not os.path.lexists(path.with_name(swapped)) or not os.path.lexists(path):
+        return ""
+    names = os.listdir(path.parent)
+    if path.name in names:
+        return ""
+    return next((name for name in names if name.lower() == path.name.lower()), "")
+
+
+# This machine and this process
+
+
+def usable_cpus() -> int:
+    """The number of processors that this process may run on."""
+    if sys.platform == "linux":
+        return len(os.sched_getaffinity(0))
+    else:
+        return os.cpu_count() or 1
+
+
+def ephemeral_port_min() -> int:
+    """The lowest port that the kernel chooses by itself."""
+    if is_linux():
+        return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+    return MACOS_EPHEMERAL_PORT_MIN
+
+
+def inotify_watches_max() -> int:
+    """The number of folders that one user may watch. Linux only."""
+    return int(Path("/proc/sys/fs/inotify/max_user_watches").read_text())
+
+
+def runnable_s() -> float:
+    """The time in which this thread has used a processor or, on Linux, waited for one."""
+    if not is_linux():
+        return time.thread_time()
+    try:
+        return time.thread_time() + int(Path("/proc/thread-self/schedstat").read_text().split()[1]) / 1e9
+    except OSError:
+        return time.thread_time()
+
+
+def raise_open_files(wanted: int) -> None:
+    """Raise the limit of open files of this process and its later children, as far as the system allows."""
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard != resource.RLIM_INFINITY:
+        wanted = min(wanted, hard)
+    if soft == resource.RLIM_INFINITY or soft >= wanted:
+        return
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    except ValueError:  # macOS shows no hard limit, but has one.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(wanted, MACOS_OPEN_MAX)), hard))
+
+
+# Other processes. Each function also answers for one that has ended, is a zombie, or belongs to another user.
+
+
+def process_errors() -> tuple[type[Exception], ...]:
+    """The errors of psutil for a process that it cannot read. On macOS, 7.2.2 raises `SystemError` for some."""
+    import psutil
+
+    return psutil.Error, OSError, SystemError
+
+
+def has_argument(pid: int, argument: str) -> bool:
+    if is_linux():
+        return os.fsencode(argument) in _strings(pid, "cmdline")
+    import psutil
+
+    with contextlib.suppress(*process_errors()):
+        return argument in psutil.Process(pid).cmdline()
+    return False
+
+
+def has_variable(pid: int, name: str, value: str) -> bool:
+    """Whether a process was started with this environment variable."""
+    if is_linux():
+        return os.fsencode(f"{name}={value}") in _strings(pid, "environ")
+    import psutil
+
+    with contextlib.suppress(*process_errors()):
+        return psutil.Process(pid).environ().get(name) == value
+    return False
+
+
+def _strings(pid: int, name: str) -> list[bytes]:
+    try:
+        return Path(f"/proc/{pid}/{name}").read_bytes().split(b"\0")
+    except OSError:
+        return []
+
+
+class Activity(NamedTuple):
+    """The state of a thread, and the processor time that it has used."""
+
+    is_stopped: bool  # By a signal or a debugger.
+    is_runnable: bool  # It has a processor, or waits for one. Only Linux reports it.
+    cpu_s: float
+
+
+def activity_of(pid: int, thread: int = 0) -> Activity | None:
+    """The activity of a thread by its native id; of the process without that thread, and on macOS. None if it has ended."""
+    if is_linux():
+        if not (fields := (thread and _stat(f"{pid}/task/{thread}")) or _stat(str(pid))):
+            return None
+        cpu_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return Activity(fields[0] in b"Tt", fields[0] == b"R", cpu_s)
+    import psutil
+
+    with contextlib.suppress(*process_errors()):
+        process = psutil.Process(pid)
+        return Activity(process.status() == psutil.STATUS_STOPPED, False, sum(process.cpu_times()[:2]))
+    return None
+
+
+def birth_of(pid: int) -> int | None:
+    """A number that tells a process from later ones with its pid. None if it has ended."""
+    if is_linux():
+        fields = _stat(str(pid))
+        return int(fields[19]) if fields and fields[0] not in b"ZX" else None
+    import psutil
+
+    with contextlib.suppress(*process_errors()):
+        process = psutil.Process(pid)
+        return None if process.status() == psutil.STATUS_ZOMBIE else int(process.create_time() * 1_000)
+    return None
+
+
+def _stat(folder: str) -> list[bytes]:
+    """The fields of `stat` from the state on. The name before them may contain anything."""
+    try:
+        return Path(f"/proc/{folder}/stat").read_bytes().rpartition(b")")[2].split()
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return []
+
+
+def all_processes() -> list[psutil.Process]:
+    """All processes but the kernel, which macOS lists as pid 0. To system calls that number means the caller."""
+    import psutil
+
+    return [process for process in psutil.process_iter() if process.pid]
+
+
+def resident_bytes(pid: int | None = None) -> int:
+    """Resident memory of a process, by default of this one; 0 if it has ended."""
+    if is_linux():
+        try:
+            with open(f"/proc/{'self' if pid is None else pid}/statm", "rb") as statm:
+                return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        except (FileNotFoundError, ProcessLookupError):
+            return 0
+    import psutil
+
+    with contextlib.suppress(psutil.Error):
+        return int(psutil.Process(pid).memory_info().rss)
+    return 0
+
+
+def release_free_memory() -> None:
+    """Have the C library return freed memory to the operating system, which it keeps otherwise."""
+    import ctypes
+
+    with contextlib.suppress(AttributeError, OSError):  # Only glibc can.
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+def proportional_bytes(process: psutil.Process) -> int | None:
+    """Resident memory, with shared pages counted by their share. Only Linux reports it."""
+    if sys.platform == "linux":
+        with contextlib.suppress(*process_errors()):
+            return int(process.memory_full_info().pss)
+    return None
+
+
+def shared_memory_files(process: psutil.Process) -> set[str]:
+    """The files in `SHARED_MEMORY` that a process has mapped, and that still have a name."""
+    if sys.platform == "linux":
+        with contextlib.suppress(*process_errors()):
+            paths = {area.path for area in process.memory_maps() if area.path.startswith(f"{SHARED_MEMORY}/")}
+            return {path for path in paths if not path.endswith(" (deleted)")}
+    return set()
+
+
+def open_files_max(pid: int) -> int | None:
+    """The limit of open files of a process. Only Linux reports it."""
+    if sys.platform == "linux":
+        import psutil
+
+        with contextlib.suppress(psutil.Error):
+            return int(psutil.Process(pid).rlimit(psutil.RLIMIT_NOFILE)[0])
+    return None
+
+
+def tcp_listeners(port: int) -> Iterator[tuple[str, int | None]]:
+    """Address and process of each listener at a port. Of other users, Linux hides the process, and macOS the listener."""
+    import psutil
+
+    if is_linux():
+        found = [(one.status, one.laddr, one.pid) for one in psutil.net_connections("tcp")]
+    else:  # Only root may list the connections of the whole machine.
+        found = []
+        for process in all_processes():
+            with contextlib.suppress(*process_errors()):
+                found += [(one.status, one.laddr, process.pid) for one in process.net_connections("tcp")]
+    for status, address, pid in found:
+        if status == psutil.CONN_LISTEN and address and address.port == port:
+            yield address.ip, pid
+
+
+def from_keyring(name: str) -> str:
+    """The value in the system's keyring, or ""."""
+    import keyring
+    import keyring.errors
+
+    try:
+        return keyring.get_password(KEYRING_SERVICE, name) or ""
+    except keyring.errors.KeyringError:
+        return ""  # No keyring, or a locked one: the caller's error names all places.

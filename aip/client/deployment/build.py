@@ -1,0 +1,725 @@
+"""Turns a plan into a `RunSpec` for the orchestrator: checks it, packs its code by digest, and groups its agents into pools.
+
+Agents share a pool, and therefore processes, if they share code, environment, isolation, resources and node. The code of a plan
+(the folder beside it) never shares a pool with AIP's own agents (`use: aip.…`: models, tool servers). Only processes of the
+latter resolve secrets.
+
+    isolation    capabilities are read     the pool's processes import      the type's class           its configuration
+    cell         in a process of its own   the plan's code                  the one in `use:`          `config:`
+    process      as cell                   as cell                          as cell                    as cell
+    container    in a sandbox              AIP only: `code_root` is ""      `aip.actors.sandboxed`     the sandbox's contents
+
+Code with `isolation: container` is never imported outside a sandbox. A machine that cannot run sandboxes refuses the plan
+(`HostFeatureMissing`).
+
+Modules that only plans with sandboxes or effects need are imported for them, because a person waits for the check of a plan.
+
+Agents of one class with different configurations are different types (`writer.3f2a9c01@…`). So are agents of different classes
+with the same name, which is common among agents of frameworks: the first class of a bundle keeps the plain name.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import random
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec, Submitter, address_of, keys_of
+from aip.actors.root.well_known import well_known_pool
+
+from ...base.formats.amounts import dollars
+from ...base.ids import OWN_CODE, SERVED_BY, WELL_KNOWN, WORKSPACE, council_of, new_id
+from ...base.system.private_file import write_private
+from ...base.system.sized_cache import SizedCache
+from ...compute.bundle import digest_of, files_of, pack
+from ...compute.inspection import inspect_code, remembered
+from ...errors import NotFound, PlanInvalid, UsageError
+from ...governance.projects import Demand
+from ...orchestration.egress import is_egress
+from ...orchestration.parse import Problem, agents, check, parse, resolve_inputs
+from ...orchestration.parse.check import unclear_conditions, unknown_connectors
+from ...orchestration.plan import USD_MICRO, AgentSpec, Isolation, Plan, Position, Restart, TaskSpec
+from ...storage.settings import DEFAULT_LIMITS, Home
+from .demand import demand_of
+
+if TYPE_CHECKING:
+    from ...orchestration.schedules import Schedule
+
+NESTED_MAX = 8  # Levels of plans that run plans. Each level is a process that waits.
+# Two processes and 22 MiB each: about 1 GiB a cell, while 500 plain agents take 100 MB.
+SANDBOXES_PER_CELL = 50
+IMAGES_PER_CELL = 15  # Five processes and 80 MiB each.
+PASSED_BYTES_MAX = 32 << 10  # The digests of 1,024 plans that have passed their check.
+AIP_FOLDER = Path(__file__).parents[2]  # The package `aip`.
+RECORDS = "aip.records:Records"
+OFFER = "aip.offers:Offer"
+PUBLISHED_PLAN = "aip.actors.published_plan:PublishedPlan"
+# These agents need secrets or the files of runs, which only the control node has.
+AT_CONTROL = agents.MODEL_AGENTS | agents.OUTSIDE | {RECORDS, OFFER, PUBLISHED_PLAN}
+
+Rule = Callable[[Plan], Iterable[Problem]]
+"""Finds what a project's plans may not contain. It is applied before any code of the plan is inspected."""
+
+Inspect = Callable[[str, list[str], dict[str, Any]], dict[str, Any]]
+"""Reads the manifests of a bundle, by its digest, for some classes in a runtime environment."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_ordered = msgspec.msgpack.Encoder(order="deterministic")
+_passed: SizedCache[bytes, bool] = SizedCache(PASSED_BYTES_MAX)
+
+
+class Code(NamedTuple):
+    """The code that a pool's processes import: a bundle, or only AIP (`folder` is None)."""
+
+    digest: str
+    folder: Path | None
+    is_confined: bool = False  # It is to be rehearsed, so not even its import may act.
+
+    def manifests(self, home: Home, entries: list[str]) -> dict[str, dict[str, Any]]:
+        if not entries:
+            return {}
+        if self.is_confined:
+            from aip.actors.sandboxed import inspect_confined
+
+            return inspect_confined(self.root, entries)
+        return inspect_code(
+            self.folder or AIP_FOLDER.parent, entries, home.code / f"{self.digest}.manifests.json"
+        )
+
+    def contained_manifests(
+        self, home: Home, entries: list[str], image: str = ""
+    ) -> dict[str, dict[str, Any]]:
+        """The same for code that only runs in a sandbox, or in a container of an image.
+
+        Raises `HostFeatureMissing` and `ImageUnavailable`, even if the manifests are known from before.
+        """
+        if not entries:
+            return {}
+        from aip.actors.sandboxed import host_features
+
+        from ...compute.sandbox import Demand, require_image
+
+        if image:
+            require_image(host_features().podman, image)
+        else:
+            host_features().require(Demand())
+        where = f"{self.digest}.{_digest(image)[:12]}" if image else self.digest
+        return remembered(
+            home.code / f"{where}.contained.json", entries, lambda new: _in_sandboxes(self.root, new, image)
+        )
+
+    @property
+    def root(self) -> Path:
+        """The folder of a plan's code."""
+        assert self.folder is not None
+        return self.folder
+
+    def claim(self, kind: str, use: str) -> bool:
+        """Whether the type's name belongs to this class. The first class that claims a name keeps it, even of two at once."""
+        if self.folder is None:
+            return True  # AIP's own agents have unique names.
+        known = self.folder.with_name(f"{kind}.use")
+        if not known.exists():
+            with contextlib.suppress(FileExistsError):
+                write_private(known, use, sync=False)
+        return known.read_text() == use
+
+
+@cache
+def own_code() -> Code:
+    return Code(digest_of(AIP_FOLDER, files_of(AIP_FOLDER)), None)
+
+
+def is_own(use: str) -> bool:
+    return use.startswith(OWN_CODE)
+
+
+def inspect_contained(folder: Path, entries: Sequence[str], image: str = "") -> dict[str, dict[str, Any]]:
+    """The manifest of each entry (`module:Class`), read in a sandbox or a container of the image."""
+    with tempfile.TemporaryDirectory(prefix="aip-inspect-") as scratch:
+        _, bundle = pack(folder, Path(scratch))  # Leaves out files that are not part of the code.
+        return _in_sandboxes(bundle, entries, image)
+
+
+def _in_sandboxes(folder: Path, entries: Sequence[str], image: str) -> dict[str, dict[str, Any]]:
+    from aip.actors.sandboxed import host_features
+
+    from ...compute.sandbox import Demand, inspect_sandboxed
+    from ...compute.working_copy import working_copy
+
+    rng = random.Random(os.urandom(16))
+    with working_copy(folder) as whole:
+        return inspect_sandboxed(whole, entries, host_features(), Demand(), rng, image)
+
+
+@contextmanager
+def _storing_code() -> Iterator[None]:
+    """Raise `DiskFull` if the home has no room for a bundle or its manifests."""
+    try:
+        yield
+    except OSError as error:
+        # Imported late: a submission waits for each import.
+        from ...runtime.journal.disk_space import is_no_room, typed
+
+        if is_no_room(error):
+            raise typed(error) from None
+        raise
+
+
+@_storing_code()
+def prepare(
+    home: Home,
+    source: bytes,
+    file: str,
+    folder: Path,
+    inputs: Mapping[str, Any] | None,
+    *,
+    idempotency_key: str = "",
+    by: str = "",
+    rank_by: str = "measured",
+    project: str = "",
+    submitter: Submitter | None = None,
+    rule: Rule = lambda _: (),
+    density: int = DEFAULT_LIMITS.density,
+    earlier: RunSpec | None = None,
+    bundled: Callable[[], tuple[str, Path]] | None = None,
+    trusted: Inspect | None = None,
+    is_confined: bool = False,
+) -> RunSpec:
+    """Check a plan with its code and inputs, and make the spec of a run. Finds every error before a platform is involved.
+
+    Without `inputs` the plan is checked, and the spec cannot run. Its agents get pools of the `project`. `rule` is applied to
+    the plan and to each plan that it runs. `density` is the number of agents of a process, if the plan does not set it.
+    Models get the catalogue's prices of now, or keep those of `earlier`: the same run with older code. `bundled` returns
+    the digest and place of the folder's bundle, for a caller that may have stored it already. With `trusted` the code is of a
+    deploy key, and gets its dependencies. With `is_confined` the plan is to be rehearsed: its code is imported only in a
+    sandbox, and its schedules are left out.
+    """
+    plan = parse(source, file, DEFAULT_LIMITS)
+    given = {} if inputs is None else resolve_inputs(plan, inputs, Path.cwd())
+    if inputs is not None:
+        keys_of(plan, given)  # Raises errors of names now, not in the run.
+    now = time.time()
+    run = new_id("r", now, random.Random(os.urandom(16)))
+    bundle = Code(
+        *(bundled() if bundled else pack(folder, home.code, is_whole=bool(submitter or project))), is_confined
+    )
+    owner = Owner(project, rule, density, trusted)
+    root = folder.resolve()
+    outer = (root / Path(file).name,)
+    spec = _spec(
+        home, run, plan, source, file, folder, bundle, outer, owner, earlier, not (submitter or project)
+    )
+    if problems := _slots_over_budget(plan, spec.demand):
+        raise invalid(file, problems)
+    templates: list[tuple[bytes, RunSpec | None]] = []
+    same = {"submitter": submitter, "bundled": lambda: (bundle.digest, bundle.root), **owner._asdict()}
+    for declared, values in () if is_confined else plan.schedules:
+        name = f"{project}.{plan.name}.{declared.name}".lstrip(".")
+        named = msgspec.structs.replace(declared, name=name, created_at=now, project=project)
+        template, named = prepare_schedule(home, folder / declared.plan, values, named, by, **same)
+        templates.append((_encode(named), template))
+    if plan.triggers:
+        from .schedule import of_triggers
+
+        templates += [(_encode(one), None) for one in of_triggers(plan, spec, project, by, now)]
+    return msgspec.structs.replace(
+        spec,
+        triggers=plan.triggers,
+        schedules=templates,
+        inputs=_encode(given),
+        submitted_by=by,
+        submitted_at=now,
+        idempotency_key=idempotency_key,
+        rank_by=rank_by,
+        project=project,
+        submitter=submitter,
+        code_from="" if project else str(root),
+        bundle=bundle.digest,
+    )
+
+
+class Owner(NamedTuple):
+    """The project that a plan belongs to, and the limits that follow."""
+
+    project: str
+    rule: Rule
+    density: int  # Agents of one process, if the plan does not set it.
+    trusted: Inspect | None = None
+
+
+def prepare_schedule(
+    home: Home,
+    plan_path: Path,
+    inputs: Mapping[str, Any],
+    schedule: Schedule,
+    by: str,
+    density: int,
+    **more: Any,
+) -> tuple[RunSpec, Schedule]:
+    """The template of a schedule's runs, and the schedule that names it. `more` is passed to `prepare`."""
+    from .schedule import check_schedule
+
+    source, folder = read_plan(plan_path), plan_path.resolve().parent
+    given, named = check_schedule(plan_path, source, inputs, schedule, by)
+    spec = prepare(home, source, str(plan_path), folder, given, by=by, density=density, **more)
+    return spec, msgspec.structs.replace(named, template=spec.run)
+
+
+def _spec(
+    home: Home,
+    run: str,
+    plan: Plan,
+    source: bytes,
+    file: str,
+    folder: Path,
+    bundle: Code,
+    outer: tuple[Path, ...],
+    owner: Owner,
+    earlier: RunSpec | None,
+    is_local: bool,
+) -> RunSpec:
+    """The spec of a plan without inputs, with those of the plans that it runs. `outer` are the files of the plans around it."""
+    if refused := list(owner.rule(plan)):
+        raise invalid(file, refused)
+    plan, problems = _with_prices(plan, earlier)
+    if owner.trusted:
+        from .dependencies import with_dependencies
+
+        plan = with_dependencies(plan, bundle.root)
+    manifests = manifests_of(home, plan, bundle, owner.trusted)
+    problems += [*_check_once(plan, manifests), *_unknown_connectors(home, plan), *_misplaced(plan)]
+    problems += _not_well_known(plan)
+    problems += _unknown_councils(home, plan, owner.project)
+    plans: dict[str, RunSpec] = {}
+    for task in (*plan.tasks.values(), *plan.closing.values()):
+        if task.plan is None:
+            continue
+        path = (outer[-1].parent / task.plan).resolve()
+        problem = _sub_plan_problem(plan, task, path, folder, outer)
+        if problem:
+            problems.append(_problem("plan.subplan", task.position, *problem))
+        elif task.plan not in plans:
+            text, name = read_plan(path), str(path.relative_to(folder.resolve()))
+            inner = parse(text, name, DEFAULT_LIMITS)
+            if plan.refuses_ungoverned:
+                inner = replace(inner, refuses_ungoverned=True)
+            if inner.repeated_tools is None:
+                inner = replace(inner, repeated_tools=plan.repeated_tools)
+            if inner.serves:
+                message = f"{task.plan} has no tasks: a run of it serves calls and does not end"
+                hint = "submit it by itself, and call its agents"
+                problems.append(_problem("plan.subplan", task.position, message, hint))
+            before = earlier.plans.get(task.plan) if earlier else None
+            plans[task.plan] = _spec(
+                home, run, inner, text, name, folder, bundle, (*outer, path), owner, before, is_local
+            )
+    here, root, serves = outer[-1].parent, outer[0].parent, plan.serves
+    if any("folders" in one for one in manifests.values()):
+        from .folders import with_folder_agents
+
+        plan, more = with_folder_agents(
+            plan, manifests, bundle.root, here.relative_to(root), root if is_local else None
+        )
+        problems += more
+    knowing = {name: one["workspace"] for name, one in manifests.items() if "workspace" in one}
+    if users := [
+        name for name, has in knowing.items() if plan.agents[name].config.get("workspace", has) is True
+    ]:
+        from .workspace import with_workspace
+
+        plan, more = with_workspace(plan, users, manifests)
+        problems += [*more, *owner.rule(replace(plan, agents={WORKSPACE: plan.agents[WORKSPACE]}))]
+    if added := {name: one for name, one in plan.agents.items() if name not in manifests}:
+        manifests |= manifests_of(home, replace(plan, agents=added), bundle)
+    if problems:
+        raise invalid(file, problems)
+    packed = Path(bundle.digest, here.relative_to(root))
+    if owner.trusted:  # Its folder is temporary, and a tool server's type must be the same after an update.
+        here = home.code / "uploaded" / plan.name
+    types, pools = _pools(_with_folders(plan, here, packed), run, bundle, manifests, owner.project)
+    return RunSpec(
+        run=run,
+        plan_source=source,
+        plan_file=file,
+        inputs=b"",
+        types=types,
+        pools=pools,
+        submitted_by="",
+        submitted_at=0.0,
+        plans=plans,
+        plan=plan.name,
+        serves=serves,
+        demand=demand_of(plan, types, pools, [inner.demand for inner in plans.values()], owner.density),
+    )
+
+
+def _check_once(plan: Plan, manifests: Mapping[str, dict[str, Any]]) -> list[Problem]:
+    """`check`, unless this text has passed it with the same manifests and configurations, which have the models' prices."""
+    configs = [agent.config for agent in plan.agents.values()]
+    key = hashlib.sha256(repr((plan.digest, configs, manifests)).encode()).digest()
+    if _passed.get(key):
+        return []
+    if not (problems := check(plan, manifests)):
+        _passed.put(key, True, len(key))
+    return problems
+
+
+def _with_prices(plan: Plan, earlier: RunSpec | None) -> tuple[Plan, list[Problem]]:
+    """The plan with the prices of its models fixed. A model that is written as it was `earlier` keeps its settings."""
+    models = agents.models_of(plan.agents.values())
+    if not models:
+        return plan, []
+    from .model_settings import with_prices
+
+    kept = {}
+    if earlier is not None:
+        written = parse(earlier.plan_source, earlier.plan_file, DEFAULT_LIMITS).agents
+        configs = {kind: config for use in earlier.pools for kind, config in use.spec.configs.items()}
+        same = (one.name for one in models if one.name in written and written[one.name].config == one.config)
+        kept = {name: configs[earlier.types[name]] for name in same}
+    return with_prices(plan, time.time(), kept)
+
+
+def _with_folders(plan: Plan, folder: Path, packed: Path) -> Plan:
+    """The plan, in which each tool server that is a program knows the plan's folder, and its copy in the bundle."""
+    places = {"folder": str(folder), "packed": str(packed)}
+    servers = {
+        name: replace(agent, config={**agent.config, **places})
+        for name, agent in plan.agents.items()
+        if agent.use == agents.TOOL_SERVER and "command" in agent.config
+    }
+    return replace(plan, agents={**plan.agents, **servers}) if servers else plan
+
+
+def _unknown_councils(home: Home, plan: Plan, tenant: str) -> list[Problem]:
+    """Gates of councils that do not exist, or of which the plan's project is no member."""
+    problems = []
+    for task in plan.tasks.values():
+        if task.gate is not None and (name := council_of(task.gate.approvers)):
+            from ...consensus.council.store import CouncilStore
+
+            try:
+                CouncilStore(home).council(name, tenant)
+            except NotFound as error:
+                problems.append(_problem("plan.value", task.position, error.message, error.hint))
+    return problems
+
+
+def _unknown_connectors(home: Home, plan: Plan) -> list[Problem]:
+    """Grants of connectors that the platform's effects.yaml does not define. Raises `EffectsInvalid` if that file is invalid."""
+    if not any(agent.effects for agent in plan.agents.values()):
+        return []
+    from ...governance.effects.configuration import FILE_NAME, parse_yaml
+
+    file = home.root / FILE_NAME
+    return list(unknown_connectors(plan, parse_yaml(file.read_bytes()).connectors if file.exists() else ()))
+
+
+def _misplaced(plan: Plan) -> list[Problem]:
+    """Agents that request a kind of node, but run on the control node only."""
+    return [
+        _problem(
+            "plan.value",
+            agent.position,
+            f"agents.{agent.name}.node: {agent.use} runs on the control node only",
+            "leave node out",
+        )
+        for agent in plan.agents.values()
+        if agent.node and agent.use in AT_CONTROL
+    ]
+
+
+def _slots_over_budget(plan: Plan, demand: Demand) -> list[Problem]:
+    """A bid for slots that could cost as much as the run's whole budget, which pays for its tasks, too."""
+    budget = plan.limits.budget.get(USD_MICRO)
+    if demand.bid is None or budget is None:
+        return []
+    from ...governance.projects.slot_market import most
+
+    if (slots := most(demand)) < budget:
+        return []
+    (kind,) = plan.limits.slot_price
+    at = next(agent.position for agent in plan.agents.values() if agent.node == kind)
+    message = (
+        f"the run takes {demand.on(kind).slots} slots of {kind}, which may cost {dollars(slots)} until its deadline, "
+        f"and limits.budget has {dollars(budget)} for everything"
+    )
+    hint = "lower limits.slot_price, limits.deadline or the agents' `density`, or raise limits.budget.usd"
+    return [_problem("plan.value", at, message, hint)]
+
+
+def _not_well_known(plan: Plan) -> list[Problem]:
+    """Agents with well-known addresses that lack their key, or have settings of their own: all plans share them."""
+    found = []
+    for agent in plan.agents.values():
+        if agent.use not in WELL_KNOWN.values():
+            continue
+        plain = replace(_plain(agent.name, agent.use), position=agent.position, key=agent.key)
+        if agent.key is None:
+            message, hint = f"agents.{agent.name} lacks its key", 'such as key: "${{ inputs.user }}"'
+            found.append(_problem("plan.missing", agent.position, message, hint))
+        elif agent != plain:
+            message = f"agents.{agent.name}: all plans share {agent.use}, which takes nothing but use and key"
+            found.append(_problem("plan.value", agent.position, message, "remove the rest"))
+    return found
+
+
+def _sub_plan_problem(
+    plan: Plan, task: TaskSpec, path: Path, folder: Path, outer: tuple[Path, ...]
+) -> tuple[str, str] | None:
+    """The message and hint if this task cannot run that plan, else None."""
+    if not path.is_relative_to(folder.resolve()):
+        return f"{task.plan} is outside {folder}", "move it beside this plan, or below it"
+    if not path.is_file():
+        return f"there is no plan at {path}", "paths are relative to the plan that names them"
+    if path in outer:
+        return f"{task.plan} runs itself again", "remove the cycle: such a plan never ends"
+    if len(outer) >= NESTED_MAX:
+        return (
+            f"plans are nested deeper than {NESTED_MAX} levels",
+            "run some of the inner plans from an outer one",
+        )
+    if any("." in limit for limit in plan.limits.budget):
+        return (
+            f"task {task.name} runs another plan, which this plan's limits by period would not cover",
+            "move per_day, per_month and per_person to the inner plan",
+        )
+    short = [unit for unit in plan.limits.budget if unit not in task.budget]
+    if short:
+        return (
+            f"task {task.name} runs another plan and has no share of the budget: {', '.join(short)}",
+            f"set its share: tasks.{task.name}.budget",
+        )
+    return None
+
+
+def manifests_of(
+    home: Home, plan: Plan, bundle: Code, inspect: Inspect | None = None
+) -> dict[str, dict[str, Any]]:
+    """The manifest of each agent, by its name in the plan."""
+    contained = {(agent.image, agent.use) for agent in plan.agents.values() if is_contained(agent)}
+    uses = {agent.use for agent in plan.agents.values() if not is_contained(agent)}
+    # Contained code first: if there is no sandbox for it, no code of the plan may run.
+    in_sandbox = {
+        image: bundle.contained_manifests(home, sorted(use for at, use in contained if at == image), image)
+        for image in sorted({image for image, _ in contained})
+    }
+    own = sorted(filter(is_own, uses))
+    found = own_code().manifests(home, own) if own else {}
+    for agent in plan.agents.values():
+        if inspect and agent.runtime_env and agent.use not in found:
+            alike = {one.use for one in plan.agents.values() if one.runtime_env == agent.runtime_env}
+            found |= inspect(bundle.digest, sorted(alike - found.keys()), dict(agent.runtime_env))
+    found |= bundle.manifests(home, sorted(uses - found.keys()))
+    return {
+        name: (in_sandbox[agent.image] if is_contained(agent) else found)[agent.use]
+        for name, agent in plan.agents.items()
+    }
+
+
+def is_contained(agent: AgentSpec) -> bool:
+    return agent.isolation is Isolation.CONTAINER
+
+
+def _problem(code: str, at: Position, message: str, hint: str) -> Problem:
+    return Problem(code, at.file, at.line, at.column, message, hint)
+
+
+def _plain(name: str, use: str, isolation: Isolation = Isolation.CELL) -> AgentSpec:
+    """An agent without settings."""
+    return AgentSpec(name, use, 1, 1, isolation, None, None, None, {}, Restart(), Position("", 1, 1))
+
+
+def invalid(file: str, problems: list[Problem]) -> PlanInvalid:
+    plain = [msgspec.to_builtins(problem) for problem in problems]
+    return PlanInvalid(f"{file} has {len(problems)} problem(s)", problems=plain)
+
+
+def read_plan(plan_path: Path) -> bytes:
+    """The text of a plan, up to one byte more than the limit, so that the parser can refuse it."""
+    try:
+        with plan_path.open("rb") as file:
+            return file.read(DEFAULT_LIMITS.plan_bytes_max + 1)
+    except OSError as error:
+        raise UsageError(f"cannot read {plan_path}: {error.strerror}") from None
+
+
+@_storing_code()
+def single(
+    home: Home,
+    folder: Path,
+    entry: str,
+    isolation: Isolation | str,
+    project: str = "",
+    like: PoolSpec | None = None,
+    image: str = "",
+) -> tuple[PoolSpec, dict[str, dict[str, Any]]]:
+    """The pool of a single class that is deployed without a plan, and the manifest of its type.
+
+    `like` is the pool of an older version, whose resources and place it gets.
+    """
+    if isolation not in list(Isolation):
+        raise UsageError(f"isolation={isolation!r}: write one of {', '.join(Isolation)}")
+    code = Code(*pack(folder, home.code))
+    # A text equals its member but is not that member, so for "container" the code would be imported outside a sandbox.
+    agent = _plain("", entry, Isolation(isolation))
+    if like is not None:
+        agent = replace(
+            agent,
+            density=like.density or None,
+            cpu=like.cpu or None,
+            memory_bytes=like.memory_bytes or None,
+            runtime_env=like.runtime_env,
+            restart=Restart(like.strategy, like.restarts_max, like.window_s),
+            image=image,
+            node=like.node,
+        )
+    if is_contained(agent):
+        manifest = code.contained_manifests(home, [entry], image)[entry]
+    else:
+        manifest = code.manifests(home, [entry])[entry]
+    spec = _pool_of(agent, code, project, like=like)
+    for message, hint in unclear_conditions(manifest):
+        raise UsageError(f"{entry}: {message}", hint=hint)
+    kind = _kind(agent, manifest["type"], spec.pool, code)
+    entry, config = _class_and_config(agent, code, manifest)
+    configs = {kind: config} if config else {}
+    return msgspec.structs.replace(spec, types={kind: entry}, configs=configs), {kind: manifest}
+
+
+def single_own(name: str, use: str, config: Mapping[str, Any]) -> PoolSpec:
+    """The pool of an agent of AIP's own class `use` that is deployed without a plan, as the type `name`."""
+    agent = replace(_plain(name, use), config=config)
+    spec = _pool_of(agent, own_code(), "")
+    kind = _kind(agent, name, spec.pool, own_code())
+    return msgspec.structs.replace(spec, types={kind: use}, configs={kind: dict(config)})
+
+
+def _pools(
+    plan: Plan, run: str, bundle: Code, manifests: Mapping[str, dict[str, Any]], project: str
+) -> tuple[dict[str, str], list[PoolUse]]:
+    types: dict[str, str] = {}
+    uses: dict[str, PoolUse] = {}
+    for name, agent in plan.agents.items():
+        code = own_code() if is_own(agent.use) else bundle
+        # The same for all plans of a folder: they share pools, and a plan shares files with the plans that it runs.
+        together = (
+            f"{project}/{bundle.digest[:12]}" if plan.together and code is bundle and not agent.data else ""
+        )
+        spec = _pool_of(agent, code, project, together, plan if code is bundle else None)
+        pool = spec.pool
+        kind = types[name] = _kind(agent, manifests[name]["type"], pool, code)
+        use = uses.get(pool) or PoolUse(spec, {})
+        entry, config = _class_and_config(agent, code, manifests[name])
+        more = msgspec.structs.replace(
+            spec,
+            types={kind: entry},
+            configs={kind: config} if config else {},
+            names={kind: (name,)},
+            outside=frozenset({kind}) if is_egress(agent.use, agent.config) else frozenset(),
+        )
+        uses[pool] = PoolUse(
+            use.spec.joined(more),
+            {**use.manifests, kind: manifests[name]},
+            (*use.dedicated, *_dedicated(agent, kind, run)),
+            (*use.warm, *_warm(agent, kind, run)),
+        )
+    return types, list(uses.values())
+
+
+def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
+    if not is_contained(agent):
+        config = agent.config
+        if agent.use == agents.TOOL_SERVER:
+            # An edit beside the plan must not part it from its recorded effects.
+            config = {key: value for key, value in config.items() if key != "packed"}
+        configured = f".{_digest(config)[:8]}" if config else ""
+        kind = f"{base}{configured}@{pool}"
+        if code.claim(kind, agent.use):
+            return kind
+    # Always for contained code: its manifest is not trusted, and must not give it the type of another class.
+    return f"{base}.{_digest([agent.use, agent.config, *filter(None, [agent.image])])[:8]}@{pool}"
+
+
+def _class_and_config(
+    agent: AgentSpec, code: Code, manifest: Mapping[str, Any]
+) -> tuple[str, dict[str, Any]]:
+    """The class that the pool's processes instantiate, and its configuration."""
+    if not is_contained(agent):
+        return agent.use, dict(agent.config)
+    from aip.actors.sandboxed import sandboxed_entry
+
+    limits = {} if agent.memory_bytes is None else {"memory_bytes": agent.memory_bytes}
+    return sandboxed_entry(agent.use, code.root, manifest, agent.config, limits, agent.image)
+
+
+def _pool_of(
+    agent: AgentSpec, code: Code, project: str, together: str = "", like: Plan | PoolSpec | None = None
+) -> PoolSpec:
+    """`like` has the plan's settings for frameworks."""
+    if agent.use in WELL_KNOWN.values() or (agent.use in SERVED_BY.values() and not is_contained(agent)):
+        return well_known_pool(project)
+    spec = PoolSpec(
+        "",
+        {},
+        "" if is_contained(agent) else str(code.folder or ""),
+        agent.density or _density(agent),
+        agent.isolation.value,
+        agent.cpu or 0.0,
+        agent.memory_bytes or 0,
+        dict(agent.runtime_env),
+        agent.restart.strategy,
+        agent.restart.max,
+        agent.restart.within_s,
+        at_control=agent.use in AT_CONTROL or bool(agent.data),
+        data=agent.data or msgspec.UNSET,
+        node=agent.node,
+        together=together,
+        refuses_ungoverned=bool(like and like.refuses_ungoverned) or msgspec.UNSET,
+        repeated_tools=msgspec.UNSET if like is None or like.repeated_tools is None else like.repeated_tools,
+    )
+    return _named(code, spec, project)
+
+
+def _density(agent: AgentSpec) -> int:
+    if not is_contained(agent):
+        return 0  # The platform's default. Its number would be part of the pool's id, and change it with the setting.
+    return IMAGES_PER_CELL if agent.image else SANDBOXES_PER_CELL
+
+
+def _named(code: Code, spec: PoolSpec, project: str) -> PoolSpec:
+    """The pool with its id: the project, if any, and a digest of everything that decides whether two agents share a process."""
+    bare = msgspec.structs.replace(
+        spec, pool="", types={}, code_root="", configs={}, names={}, outside=frozenset()
+    )
+    digest = _digest([code.digest, bare])[:12]
+    return msgspec.structs.replace(spec, pool=f"{project}.{digest}" if project else digest)
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(_ordered.encode(value)).hexdigest()
+
+
+def _warm(agent: AgentSpec, kind: str, run: str) -> list[str]:
+    """The agents that run from the beginning. One that all runs share is started by its first message."""
+    replicas = range(agent.replicas_min) if agent.key is None else ()
+    return [address_of(kind, run, agent.name, replica) for replica in replicas]
+
+
+def _dedicated(agent: AgentSpec, kind: str, run: str) -> list[str]:
+    if agent.isolation is not Isolation.PROCESS:
+        return []
+    return [address_of(kind, run, agent.name, replica) for replica in range(agent.replicas_max)]

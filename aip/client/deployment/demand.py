@@ -1,0 +1,49 @@
+"""The demand of a plan on its project's quota."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+
+from aip.actors.records.run_spec import PoolUse
+
+from ...base.formats.amounts import usd_a_day
+from ...governance.projects import Demand, SlotBid
+from ...governance.projects.quota import SlotUsage
+from ...orchestration.plan import Plan
+
+
+def demand_of(
+    plan: Plan, types: Mapping[str, str], pools: Collection[PoolUse], inner: Iterable[Demand], density: int
+) -> Demand:
+    """The most that a run of this plan can take, with the runs that it starts (`inner`).
+
+    `density`: of pools that do not set it.
+    """
+    agents_of: Counter[str] = Counter()
+    for name, kind in types.items():
+        agents_of[kind.partition("@")[2]] += plan.agents[name].replicas_max
+    rooms = {
+        use.spec.pool: (agents_of[use.spec.pool], 1 if use.dedicated else use.spec.density or density)
+        for use in pools
+        if not use.spec.at_control  # Pools on the control node take no slots.
+    }
+    apart = {use.spec.pool: use.spec.node for use in pools if use.spec.node}
+    all_rooms = SlotUsage()
+    all_rooms.add(rooms)
+    agents = agents_of.total()
+    for one in inner:
+        all_rooms.add(one.rooms)
+        apart.update(zip(one.apart, one.kinds, strict=True))
+        agents += one.agents
+    usd = usd_a_day(plan.limits.budget)
+    kinds = tuple(apart[pool] for pool in sorted(apart))
+    return Demand(agents, all_rooms.slots, usd, all_rooms.pools(), tuple(sorted(apart)), kinds, _bid(plan))
+
+
+def _bid(plan: Plan) -> SlotBid | None:
+    limits = plan.limits
+    for kind, usd_micro in limits.slot_price.items():
+        assert limits.deadline_s is not None  # The parser demands it.
+        return SlotBid(kind, usd_micro, limits.deadline_s)
+    return None

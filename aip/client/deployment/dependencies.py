@@ -1,0 +1,92 @@
+"""The dependencies in the pyproject.toml of deployed code, as a runtime environment of Ray."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from dataclasses import replace
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from ...base.ids import OWN_CODE
+from ...errors import PlanInvalid
+from ...orchestration.plan import Isolation, Plan
+
+PLATFORM = "agent-infrastructure-platform"  # Never passed to pip: on an index, this name is not ours.
+INSTALLERS = frozenset({"pip", "uv", "conda", "py_executable", "image_uri"})
+
+
+def with_dependencies(plan: Plan, folder: Path) -> Plan:
+    """The plan, in which unsandboxed agents without packages of their own get those of the folder."""
+    own = [one for one in plan.agents.values() if one.isolation is not Isolation.CONTAINER]
+    own = [one for one in own if not one.use.startswith(OWN_CODE) and INSTALLERS.isdisjoint(one.runtime_env)]
+    if not own or not (packages := to_install(folder / "pyproject.toml")):
+        return plan
+    changed = {one.name: replace(one, runtime_env={**one.runtime_env, "pip": packages}) for one in own}
+    return replace(plan, agents={**plan.agents, **changed})
+
+
+def to_install(file: Path) -> list[str]:
+    """All requirements of a project, or none if this Python meets them. Raises `PlanInvalid`."""
+    try:
+        found = tomllib.loads(file.read_text("utf-8-sig")) if file.is_file() else {}
+        project, sources = found.get("project", {}), found.get("tool", {}).get("uv", {}).get("sources", {})
+        listed = map(Requirement, _listed_in(project))
+        wanted = [one for one in listed if canonicalize_name(one.name) != PLATFORM]
+        missing = {canonicalize_name(one.name) for one in wanted if not _is_met(one)}
+        if private := missing.intersection(map(canonicalize_name, sources)):
+            raise ValueError(f"pip does not read tool.uv.sources, and would fetch another {min(private)}")
+    except (ValueError, TypeError, AttributeError, RecursionError, msgspec.ValidationError) as error:
+        raise PlanInvalid(
+            f"cannot install the dependencies of {file.name}: {error}",
+            hint="list them in [project] dependencies, or for each agent as runtime_env: {pip: [...]}",
+        ) from None
+    return sorted(map(str, wanted)) if missing else []
+
+
+def _listed_in(project: dict[str, Any]) -> list[str]:
+    """The requirements of a `[project]` table. Dynamic ones are known only if the project itself is installed."""
+    if "dependencies" not in project.get("dynamic", ()):
+        return msgspec.convert(project.get("dependencies", []), list[str])
+    try:
+        return metadata.requires(project["name"]) or []
+    except (KeyError, metadata.PackageNotFoundError):
+        raise ValueError("they are dynamic, and the project is not installed") from None
+
+
+def _is_met(wanted: Requirement, extra: str = "", entered: frozenset[tuple[str, str]] = frozenset()) -> bool:
+    """Whether this Python has the package, from the wanted URL and with the packages of the wanted extras.
+
+    `extra` is the extra that lists the requirement. `entered` holds the extras above it, since extras may name each other.
+    """
+    if wanted.marker and not wanted.marker.evaluate({"extra": extra}):
+        return True
+    try:
+        installed = metadata.distribution(wanted.name)
+    except metadata.PackageNotFoundError:
+        return False
+    if not wanted.specifier.contains(installed.version, True):
+        return False
+    if wanted.url and wanted.url not in _urls_of(installed):
+        return False
+    extras = {(canonicalize_name(wanted.name), name) for name in wanted.extras} - entered
+    optional = (
+        [needed for needed in map(Requirement, installed.requires or ()) if needed.marker] if extras else []
+    )
+    return all(_is_met(needed, name, entered | extras) for _, name in extras for needed in optional)
+
+
+def _urls_of(installed: metadata.Distribution) -> set[str]:
+    """The spellings of the URL from which a package was installed, by its direct_url.json (PEP 610)."""
+    origin = json.loads(installed.read_text("direct_url.json") or "{}")
+    url, vcs = origin.get("url", ""), origin.get("vcs_info")
+    fragment = f"#subdirectory={origin['subdirectory']}" if "subdirectory" in origin else ""
+    if vcs is None:
+        return {url + fragment}
+    requested = f"@{vcs['requested_revision']}" if "requested_revision" in vcs else ""
+    return {f"{vcs['vcs']}+{url}{revision}{fragment}" for revision in (requested, f"@{vcs['commit_id']}")}

@@ -1,0 +1,80 @@
+"""Idempotency keys: a key stands for one submission, with its plans, Python code and inputs.
+
+    the same submission again          returns the first run, as long as that is kept (docs/operate/retention.md)
+    another submission                 raises `KeyReused`, which names what differs
+
+This follows draft-ietf-httpapi-idempotency-key-header-07, 2.4 and 2.7. The draft's 409 for a request that arrives while the
+first one is processed does not occur: both are prepared, the orchestrator accepts one, and both return that run.
+
+Submissions are compared by the first run's files, so keys that an earlier AIP stored count as well. Only `.py` files are
+compared: a run often writes its own report beside the plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from aip.actors.records.run_spec import RunSpec, read_spec
+
+from ...compute.bundle import files_of
+from ...errors import NotFound, UserError
+from ...storage.settings import Home
+
+
+class KeyReused(UserError):
+    """The idempotency key belongs to another submission (422)."""
+
+    code = "user.key_reused"
+
+
+def first_run(home: Home, wanted: RunSpec, run: str) -> str:
+    """The run that the orchestrator returned for a submission. Raises `KeyReused` if another submission made that run."""
+    if run == wanted.run:
+        return run
+    try:
+        first = read_spec(home, run)
+    except NotFound:
+        return run  # The first run's files were removed: there is nothing left to compare.
+    if differences := list(_differences(home, first, wanted)):
+        raise KeyReused(
+            f"this idempotency key belongs to run {run}, which has another {', '.join(differences)}",
+            hint=f"use a new key for a new run; `aip run show {run}` shows the first one",
+            run=run,
+        )
+    return run
+
+
+def _differences(home: Home, first: RunSpec, wanted: RunSpec) -> Iterator[str]:
+    if _plans(first) != _plans(wanted):
+        yield "plan"
+    before, now = (msgspec.msgpack.decode(spec.inputs) for spec in (first, wanted))
+    for name in sorted(before.keys() | now.keys()):
+        if before.get(name) != now.get(name):
+            yield f"input {name}"
+    old, new = _code(home, first), _code(home, wanted)
+    if old == new or first.predecessors:  # A run with predecessors got newer code since.
+        return
+    for file in sorted(_modules(old) & _modules(new)):
+        if (old / file).read_bytes() != (new / file).read_bytes():
+            yield str(file)
+
+
+def _plans(spec: RunSpec) -> list[bytes]:
+    """The text of the plan, and of the plans that its tasks run."""
+    return [spec.plan_source, *(text for _, inner in sorted(spec.plans.items()) for text in _plans(inner))]
+
+
+def _code(home: Home, spec: RunSpec) -> Path:
+    """The folder of a plan's code. It does not exist if all agents of the plan are AIP's own."""
+    for use in spec.pools:
+        contained = (config.get("code_root") for config in use.spec.configs.values())
+        for root in filter(None, (use.spec.code_root, *contained)):
+            return home.code / Path(root).name
+    return next((_code(home, inner) for inner in spec.plans.values()), home.code / "none")
+
+
+def _modules(bundle: Path) -> set[Path]:
+    return {file for file in files_of(bundle) if file.suffix == ".py"} if bundle.is_dir() else set()

@@ -1,0 +1,143 @@
+"""The settings with which a plan's models run: prices that the catalogue adds, refusals, and warnings about written prices."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from ...errors import UsageError
+from ...models.profiles.catalogue import find, prices_of, with_listed
+from ...models.profiles.names import PROVIDERS, provider_in
+from ...models.profiles.traits import traits_of
+from ...orchestration.parse import Problem
+from ...orchestration.parse.agents import models_of
+from ...orchestration.plan import AgentSpec, Plan
+
+_EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body"})  # `aip/models/extra_settings.py`
+# Parts of prices that make a bill higher than input and output alone.
+_DEARER = ("cache_write", "tiers", "request")
+
+
+def with_prices(
+    plan: Plan, now_s: float, kept: Mapping[str, Mapping[str, Any]]
+) -> tuple[Plan, list[Problem]]:
+    """The plan with the catalogue's prices and windows, and a problem for each unknown model and refused setting.
+
+    `kept` has the settings of models whose prices were fixed earlier, by their names in the plan.
+    """
+    agents, problems = dict(plan.agents), []
+    for model in models_of(plan.agents.values()):
+        try:
+            config = kept.get(model.name) or with_listed(model.config, now_s)
+        except UsageError as error:
+            problems.append(_problem(model, error.message, error.hint))
+        else:
+            agents[model.name] = replace(model, config=config)
+            problems += _refused(agents[model.name])
+            if model.name not in kept:
+                problems += (replace(_problem(model, *one), code="plan.value") for one in _not_taken(config))
+    return replace(plan, agents=agents), problems
+
+
+def _refused(model: AgentSpec) -> list[Problem]:
+    """The settings that the model's agent would refuse at its start, beyond their JSON Schema."""
+    if not _EXTRA.intersection(model.config):
+        return []  # The import takes most of a second.
+    from pydantic import ValidationError
+
+    from ...models.config import ModelConfig
+
+    try:
+        ModelConfig.model_validate(model.config)
+    except ValidationError as error:
+        first = error.errors(include_input=False)[0]
+        said = ": ".join([*map(str, first["loc"]), first["msg"].removeprefix("Value error, ")])
+        fault, _, remedy = said.partition("; ")
+        return [replace(_problem(model, fault, remedy), code="plan.value")]
+    return []
+
+
+def _not_taken(config: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """The settings for which the model's maker refuses every call, each with its cure. Gateways may translate them."""
+    if config.get("provider") not in ("anthropic", "openai", "xai"):
+        return
+    name, reasoning = str(config.get("model")), config.get("reasoning")
+    traits = traits_of(name)
+    if reasoning == "none" and traits.thinking_off is None:
+        yield (
+            f"{name} always thinks, so `reasoning: none` cannot hold",
+            "write an effort such as low, or leave it out",
+        )
+    if config.get("api") != "messages":
+        return
+    if isinstance(reasoning, int) and traits.reasoning_as == "effort":
+        yield f"{name} takes no number of tokens as `reasoning`", "write low, medium or high"
+    if isinstance(reasoning, str) and reasoning != "none" and traits.reasoning_as == "tokens":
+        yield f"{name} takes no effort as `reasoning`", "write a number of tokens, such as 4096"
+    if config.get("top_p") is not None and not traits.takes_sampling:
+        yield f"{name} takes no `top_p`", "leave it out"
+
+
+def unbounded_models(plan: Plan) -> Iterator[Problem]:
+    """Warnings about models whose calls can cost more than any reservation."""
+    for model in models_of(plan.agents.values()):
+        traits = traits_of(str(model.config.get("model")))
+        hint = "set a spending limit at the vendor, or use another model"
+        if traits.thinks_beyond_limit and model.config.get("reasoning") != "none":
+            off = "write `reasoning: none`, " if traits.thinking_off else ""
+            yield _problem(
+                model, "its reasoning has no limit, so calls in progress can pass a budget", off + hint
+            )
+        if model.config.get("web_search"):
+            message = "`web_search: true`: its searches cost money that budgets do not bound, and their fees are not counted"
+            yield _problem(model, message, "set a spending limit at the vendor")
+        elif traits.searches:
+            yield _problem(
+                model, "its searches are billed and have no limit, so calls can pass a budget", hint
+            )
+
+
+def incomplete_prices(plan: Plan, now_s: float) -> Iterator[Problem]:
+    """Warnings about written prices that lack a rate which the vendor bills."""
+    for model in models_of(plan.agents.values()):
+        written = model.config.get("prices")
+        if not isinstance(written, Mapping) or not written.get("input"):
+            continue
+        billed = {
+            *_listed(model.config, now_s),
+            *(["cache_write"] if model.config.get("api") == "messages" else []),
+        }
+        if lacking := [name for name in _DEARER if name in billed and name not in written]:
+            message = f"its prices lack {' and '.join(lacking)}, so the bill can be higher than the charges"
+            yield _problem(
+                model, message, "add what is lacking; or write model: PROVIDER:NAME without prices"
+            )
+
+
+def unused_prefixes(plan: Plan) -> Iterator[Problem]:
+    """Warnings about a `PROVIDER:NAME` that is sent whole, because it stands beside an address."""
+    for model in models_of(plan.agents.values()):
+        name = str(model.config.get("model"))
+        prefix = provider_in(name)
+        # `mistral:7b` is a tag of Ollama. Mistral's own names have Mistral, Codestral, Pixtral and the like in them.
+        if prefix and (prefix != "mistral" or "tral" in name[len(prefix) :]):
+            hint = f"for a proxy of {prefix}, write provider: {prefix} and model: {name.removeprefix(f'{prefix}:')}"
+            yield replace(
+                _problem(model, f"its endpoint gets the whole name {name}", hint), code="plan.value"
+            )
+
+
+def _listed(config: Mapping[str, Any], now_s: float) -> Mapping[str, Any]:
+    """The list prices of a model that is named with its provider, or called at a provider's address."""
+    address = str(config.get("base_url")).rstrip("/")
+    for name, provider in PROVIDERS.items():
+        if provider.listed_as and (name == config.get("provider") or provider.base_url == address):
+            model = find(provider.listed_as, str(config.get("model")))
+            return (prices_of(model, now_s) if model else None) or {}
+    return {}
+
+
+def _problem(model: AgentSpec, message: str, hint: str) -> Problem:
+    at = model.position
+    return Problem("plan.price", at.file, at.line, at.column, f"{model.name}: {message}", hint)

@@ -1,0 +1,63 @@
+"""Keyed agents of AIP's own classes, such as an `LLMAgent`, keep their state when AIP is updated.
+
+Their type has the digest of AIP's code, so an update makes a new one, and `aip upgrade` moves only the classes of authors. So the
+first plan that has the new type makes it the successor of those that differ in nothing but this code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import RunSpec
+
+from ...base.ids import OWN_CODE, base_type, is_well_known, project_of_pool, type_of
+
+if TYPE_CHECKING:
+    from .upgrade import Platform
+
+
+def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
+    """Let the keyed agents of a run that is about to be submitted continue those of earlier versions of AIP."""
+    keyed = list(_keyed(spec))
+    if not keyed:
+        return
+    standing = platform.get(platform.shard.standing())
+    pools = platform.get(platform.orchestrator.declared())
+    for kind, pool in keyed:
+        older = [
+            other
+            for one in reversed(pools)
+            if _settings(one) == _settings(pool)
+            for other, entry in one.types.items()
+            if other != kind and base_type(other) == base_type(kind) and entry == pool.types[kind]
+        ]
+        if not any(other in standing for other in older):
+            continue
+        in_charge, _ = platform.get(platform.shard.versions(successor=kind, older=older, share=100))
+        if set(in_charge.values()) != {kind}:
+            platform.get(platform.orchestrator.declare_pool(pool, {}, {kind: older}))
+            platform.get(platform.shard.succeed(successor=kind, predecessors=older, by=spec.submitted_by))
+
+
+def _keyed(spec: RunSpec) -> Iterator[tuple[str, PoolSpec]]:
+    """The types of AIP's own classes whose agents do not start with the run, with their pools."""
+    named = {kind for name, kind in spec.types.items() if not name.startswith(("models.", "tools."))}
+    for use in spec.pools:
+        for kind, entry in use.spec.types.items():
+            is_own = (
+                entry.startswith(OWN_CODE) and not use.spec.is_sandboxed and not is_well_known(f"{kind}/any")
+            )
+            if is_own and kind in named and kind not in map(type_of, use.warm):
+                yield kind, use.spec
+    for inner in spec.plans.values():
+        yield from _keyed(inner)
+
+
+def _settings(pool: PoolSpec) -> PoolSpec:
+    """A pool without its code and its types."""
+    project = project_of_pool(pool.pool)
+    return msgspec.structs.replace(pool, pool=project, types={}, configs={}, names={}, outside=frozenset())

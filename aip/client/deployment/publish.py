@@ -1,0 +1,147 @@
+"""Publishes plans: each becomes a type of agents, whose calls are runs of it (`aip.actors.published_plan`).
+
+A plan is published under its name. Its newest version replaces the one before; runs that have begun go on with theirs.
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from aip.actors.published_plan import templates
+from aip.actors.records.deployed_types import TypeRecord
+from aip.actors.records.run_spec import folder, write_spec
+
+from ...base.ids import OWN_CODE, capability_name, plain_type, project_of
+from ...errors import NotFound, UsageError
+from ...orchestration.parse import parse
+from ...orchestration.plan import Plan
+from ...results.deployment import PublishedRow
+from ...storage.settings import DEFAULT_LIMITS
+from .build import PUBLISHED_PLAN, prepare, read_plan, single_own
+from .upgrade import Platform
+
+NAME_CHARS_MAX = 54  # An agent's type has 63, of which 9 tell versions apart.
+Json = dict[str, Any]
+
+
+def publish(platform: Platform, plan_path: Path, by: str, density: int) -> PublishedRow:
+    """Check a plan, pack its code and publish it. Raises `PlanInvalid`, and `UsageError` where its name is taken."""
+    home, source = platform.home, read_plan(plan_path)
+    plan = parse(source, str(plan_path), DEFAULT_LIMITS)
+    if plan.serves:
+        raise UsageError(
+            f"{plan.name} has no tasks that a call could run",
+            hint=f"others call its agents: aip submit {plan_path}",
+        )
+    _check_name(plan.name)
+    types = _types(platform)
+    taken = [one for one in types if plain_type(one.name) == plan.name and not one.in_plans_only]
+    if any("published" not in one.manifest for one in taken):
+        raise UsageError(
+            f"there is an agent {plan.name!r} already", hint="give the plan another name: metadata.name"
+        )
+    template = prepare(home, source, str(plan_path), plan_path.resolve().parent, None, by=by, density=density)
+    write_spec(templates(home), template)
+    published = {"plan": plan.name, "template": template.run, "by": by, "at_s": time.time()}
+    manifest = {**manifest_of(plan), "published": published}
+    config = {"template": template.run, "folder": str(Path.cwd()), "manifest": manifest}
+    pool = single_own(plan.name, PUBLISHED_PLAN, config)
+    manifests = dict.fromkeys(pool.types, manifest)
+    platform.get(platform.orchestrator.declare_pool(spec=pool, manifests=manifests))
+    for one in taken:
+        _retract(platform, one)
+    return _shown(manifest)
+
+
+def _check_name(name: str) -> None:
+    if len(name) > NAME_CHARS_MAX or capability_name(name).startswith(OWN_CODE):
+        raise UsageError(
+            f"a plan cannot be published as {name!r}",
+            hint=f"metadata.name: up to {NAME_CHARS_MAX} characters, and not {OWN_CODE}…",
+        )
+
+
+def published(platform: Platform) -> list[PublishedRow]:
+    """The published plans, by name."""
+    return [_shown(one.manifest) for one in sorted(_published(platform), key=lambda one: one.name)]
+
+
+def unpublish(platform: Platform, name: str) -> PublishedRow:
+    """Withdraw a plan. Runs that have begun go on. Raises `NotFound`."""
+    found = [one for one in _published(platform) if one.manifest["published"]["plan"] == name]
+    if not found:
+        raise NotFound(f"there is no published plan {name[:80]!r}", hint="see `aip plan published`")
+    for one in found:
+        _retract(platform, one)
+    return _shown(found[-1].manifest)
+
+
+def _retract(platform: Platform, one: TypeRecord) -> None:
+    platform.get(platform.registry.retract(name=one.name))
+    template = one.manifest["published"]["template"]
+    shutil.rmtree(folder(templates(platform.home), template), ignore_errors=True)
+
+
+def _types(platform: Platform) -> list[TypeRecord]:
+    """The types of the home's own project."""
+    types = platform.get(platform.registry.manifests())
+    return [one for one in types if not project_of(one.name)]
+
+
+def _published(platform: Platform) -> Iterator[TypeRecord]:
+    return (one for one in _types(platform) if "published" in one.manifest)
+
+
+def manifest_of(plan: Plan) -> Json:
+    """The plan as an agent with one capability: its inputs are the arguments, its outputs the answer."""
+    properties = {
+        name: spec.schema
+        if spec.required or spec.default is None
+        else {**spec.schema, "default": spec.default}
+        for name, spec in plan.inputs.items()
+    }
+    takes = {
+        "type": "object",
+        "properties": properties,
+        "required": [name for name, spec in plan.inputs.items() if spec.required],
+        "additionalProperties": False,
+    }
+    gives = {
+        "type": "object",
+        "properties": {name: {} for name in plan.outputs},
+        "required": list(plan.outputs),
+    }
+    doc = plan.description or f"Run the plan {plan.name}."
+    return {
+        "type": plan.name,
+        "doc": doc,
+        "reentrant": True,
+        "open_ended": False,
+        "config": None,
+        "capabilities": {
+            capability_name(plan.name): {
+                "doc": doc,
+                "kind": "async",
+                "cost": {},
+                "input": takes,
+                "output": gives,
+            }
+        },
+    }
+
+
+def _shown(manifest: Mapping[str, Any]) -> PublishedRow:
+    [(capability, said)] = manifest["capabilities"].items()
+    record = manifest["published"]
+    return {
+        "plan": record["plan"],
+        "tool": capability,
+        "description": said["doc"],
+        "inputs": said["input"],
+        "by": record["by"],
+        "at_s": record["at_s"],
+    }

@@ -1,0 +1,384 @@
+"""Turns the specification of a plan into that of its rehearsal, and reads the cases of one.
+
+The agents of each version get pools of their own, whose cells cannot act (`actors/cell/rehearsal`). The run has a task for
+each such pool, and ids of transcripts as its items. Each outcome is a transcript of the same person and message.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import time
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
+from itertools import islice
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from aip.actors.guard.rule_conditions import check_conditions
+from aip.actors.records.pool import REHEARSER, REHEARSER_TYPE
+from aip.actors.records.run_spec import PoolUse, Rehearsal, RunSpec, plan_name, read_spec
+
+from ...base.formats.amounts import PER_DAY, PER_MONTH, unit_name
+from ...base.ids import SERVED_BY, base_type, is_well_known, plain_type
+from ...compute.bundle import digest_of, files_of
+from ...documents.sealed import read_documents
+from ...errors import NotFound, PlanInvalid, UsageError
+from ...governance.policy import rollout
+from ...governance.policy.bundle import RULES_FILES
+from ...governance.policy.rules import RULES, UNTRUSTED_TEXT, RuleBook, config_of, restricts
+from ...governance.projects import DEFAULT, Demand
+from ...orchestration.parse import agents, parse
+from ...orchestration.plan import Plan
+from ...orchestration.rehearsals.recorded_turn import Call, Course, RecordedTurn
+from ...orchestration.rehearsals.turn_changes import differences
+from ...orchestration.stored_runs.transcript_reader import LISTED_MAX, Viewer
+from ...orchestration.stored_runs.transcripts import transcript_reader
+from ...results.rehearsals import RehearsalCase, RehearsalSide, RehearsedCall
+from ...runtime.transcripts import lifetime
+from ...runtime.transcripts.index import agent_name
+from ...runtime.transcripts.transcript import work_id
+from ...storage.settings import Home
+
+CASES_MAX = 10_000
+AT_ONCE = 16  # Turns. Those that a crash or the budget cuts off ask their model again.
+GONE = "its transcript is gone"
+_SIDES = "rehearsed", "control"
+MEMORY_WRITES = ("remember", "relate", "forget", "erase")
+
+
+class Options(msgspec.Struct, frozen=True):
+    """The arguments of `PlatformAPI.rehearse`."""
+
+    since_s: Annotated[float, msgspec.Meta(gt=0)]
+    budget: dict[str, int | float] | None
+    agent: str
+    rating: str
+    limit: Annotated[int, msgspec.Meta(ge=1, le=CASES_MAX)]
+    noise: Annotated[int, msgspec.Meta(ge=0, le=CASES_MAX)]
+    rules_only: bool
+    allow_side_effects: bool = False
+
+
+def rehearsal_of(
+    home: Home, spec: RunSpec, given: dict[str, Any], viewer: Viewer | None = None, counts: bool = False
+) -> RunSpec:
+    """Raises `NotFound` if no turn fits, `UsageError` and `BundleRejected`.
+
+    The turns that the viewer may not read are skipped cases, unless they may have `counts` of them.
+    """
+    try:
+        options = msgspec.convert(given, Options)
+    except msgspec.ValidationError as error:
+        raise UsageError(f"invalid option of a rehearsal: {error}") from None
+    config, in_force = _rules(home, spec)
+    has_new_rules = config != in_force
+    tried = parse(spec.plan_source, spec.plan_file)
+    if tried.labels.get(lifetime.LABEL) == lifetime.OFF:
+        raise UsageError(
+            f"{spec.plan_file} has `transcripts: off`, and the outcomes of a rehearsal are transcripts",
+            hint="write a short time instead, such as `transcripts: 1h`",
+        )
+    found = list(islice(_turns(home, spec, options, viewer), options.limit))
+    turns = [one[:3] for one in found if one[3] or counts]
+    if not turns:
+        raise NotFound(
+            f"no recorded turn of {spec.plan} fits" + (" that this key may read" if found else ""),
+            hint=_grant_hint(spec.project, spec.plan) if found else "see `aip transcript list`",
+        )
+    before = read_spec(home, max(run for _, _, run in turns))
+    rules_only = options.rules_only or (
+        has_new_rules and _without_rules(home, spec) == _without_rules(home, before)
+    )
+    sample = [] if rules_only else sorted(turns)[: options.noise]  # Ids are hashes.
+    versions, pools, types, items = {}, dict[str, PoolUse](), dict[str, str](), dict[str, list[str]]()
+    for side, version, some in (("control", before, sample), ("rehearsed", spec, turns)):
+        if not some:
+            continue
+        version = versions[side] = _confined(version, spec.run, side)
+        for use in version.pools:
+            pool, manifests = (
+                use.spec,
+                {} if use.spec.rehearses else use.manifests,
+            )  # No caller finds its types.
+            types |= {name: kind for name, kind in version.types.items() if kind in manifests}
+            if pool.rehearses and (
+                ids := [id for id, name, _ in some if version.types.get(name) in pool.types]
+            ):
+                task = f"{side}_{len(items)}" if side in items else side
+                types[task], items[task] = REHEARSER_TYPE + pool.pool, ids
+                pool = replace(pool, types={**pool.types, types[task]: REHEARSER})
+                manifests = {types[task]: {"type": base_type(REHEARSER_TYPE), "doc": "", "capabilities": {}}}
+            known = pools.get(pool.pool, PoolUse(pool, {}))
+            pools[pool.pool] = PoolUse(known.spec.joined(pool), known.manifests | manifests)
+    if "rehearsed" not in items:
+        raise NotFound(f"{spec.plan_file} has none of the recorded agents, such as {turns[0][1]}")
+    source = _plan(spec.plan, list(items), _budget(tried, options.budget or {}))
+    try:
+        plan = parse(source, "rehearsal.yaml")
+    except PlanInvalid as error:
+        raise UsageError(
+            error.details["problems"][0]["message"], hint="give a budget such as usd=3"
+        ) from None
+    if "usd_micro" in plan.limits.budget and not rules_only:
+        _refuse_unpriced(pools.values())
+    digests = {"code": spec.bundle, "plan": hashlib.sha256(spec.plan_source).hexdigest()}
+    view: dict[str, Any] = {**digests, "rules_only": rules_only, "has_new_rules": has_new_rules}
+    view["untried"] = _untried(home, spec, config, in_force, (id for id, _, _ in turns))
+    view["untried"] += [] if options.allow_side_effects else _changed_programs(tried, before)
+    view["allows_side_effects"], unread = (
+        options.allow_side_effects,
+        [one[0] for one in found if not (one[3] or counts)],
+    )
+    return RunSpec(
+        spec.run, source, "rehearsal.yaml", msgspec.msgpack.encode(items), types, list(pools.values()),
+        spec.submitted_by, spec.submitted_at, project=spec.project, plan=plan.name, submitter=spec.submitter,
+        demand=Demand(len(types) + 1, usd_micro=plan.limits.budget.get("usd_micro")),
+        rehearsal=Rehearsal(
+            [one[0] for one in found], versions, config, has_new_rules, rules_only, view, options.allow_side_effects, unread
+        ),
+    )  # fmt: skip
+
+
+def _grant_hint(project: str, plan: str) -> str:
+    return f"the owner lets a deploy key rehearse all turns with `aip project grant {project or DEFAULT} rehearse:{plan}`"
+
+
+def _budget(plan: Plan, given: dict[str, int | float]) -> dict[str, int | float]:
+    """The given limits, and for each other unit the plan's strictest one that is not of a single person."""
+    found: dict[str, int | float] = {}
+    for name, amount in plan.limits.budget.items():
+        period, _, unit = name.rpartition(".")
+        if period in ("", PER_DAY, PER_MONTH) and unit_name(unit) not in map(unit_name, given):
+            found[unit] = min(amount, found.get(unit, amount))
+    return found | given
+
+
+def _changed_programs(plan: Plan, before: RunSpec) -> list[str]:
+    """The tool servers whose recorded tools may not be theirs any more."""
+    old = agents.programs_of(parse(before.plan_source, before.plan_file).agents.values())
+    return [
+        f"the {key} of {name}"
+        for name, server in agents.programs_of(plan.agents.values()).items()
+        for key in ("command", "allow")
+        if name in old and server.config.get(key) != old[name].config.get(key)
+    ]
+
+
+def _refuse_unpriced(pools: Iterable[PoolUse]) -> None:
+    for pool in (use.spec for use in pools):
+        for kind, config in pool.configs.items():
+            if pool.types[kind] in agents.MODEL_AGENTS and not config.get("prices"):
+                raise UsageError(
+                    f"the model {config.get('model')} has no prices, but the budget limits money",
+                    hint="limit tokens instead: --budget tokens=1000000",
+                )
+
+
+def _rules(home: Home, spec: RunSpec) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The configuration of the policy that judges rehearsed calls, and that in force."""
+    active = rollout.active_bundle(home)
+    config = in_force = config_of(active.data) if active else {}
+    if file := next(filter(Path.is_file, (home.code / spec.bundle / one for one in RULES_FILES)), None):
+        check_conditions(bundle := rollout.read(file))
+        rollout.refuse_unnamed_base(home, file, bundle)
+        config = config_of(bundle.data)
+    return dict(config), dict(in_force)
+
+
+def _untried(
+    home: Home, spec: RunSpec, config: dict[str, Any], in_force: dict[str, Any], turns: Iterator[str]
+) -> list[str]:
+    """The changes of the policy of which these turns prove nothing: rules that none of their own calls meets, and settings."""
+    new, old = (
+        {
+            (repr(replace(one, name="", file="", line=0)), one.capability)
+            for one in RuleBook({"aip": {"config": side}}).rules
+        }
+        for side in (config, in_force)
+    )
+    left, reader = {pattern for _, patterns in new ^ old for pattern in patterns}, transcript_reader(home)
+    while left and (id := next(turns, "")):
+        if log := reader.log(id):
+            calls = {(one.agent, one.capability) for one in RecordedTurn(log).calls.values() if one.agent}
+            for agent, asked in (*calls, (agent_name(log.work.agent), log.work.capability)):
+                names = agent, f"{spec.plan}.{agent}", plain_type(spec.types.get(agent, agent))
+                left = {one for one in left if not restricts([one], names, asked)}
+    others = {key for key in config | in_force if config.get(key) != in_force.get(key)} - {
+        RULES,
+        UNTRUSTED_TEXT,
+    }
+    return [
+        *(f"the rule on {one}" for one in sorted(left)),
+        *(f"the setting {one}" for one in sorted(others)),
+    ]
+
+
+def _without_rules(home: Home, spec: RunSpec) -> object:
+    folder = home.code / spec.bundle
+    if not spec.bundle or not folder.is_dir():
+        return None
+    files = [one for one in files_of(folder) if str(one) not in RULES_FILES]
+    documents = read_documents(folder)
+    return spec.plan_source, digest_of(folder, sorted({*files, *map(Path, documents)}), documents)
+
+
+def _turns(
+    home: Home, spec: RunSpec, options: Options, viewer: Viewer | None
+) -> Iterator[tuple[str, str, str, bool]]:
+    """Id, agent and run of the plan's ended turns, the latest first, and whether the viewer may read each."""
+
+    @cache
+    def is_of_plan(run: str) -> bool:
+        try:
+            other = read_spec(home, run)
+        except NotFound:
+            return False
+        return (other.project, plan_name(other)) == (spec.project, spec.plan)
+
+    reader, earliest_s = transcript_reader(home), time.time() - options.since_s
+    agent = options.agent.removeprefix(f"{spec.plan}.")
+    before: str | None = ""
+    while before is not None:
+        page = reader.transcripts(agent=agent, rating=options.rating, limit=LISTED_MAX, before=before)
+        rows = [one for one in page["transcripts"] if one["updated_at_s"] >= earliest_s]
+        for row in rows:
+            is_turn = row["capability"] in ("ask", "ask_stream") and row["steps_total"]
+            if is_turn and row["state"] in ("succeeded", "failed") and is_of_plan(row["run"]):
+                is_read = viewer is None or bool((log := reader.log(row["id"])) and viewer.reads(log.work))
+                yield row["id"], row["agent"], row["run"], is_read
+        before = page["next"] if rows or not page["transcripts"] else None
+
+
+def _confined(spec: RunSpec, run: str, side: str) -> RunSpec:
+    """A version whose agents have moved to pools of the rehearsal. Models, tool servers and folders stay."""
+    shared, moved, pools = {*agents.MODEL_AGENTS, *agents.OUTSIDE, *SERVED_BY.values()}, dict[str, str](), []
+    for use in spec.pools:
+        old = use.spec
+        pool = old.pool[:-12] + hashlib.sha256(f"{run} {side} {old.pool}".encode()).hexdigest()[:12]
+        kinds = {
+            kind: f"{base_type(kind)}@{pool}"
+            for kind, entry in old.types.items()
+            if entry not in shared and not is_well_known(kind)
+        }
+        moved |= kinds
+        if staying := {kind: one for kind, one in use.manifests.items() if kind not in kinds}:
+            pools.append(PoolUse(old.without(kinds.keys()), staying))
+        if kinds:
+            parts: Any = old.types, old.configs, old.names, use.manifests
+            types, configs, names, manifests = (
+                {kinds[kind]: one[kind] for kind in kinds if kind in one} for one in parts
+            )
+            new = replace(old, pool=pool, types=types, configs=configs, names=names, rehearses=(run, side))
+            pools.append(
+                PoolUse(replace(new, at_control=True, node="", together="", cpu=0.0, density=0), manifests)
+            )
+    types = {name: moved.get(kind, kind) for name, kind in spec.types.items()}
+    return replace(spec, run=run, types=types, pools=pools, plans={}, schedules=[])
+
+
+def _plan(name: str, tasks: list[str], budget: dict[str, Any]) -> bytes:
+    each = {"capability": "rehearse", "with": {"transcript": "${{ item }}"}, "allow_failures": "100%"}
+    plan = {
+        "apiVersion": "aip/v1",
+        "kind": "Plan",
+        "metadata": {"name": f"{name[:50]}-rehearsal"},
+        "inputs": {task: {"type": "array"} for task in tasks},
+        "limits": {"concurrency": AT_ONCE, **({"budget": budget} if budget else {})},
+        "agents": {task: {"use": REHEARSER} for task in tasks},
+        "tasks": {task: {"agent": task, "for_each": f"${{{{ inputs.{task} }}}}", **each} for task in tasks},
+    }
+    return json.dumps(plan, indent=2).encode()
+
+
+def cases_of(
+    home: Home, run: str, viewer: Viewer | None = None, counts: Callable[[str], bool] = lambda _: False
+) -> Iterator[RehearsalCase]:
+    """The cases as far as the run has come. This needs no platform.
+
+    `counts` says of a plan whether the viewer gets the differences of the turns that they may not read.
+    """
+    if (rehearsal := (spec := read_spec(home, run)).rehearsal) is None:
+        raise UsageError(f"{run} is not a rehearsal", hint="start one: aip rehearse FOLDER")
+    reader, book = transcript_reader(home), RuleBook({"aip": {"config": rehearsal.config}})
+    manifests = [one.manifests() for one in rehearsal.versions.values()]
+
+    def shown(call: Call) -> RehearsedCall:
+        known = [one.get(call.agent, {}).get("capabilities", {}).get(call.capability) for one in manifests]
+        writes = not any(known) or any(one and (one.get("effect") or one.get("approval")) for one in known)
+        writes = call.capability in MEMORY_WRITES if call.kind == "memory" else writes or call.kind != "call"
+        return {
+            "capability": f"{call.agent}.{call.capability}"
+            if call.agent.startswith("tools.")
+            else call.capability,
+            "arguments": call.arguments,
+            "writes": book.concern((call.agent,), call.capability, False, writes).writes,
+            "verdict": call.verdict.name,
+            "rule": call.verdict.rule,
+            "is_on_record": call.is_on_record,
+            "is_approximate": call.is_approximate,
+        }
+
+    def side(course: Course) -> RehearsalSide:
+        # An agent with `memory.recall` remembers each answer, which is compared anyway.
+        calls = [shown(one) for one in course.calls if one.kind != "memory" or "session" not in one.arguments]
+        return {
+            "answer": course.answer,
+            "error": course.error,
+            "usage": course.usage,
+            "calls": calls,
+            "blocked": course.blocked,
+        }
+
+    def outcome(id: str, name: str, is_read: bool) -> tuple[RehearsalSide | None, str]:
+        log = reader.log(work_id(run, name, id))
+        if not log or not log.entries or (ended := RecordedTurn(log).transcript.outcome) is None:
+            return None, "the run has not reached it"
+        if ended.error is not None:
+            return None, ended.error.message if is_read else ended.error.code
+        return side(msgspec.msgpack.decode(ended.result or b"", type=Course)), ""
+
+    plan, unread = rehearsal.versions["rehearsed"].plan, set(rehearsal.unread)
+    for id in rehearsal.cases:
+        case = RehearsalCase(
+            transcript=id, agent="", prompt="", rating="", skipped=GONE, recorded=side(Course()), rehearsed=None, control=None,
+            facts=[],
+        )  # fmt: skip
+        if log := reader.log(id):
+            is_read = viewer is None or viewer.reads(log.work)
+            if id in unread or not (is_read or counts(plan)):
+                yield case | {"skipped": f"it is of another person; {_grant_hint(spec.project, plan)}"}
+                continue
+            turn, agent = RecordedTurn(log), agent_name(log.work.agent)
+            case["agent"], case["prompt"] = agent, str(turn.arguments.get("prompt", ""))
+            case["recorded"], case["rating"] = side(turn.course()), reader.rating_of(log.work)[0]
+            (case["rehearsed"], why), (case["control"], _) = (outcome(id, one, is_read) for one in _SIDES)
+            case["skipped"] = why if agent in manifests[-1] else f"the plan has no agent {agent}"
+            case["facts"] = sorted(turn.facts)
+            case = case if is_read else _without_content(case)
+        yield case
+
+
+def _without_content(case: RehearsalCase) -> RehearsalCase:
+    def bare(side: RehearsalSide) -> RehearsalSide:
+        return {
+            "answer": None,
+            "error": None,
+            "usage": side["usage"],
+            "calls": [],
+            "blocked": side["blocked"],
+        }
+
+    rehearsed, control = case["rehearsed"], case["control"]
+    found = {
+        name: [list(one) for one in differences(case["recorded"], side, case["facts"])] if side else []
+        for name, side in zip(_SIDES, (rehearsed, control), strict=True)
+    }
+    return RehearsalCase(
+        transcript=case["transcript"], agent=case["agent"], prompt="", rating="", skipped=case["skipped"], facts=[],
+        recorded=bare(case["recorded"]), rehearsed=rehearsed and bare(rehearsed), control=control and bare(control),
+        differences=found,
+    )  # fmt: skip

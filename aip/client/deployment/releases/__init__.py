@@ -1,0 +1,122 @@
+"""Signed releases of code, as a repository of The Update Framework (TUF): people sign, any web server serves, platforms verify.
+
+    metadata/N.root.json        whose signatures count. Platforms follow these versions one by one, so all of them stay.
+    metadata/N.targets.json     the release: hash and length of the code, signed by enough signers
+    metadata/N.snapshot.json    the number of the current release, signed by a publisher
+    metadata/timestamp.json     the number of the current snapshot, signed by a publisher again and again
+    targets/SHA256.code.zip     the code
+    draft/                      root.json and targets.json while they wait for signatures
+
+A platform begins with one version of the root, `AIP_HOME/releases/root.json`, which its owner has put there. It refuses, with a
+typed error and before any agent changes:
+
+    an older release than one that it has seen, or parts of different releases      ReleaseOlder
+    one whose signatures have expired, so that a server cannot hide newer ones       ReleaseExpired
+    one with too few valid signatures                                                ReleaseUnsigned
+    changed or cut files                                                             ReleaseAltered
+    files above the limits                                                           ReleaseTooLarge
+
+Guaranteed as long as fewer keys are stolen than have to sign. A stolen key of a publisher can hide new releases, and mix none.
+
+Source: https://theupdateframework.github.io/specification/latest/. `repository.py` writes, `client.py` reads.
+"""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from ....errors import AIPError, Unavailable, UsageError
+from ....storage import stores
+from ....storage.settings import DEFAULT_LIMITS, Home
+
+CODE = "code.zip"
+# Packing adds names, and a little to data that is compressed already.
+ARCHIVE_BYTES_MAX = DEFAULT_LIMITS.bundle_bytes_max * 5 // 4
+
+
+class ReleaseRefused(AIPError):
+    """The platform refuses a signed release: the base of the `release.*` errors."""
+
+    code = "release"
+
+
+class ReleaseOlder(ReleaseRefused):
+    """The release is older than one that this platform has seen, or mixes parts of two."""
+
+    code = "release.older"
+    default_hint = (
+        "the server has an old copy: publish again. To roll back to older code, make a new release of it"
+    )
+
+
+class ReleaseExpired(ReleaseRefused):
+    """The release was not renewed in time, or the server hides newer ones."""
+
+    code = "release.expired"
+    default_hint = "its publisher renews it: aip release publish FOLDER --key FILE"
+
+
+class ReleaseUnsigned(ReleaseRefused):
+    """The release has too few valid signatures."""
+
+    code = "release.unsigned"
+    default_hint = "do not use this code before you know why; `aip release root FOLDER` shows who has signed"
+
+
+class ReleaseAltered(ReleaseRefused):
+    """The release was changed or truncated after it was signed."""
+
+    code = "release.altered"
+    default_hint = "try again in a minute, in case it was being published; then ask its publisher"
+
+
+class ReleaseTooLarge(ReleaseRefused):
+    """The release is longer than its signed length, or than 40 MiB."""
+
+    code = "release.too_large"
+    default_hint = "no release is that large: ask its publisher what the server sends"
+
+
+class ReleaseUnreachable(ReleaseRefused):
+    """The release cannot be fetched: no answer, more than five redirects or one to plain http, or more than ten minutes for a
+    file.
+    """
+
+    code = "release.unreachable"
+    retryable = True
+    default_hint = "try again later; the agents keep their code"
+
+
+def url_of(source: str) -> str:
+    """The URL of a repository, which may be given as a folder. Raises `UsageError`."""
+    if "://" not in source:
+        if not Path(source).is_dir():
+            raise UsageError(f"there is no folder {source}", hint="name a folder, or a URL such as https://…")
+        return Path(source).resolve().as_uri()
+    url = urlsplit(source)
+    if url.scheme not in ("https", "http", "file") or (url.scheme != "file" and not url.hostname):
+        raise UsageError(
+            f"releases do not come from {url.scheme}://", hint="use https://, http:// or a folder"
+        )
+    if url.username or url.password or url.query or url.fragment:
+        raise UsageError(
+            "a URL of releases has neither password nor query, which would be in logs",
+            hint="copy the files here by other means, and name their folder",
+        )
+    return source.rstrip("/")
+
+
+def root_file(home: Home) -> Path:
+    """The root that a platform begins with. Where it lies, `aip upgrade` takes signed releases only."""
+    return stores.RELEASES.at(home) / "root.json"
+
+
+def require_tuf() -> None:
+    """Raise `Unavailable` if the library is missing."""
+    if find_spec("tuf") is None:
+        raise Unavailable(
+            "signed releases need the library of The Update Framework",
+            hint="pip install 'agent-infrastructure-platform[releases]'",
+        )

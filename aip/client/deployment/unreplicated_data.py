@@ -1,0 +1,26 @@
+"""The warning for a plan with `data:` on a home with replicas, which do not hold agents' own files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from ...storage.settings import Home
+
+if TYPE_CHECKING:
+    from aip.actors.records.run_spec import RunSpec
+
+
+def data_warnings(home: Home, spec: RunSpec) -> list[str]:
+    """One warning for each data folder of a run, also of the plans that it runs or schedules."""
+    return [
+        f"`data: {name}` is not replicated, so the folder is empty when another node becomes the head; "
+        "keep these files in a database server, or run `aip backup` regularly"
+        for name in (sorted(set(_folders(spec))) if home.is_replicated else ())
+    ]
+
+
+def _folders(spec: RunSpec) -> Iterator[str]:
+    yield from (use.spec.data for use in spec.pools if use.spec.data)
+    for inner in (*spec.plans.values(), *(template for _, template in spec.schedules if template)):
+        yield from _folders(inner)

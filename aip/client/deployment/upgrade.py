@@ -1,0 +1,490 @@
+"""New code for agents and runs that exist already: `aip upgrade`, and `aip resume` or `aip retry` with `--code current`.
+
+**Agents outside of runs** move to the new version of their class with their checkpoints (semantics A6), in three steps:
+
+    1  the new version's pool is declared, and one of its cells starts        messages still go to the old version
+    2  the checkpoint shard journals the new version as the successor         messages go to the new one; old turns finish
+    3  the registry learns of the new version                                 names without a digest resolve to it
+
+One of the two versions is always in charge. An upgrade that stops half-way is completed by running it again: before step 2 no
+name leads to the new version, and from then on the shard redirects requests for an old one.
+
+With a *share* below 100 % the new version is on trial. It gets the agents that `aip/runtime/state/succession.py` chooses, names
+without a digest go on meaning the old one, and the shard redirects requests for either version. The way *back* has the steps of
+an upgrade, in the other direction. It needs no code: both versions are deployed.
+
+**A run** keeps its plan, for which its journal was written, and by default its code. `with_current_code` prepares its agents
+again from the plan's folder (semantics A6″). Finished tasks stay finished, and agents keep their checkpoints and the record of
+their effects. It refuses, before anything changes, if
+
+    an attempt is running under the old code,
+    the plan's file was edited, except for comments, its description and the removal of finished tasks,
+    `aip plan check` would find a problem in the plan with the new code, or
+    a capability that has yet to be called takes other arguments than before.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Container, Coroutine, Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from aip.actors.clients.orchestrator import OrchestratorClient
+from aip.actors.clients.registry import RegistryClient
+from aip.actors.clients.shard import ShardClient
+from aip.actors.records.pool import PoolSpec, is_sandboxed
+from aip.actors.records.run_spec import RunSpec, read_spec, renamed
+from aip.actors.runs.service_update import updated
+
+from ...base.formats.json_schema import same
+from ...base.ids import base_type, project_of, project_of_pool
+from ...errors import NotFound, PlatformUnavailable, UsageError
+from ...governance.projects import ProjectStore
+from ...orchestration.graph import edges, order
+from ...orchestration.parse import Problem, parse
+from ...orchestration.parse.document import read
+from ...orchestration.plan import Isolation, Plan
+from ...orchestration.run_lifecycle import RunState, TaskState
+from ...results.deployment import UpgradeRow
+from ...results.runs import RunView, TaskView
+from ...runtime.state.succession import ALL
+from ...storage.settings import DEFAULT_LIMITS, Home
+from .build import invalid, prepare, read_plan, single
+
+# On a cluster a cell may have to wait for a machine; the old version serves meanwhile.
+START_WITHIN_S = 120.0
+POLL_EVERY_S = 0.2
+WATCHED_SHARE = 10  # Percent, if only a watch is asked for.
+IDLE_GONE_S = 1.0  # Idle agents have moved by then; those that are left are in a turn.
+EDITS_NAMED_MAX = 10  # In one error.
+ENDING = frozenset({RunState.COMPENSATING, RunState.CLOSING})
+# Of a JSON Schema: they do not change what is valid.
+ANNOTATIONS = ("title", "description", "default", "examples")
+
+Json = dict[str, Any]
+T = TypeVar("T")
+
+
+class Platform(Protocol):
+    """The part of `aip.client.Platform` that an upgrade uses."""
+
+    home: Home
+
+    @property
+    def orchestrator(self) -> OrchestratorClient: ...
+    @property
+    def registry(self) -> RegistryClient: ...
+    @property
+    def shard(self) -> ShardClient: ...
+    def get(self, request: Coroutine[Any, Any, T]) -> T: ...
+
+
+# Agents outside of runs -----------------------------------------------------------------------------------------------
+
+
+class Version(NamedTuple):
+    """The new version of a class, and the types of its older versions, newest first."""
+
+    spec: PoolSpec
+    manifests: dict[str, Json]
+    older: list[str]
+
+    @property
+    def kind(self) -> str:
+        return next(iter(self.spec.types))
+
+
+class WatchFor(NamedTuple):
+    """How long a new version on trial is watched, and whether its way back leads to the states from before."""
+
+    duration_s: float
+    before: bool = False
+
+
+def upgrade(
+    platform: Platform,
+    folder: Path,
+    entry: str,
+    *,
+    drain: bool,
+    share: int = ALL,
+    watch: WatchFor | None = None,
+    project: str = "",
+    by: str = "",
+) -> list[UpgradeRow]:
+    """Upgrade the agents of one class (`module:Class`), or of every class of the folder; a row for each class.
+
+    They are those of the home's own project, or of another one. `share` is the percentage of the agents that the new version gets
+    at first, and `watch` lets its turns decide on the others (`aip/runtime/state/trial.py`). `by` is the person who does it.
+
+    Raises `NotFound` if none of the classes is deployed, and `UsageError` while another version of one is on trial.
+    """
+    if not 1 <= share <= ALL:
+        raise UsageError(f"{share} % is not a valid share of the agents", hint="give 1 to 100")
+    if watch is not None and (share == ALL or watch.duration_s <= 0):
+        raise UsageError(
+            "a watch compares two versions for some time: both need agents",
+            hint="give a share below 100 %, and a duration such as 10m",
+        )
+    pools = _pools_of(platform, project)
+    entries = [entry] if entry else _deployed_entries(platform, folder, pools)
+    # All versions are prepared before the first upgrade, so that an error in one changes nothing.
+    standing = platform.get(platform.shard.standing())
+    versions = [_version(platform.home, folder, one, pools, project, standing) for one in entries]
+    charges = [platform.get(platform.shard.versions(one.kind, one.older, share)) for one in versions]
+    rows = [
+        _upgrade(platform, version, charge, pools, share, watch, by)
+        for version, charge in zip(versions, charges, strict=True)
+    ]
+    _await_idle(platform, rows, drain)
+    return rows
+
+
+def take_back(
+    platform: Platform,
+    folder: Path,
+    entry: str,
+    *,
+    before: bool,
+    drain: bool,
+    project: str = "",
+    by: str = "",
+) -> list[UpgradeRow]:
+    """Take back the last upgrade of one class, or of every class of the folder that had one; a row for each.
+
+    The agents keep the state that they have now, or get the one from `before` the upgrade. Raises `NotFound` if there is nothing
+    to go back to.
+    """
+    pools = _pools_of(platform, project)
+    upgrades = platform.get(platform.shard.upgrades())
+    found = {
+        kind: upgrades[kind].before
+        for pool in pools
+        for kind, one in _entries(pool).items()
+        if kind in upgrades and (one == entry if entry else _is_in(folder, one))
+    }
+    if not found:
+        raise NotFound(
+            f"{entry or folder} has no upgrade that could be rolled back",
+            hint="an upgrade is final a day after all agents have moved: upgrade with the older code instead",
+        )
+    rows = [_take_back(platform, pools, new, old, before, by) for new, old in found.items()]
+    _await_idle(platform, rows, drain)
+    return rows
+
+
+def _pools_of(platform: Platform, project: str) -> list[PoolSpec]:
+    """The pools of a project. Raises `NotFound` if there is no such project."""
+    if project:
+        ProjectStore(platform.home).page().project(project)
+    pools = platform.get(platform.orchestrator.declared())
+    return [pool for pool in pools if project_of_pool(pool.pool) == project and not pool.rehearses]
+
+
+def _await_idle(platform: Platform, rows: list[UpgradeRow], drain: bool) -> None:
+    """Wait until idle agents have moved, or, with `drain`, all."""
+    until = time.monotonic() + IDLE_GONE_S
+    while any(row["at_work"] for row in rows) and (drain or time.monotonic() < until):
+        time.sleep(POLL_EVERY_S)
+        for row in rows:
+            row["at_work"] = platform.get(platform.shard.staying(row["from"]))
+
+
+def _deployed_entries(platform: Platform, folder: Path, pools: list[PoolSpec]) -> list[str]:
+    """The classes of this folder that have agents outside of runs."""
+    standing = platform.get(platform.shard.standing())
+    found = {entry for pool in pools for kind, entry in _entries(pool).items() if kind in standing}
+    here = sorted(entry for entry in found if _is_in(folder, entry))
+    if not here:
+        raise NotFound(
+            f"no class in {folder} has agents outside of runs",
+            hint="name a class: aip upgrade module:Class; `aip agents list` shows the agents in memory",
+        )
+    return here
+
+
+def _entries(pool: PoolSpec) -> dict[str, str]:
+    """The `module:Class` of each type of a pool, sandboxed or not.
+
+    Types that a plan configured belong to that plan and are left out.
+    """
+    found = {}
+    for kind, entry in pool.types.items():
+        config = pool.configs.get(kind, {})
+        if is_sandboxed(entry):
+            entry, config = config["entry"], config["config"]
+        if not config:
+            found[kind] = entry
+    return found
+
+
+def _not_deployed(name: str, hint: str) -> NotFound:
+    return NotFound(f"no agent {name!r} is deployed, so there is nothing to upgrade", hint=hint)
+
+
+def _is_in(folder: Path, entry: str) -> bool:
+    module = folder.joinpath(*entry.partition(":")[0].split("."))
+    return module.with_suffix(".py").is_file() or (module / "__init__.py").is_file()
+
+
+def _version(
+    home: Home,
+    folder: Path,
+    entry: str,
+    pools: list[PoolSpec],
+    project: str = "",
+    standing: Container[str] = (),
+) -> Version:
+    """The new version of a class. It gets isolation and resources of the newest version among those with `standing` agents."""
+    deployed = [(kind, pool) for pool in pools for kind, one in _entries(pool).items() if one == entry]
+    kind, like = next(((kind, pool) for kind, pool in reversed(deployed) if kind in standing), ("", None))
+    if like is None and project:
+        # Whether its code is to be in a sandbox follows from the version that a plan of the project has deployed.
+        raise _not_deployed(entry, f"a plan of {project} deploys it: give the agent a key")
+    last = like or (deployed[-1][1] if deployed else None)
+    isolation = Isolation(last.isolation) if last else Isolation.CELL
+    image = str(like.configs[kind].get("image", "")) if like and is_sandboxed(like.types[kind]) else ""
+    spec, new_manifests = single(home, folder, entry, isolation, project, like, image)
+    new = next(iter(spec.types))
+    # By the class, since two classes may share a name; by the name, if the class came from another module.
+    known = [kind for kind, _ in deployed] or [
+        kind for pool in pools for kind in pool.types if base_type(kind) == base_type(new)
+    ]
+    if not known:
+        raise _not_deployed(base_type(new), f"the first call deploys it: aip agents call {entry}.CAPABILITY")
+    return Version(spec, new_manifests, [kind for kind in reversed(known) if kind != new])
+
+
+def _upgrade(
+    platform: Platform,
+    version: Version,
+    charge: tuple[dict[str, str], str],
+    pools: list[PoolSpec],
+    share: int,
+    watch: WatchFor | None,
+    by: str,
+) -> UpgradeRow:
+    new, older, spec, (seen, beside) = version.kind, version.older, version.spec, charge
+    row = _row(new, older, share if beside else ALL)
+    if not older:
+        return row
+    get, registry = platform.get, platform.registry
+    get(platform.orchestrator.declare_pool(spec, {}, {new: older}))
+    _start_cell(platform, new, spec.pool)
+    # Types of projects come from plans, and are offered to nobody else.
+    in_plans_only, manifest = bool(project_of(new)), version.manifests[new]
+    if beside:
+        _let_precede(platform, pools, beside, [new])
+        get(registry.declare(new, spec.pool, manifest, in_plans_only, behind=beside))
+    row["moved"], row["kept"] = get(platform.shard.succeed(new, older, share, seen, watch=watch, by=by))
+    if not beside:
+        get(registry.retract(new))  # A version that was registered before would not become the newest.
+        if in_plans_only:
+            get(registry.declare(new, spec.pool, manifest, in_plans_only))
+        else:
+            get(platform.orchestrator.declare_pool(spec, version.manifests))
+    row["at_work"] = platform.get(platform.shard.staying(older))
+    return row
+
+
+def _take_back(
+    platform: Platform, pools: list[PoolSpec], new: str, old: str, before: bool, by: str
+) -> UpgradeRow:
+    row = _row(old, [new], ALL)
+    _start_cell(platform, old, _let_precede(platform, pools, old, [new]))
+    # Before the switch: until then the shard redirects messages to the new version.
+    platform.get(platform.registry.make_newest(name=old))
+    row["moved"], row["kept"] = platform.get(platform.shard.take_back(successor=new, before=before, by=by))
+    row["at_work"] = platform.get(platform.shard.staying([new]))
+    return row
+
+
+def _row(to: str, older: list[str], share: int) -> UpgradeRow:
+    return {
+        "agent": base_type(to),
+        "from": older,
+        "to": to,
+        "share": share,
+        "moved": 0,
+        "kept": 0,
+        "at_work": 0,
+    }
+
+
+def _let_precede(platform: Platform, pools: list[PoolSpec], kind: str, others: list[str]) -> str:
+    """Let a deployed version take over the mail of others. Returns its pool."""
+    pool = next(pool for pool in pools if kind in pool.types)
+    platform.get(platform.orchestrator.declare_pool(pool, {}, {kind: others}))
+    return pool.pool
+
+
+def _start_cell(platform: Platform, kind: str, pool: str) -> None:
+    platform.get(platform.orchestrator.wake(address=f"{kind}/any"))
+    until = time.monotonic() + START_WITHIN_S
+    while not platform.get(platform.orchestrator.membership()).pools.get(pool):
+        if time.monotonic() > until:
+            raise PlatformUnavailable(
+                f"no cell of {kind} started within {START_WITHIN_S:g} s; the old version stays in charge",
+                hint="see `aip status`",
+            )
+        time.sleep(POLL_EVERY_S)
+
+
+# Runs -----------------------------------------------------------------------------------------------------------------
+
+
+def with_current_code(
+    home: Home, view: RunView, retried: str = "", density: int = DEFAULT_LIMITS.density
+) -> RunSpec | None:
+    """The run's spec with the code that is in its plan's folder now; None if that is the code it has. `retried`: the task to
+    run again.
+
+    Raises `UsageError` and `PlanInvalid`, which name what does not fit.
+    """
+    if retried and not _has_ended(view["tasks"].get(retried)):
+        return None  # The run itself refuses to retry this task.
+    spec = read_spec(home, view["run"])
+    folder = Path(spec.code_from)
+    if not spec.code_from or not folder.is_dir():
+        raise UsageError(
+            f"the code of run {spec.run} has no folder on this machine: {spec.code_from or 'it came over a gateway'}",
+            hint="submit the plan again",
+        )
+    if view["in_flight"] or view["state"] in ENDING:
+        raise UsageError(
+            f"run {spec.run} is {view['state']} and has {view['in_flight']} running attempts",
+            hint=f"pause it and wait until they have finished: aip pause {spec.run}",
+        )
+    plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
+    remaining = _remaining_tasks(view["tasks"], plan, retried)
+    _refuse_edits(remaining, plan, spec.plan_source, folder / Path(spec.plan_file).name)
+    new = prepare(home, spec.plan_source, spec.plan_file, folder, None, density=density, earlier=spec)
+    if problems := list(_changed_arguments(remaining, spec.manifests(), new.manifests())):
+        raise invalid(spec.plan_file, problems)
+    if _types_of(new) == _types_of(spec):
+        return None
+    history = updated(spec, new) if spec.serves else None
+    return msgspec.structs.replace(
+        spec,
+        types=new.types,
+        pools=[renamed(use, new.run, spec.run) for use in new.pools],
+        plans=new.plans,
+        demand=new.demand,
+        predecessors=history.predecessors if history else _older_types(spec, new),
+        earlier=history.earlier if history else {},
+        on_trial=None,
+    )
+
+
+def _remaining_tasks(tasks: Mapping[str, TaskView], plan: Plan, retried: str) -> dict[str, TaskView]:
+    """The tasks that have yet to run, or will run again."""
+    again = {retried}
+    for name in order(edges(plan)):
+        if again.intersection(plan.tasks[name].needs):
+            again.add(name)
+    return {
+        name: task
+        for name, task in tasks.items()
+        if name in again or not _has_ended(task) or (retried and name not in plan.tasks)
+    }
+
+
+def _has_ended(task: TaskView | None) -> bool:
+    return task is not None and TaskState(task["state"]).terminal
+
+
+def _refuse_edits(remaining: Mapping[str, TaskView], plan: Plan, submitted: bytes, file: Path) -> None:
+    """Raise `UsageError` if the plan's file has edits, which the run would ignore."""
+    if not file.is_file():
+        raise UsageError(f"the plan {file} is gone", hint="restore it, or submit another plan")
+    source = read_plan(file)
+    current = parse(source, str(file), DEFAULT_LIMITS)
+    gone = [name for name in remaining if name in plan.tasks and name not in current.tasks]
+    if gone:
+        raise UsageError(
+            f"{file.name} lacks tasks that have yet to run: {', '.join(gone)}",
+            hint="a run keeps its plan: restore the tasks, or submit the plan as it is now",
+        )
+    old, new = (read(text, str(file), DEFAULT_LIMITS).plain() for text in (submitted, source))
+    for name, task in plan.tasks.items():
+        if name not in current.tasks and task.compensate is None:
+            del old["tasks"][name]  # It has finished, and has nothing to undo.
+    edits = [key for key in _edited_keys(old, new) if key != "metadata.description"]
+    if edits:
+        more = f" and {len(edits) - EDITS_NAMED_MAX} more" if len(edits) > EDITS_NAMED_MAX else ""
+        has_limits = any(key.startswith("limits") for key in edits)
+        budget = "; `aip resume --budget` changes its budget" if has_limits else ""
+        raise UsageError(
+            f"{file.name} was edited since the run was submitted: {', '.join(edits[:EDITS_NAMED_MAX])}{more}",
+            hint=f"take the plan too: aip submit {file} --update"
+            if plan.serves
+            else f"a run keeps its plan: undo these edits, or submit the plan as it is now{budget}",
+        )
+
+
+def _edited_keys(old: Json, new: Json, prefix: str = "") -> Iterator[str]:
+    """The paths of the keys that were added, removed or changed. Values are left out: they may be confidential."""
+    for key in {**old, **new}:
+        if isinstance(old.get(key), dict) and isinstance(new.get(key), dict):
+            yield from _edited_keys(old[key], new[key], f"{prefix}{key}.")
+        elif key not in old or key not in new or not same(old[key], new[key]):
+            yield prefix + key
+
+
+def _changed_arguments(
+    remaining: Mapping[str, TaskView], old: Mapping[str, Json], new: Mapping[str, Json]
+) -> Iterator[Problem]:
+    """Calls that the new code declares with other arguments. Values are checked later, when they exist."""
+    for name, task in remaining.items():
+        agent, capability = task["agent"], task["capability"]
+        if agent is None or capability is None:
+            continue  # A gate, or a task whose agent the registry finds.
+        before = old[agent]["capabilities"].get(capability)
+        now = new[agent]["capabilities"].get(capability)
+        if before is None or before == now:
+            continue  # Undeclared: the agent handles any capability.
+        for change in ["is gone"] if now is None else _schema_changes(before["input"], now["input"]):
+            file, line, column = task["position"].rsplit(":", 2)
+            yield Problem(
+                "plan.contract",
+                file,
+                int(line),
+                int(column),
+                f"task {name}: {agent}.{capability} {change}",
+                "restore the arguments that the run was written for, or submit the plan again",
+            )
+
+
+def _schema_changes(before: Json, now: Json) -> Iterator[str]:
+    old, new = before.get("properties", {}), now.get("properties", {})
+    for name in old.keys() - new.keys():
+        yield f"no longer takes {name!r}"
+    for name in sorted(set(now.get("required", ())) - set(before.get("required", ()))):
+        yield f"now requires {name!r}"
+    for name in sorted(old.keys() & new.keys()):
+        if _validation_of(old[name]) != _validation_of(new[name]):
+            yield f"takes another type of {name!r}"
+
+
+def _validation_of(schema: Any) -> Any:
+    if not isinstance(schema, dict):
+        return schema
+    return {key: value for key, value in schema.items() if key not in ANNOTATIONS}
+
+
+def _types_of(spec: RunSpec) -> Any:
+    """The plan and the agent types of a run, with those of the plans that its tasks run."""
+    return spec.plan_source, spec.types, {path: _types_of(inner) for path, inner in spec.plans.items()}
+
+
+def _older_types(spec: RunSpec, new: RunSpec) -> dict[str, list[str]]:
+    """The older types of each new type, newest first. A run may get new code more than once."""
+    found: dict[str, list[str]] = {}
+    for name, kind in new.types.items():
+        last = spec.types.get(name, kind)  # New code may name a new folder.
+        older = [last, *spec.predecessors.get(last, ())]
+        found[kind] = list(dict.fromkeys(one for one in (*found.get(kind, ()), *older) if one != kind))
+    return {kind: older for kind, older in found.items() if older}

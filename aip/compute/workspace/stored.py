@@ -1,0 +1,123 @@
+"""A workspace's tree with its store, for the time of one call."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from ...runtime.envelope import Envelope
+from ...runtime.ports import Workspaces
+from ...storage.settings import Limits
+from ..sandbox.commands.wire import Entry
+from .steps import BATCH_BYTES, BATCH_OBJECTS_MAX
+from .tree import Changes, Entries, Record, Tree, WrongCall, decode_record, digest_of
+
+
+class WorkspaceFull(WrongCall):
+    """A change would take a workspace beyond its limit on bytes or files, and is not made."""
+
+    code = "user.usage.workspace.full"
+    default_hint = "remove files; the operator sets limits.workspace_bytes_max and limits.workspace_files_max"
+
+
+def too_many_bytes(limits: Limits) -> str:
+    return f"the files would have more than {limits.workspace_bytes_max >> 20:,} MiB, the limit"
+
+
+def too_many_files(limits: Limits) -> str:
+    return f"there would be more than {limits.workspace_files_max:,} files and folders, the limit"
+
+
+@dataclass(frozen=True, slots=True)
+class Skills:
+    """The entries below /skills, and their chunks. They are not stored: each command has those of today's plan."""
+
+    entries: Entries = field(default_factory=dict)
+    chunks: Mapping[str, bytes] = field(default_factory=dict)
+
+
+class Stored:
+    """`tree` is that of the record `base`. Those of an earlier call save reading them again."""
+
+    def __init__(
+        self, store: Workspaces, work: Envelope, limits: Limits, before: Stored | None, skills: Skills
+    ) -> None:
+        self.limits, self._store, self._work, self._skills = limits, store, work, skills
+        self.base: str = before.base if before else ""
+        self.tree: Tree = before.tree if before else Tree()
+        self._unsent: list[bytes] = []
+        self._unsent_bytes = 0
+
+    @property
+    def entries(self) -> Entries:
+        return {**self.tree.entries, **self._skills.entries} if self._skills.entries else self.tree.entries
+
+    async def open(self, key: str) -> Record | None:
+        """Load the tree that this work has now; or return the step that it has made with this key."""
+        last, done = await self._store.open_workspace(self._work, key)
+        if done:
+            return decode_record(await self.object(done))
+        if last != self.base:
+            parts = decode_record(await self.object(last)).digests if last else Tree().digests
+            objects = {digest: data async for digest, data in self.objects(self.tree.missing(parts))}
+            self.base, self.tree = last, self.tree.loaded(parts, objects)
+        return None
+
+    async def object(self, digest: str) -> bytes:
+        return (await self._store.read_workspace(self._work, [digest]))[0]
+
+    async def objects(self, digests: Iterable[str]) -> AsyncIterator[tuple[str, bytes]]:
+        """Each of these once, in any order."""
+        wanted, own = [], self._skills.chunks
+        for digest in dict.fromkeys(digests):
+            if digest in own:
+                yield digest, own[digest]
+            else:
+                wanted.append(digest)
+        while wanted:
+            found = await self._store.read_workspace(self._work, wanted[:BATCH_OBJECTS_MAX])
+            for pair in zip(wanted, found, strict=False):
+                yield pair
+            del wanted[: len(found)]
+
+    async def content(self, entry: Entry) -> bytes:
+        chunks = {digest: data async for digest, data in self.objects(entry.chunks)}
+        return b"".join(chunks[digest] for digest in entry.chunks)
+
+    def check(self, changes: Changes) -> None:
+        """Raise `WorkspaceFull`. A tree that is beyond a limit, because that was lowered, may stay as large as it is."""
+        size_bytes, count = before = self.tree.used
+        for path, entry in changes.items():
+            old = self.tree.entries.get(path)
+            size_bytes += (entry.used_bytes if entry else 0) - (old.used_bytes if old else 0)
+            count += (entry is not None) - (old is not None)
+        if size_bytes > max(self.limits.workspace_bytes_max, before[0]):
+            raise WorkspaceFull(too_many_bytes(self.limits))
+        if count > max(self.limits.workspace_files_max, before[1]):
+            raise WorkspaceFull(too_many_files(self.limits))
+
+    async def add(self, objects: Iterable[bytes]) -> None:
+        """Store objects for the next `commit`."""
+        for data in objects:
+            if self._unsent_bytes >= BATCH_BYTES or len(self._unsent) >= BATCH_OBJECTS_MAX:
+                await self._send("")
+            self._unsent.append(data)
+            self._unsent_bytes += len(data)
+
+    async def commit(self, key: str, changes: Changes, result: Any) -> bool:
+        """Append a step. Returns False if another has come first, so that this one has to begin again."""
+        tree, parts = self.tree.changed(changes)
+        if tree.digests == self.tree.digests:
+            return True  # Its repetition would change nothing either.
+        record = msgspec.msgpack.encode(Record(tuple(map(bytes.fromhex, tree.digests)), result))
+        await self.add([*parts, record])
+        if is_added := await self._send(key):
+            self.base, self.tree = digest_of(record), tree
+        return is_added
+
+    async def _send(self, key: str) -> bool:
+        objects, self._unsent, self._unsent_bytes = self._unsent, [], 0
+        return await self._store.write_workspace(self._work, objects, key, self.base)

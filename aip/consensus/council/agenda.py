@@ -1,0 +1,103 @@
+"""The state machine that a council replicates: numbered questions, and the votes on them.
+
+    ask     by the clerk    adds the question with the next number
+    vote    by a member     counts once, until the question is decided or closed
+    close   by the clerk    the gate waits no more: it has the decision, has expired, or its run has ended
+
+A request changes the agenda once at most, so a repeated or replayed one is harmless.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from ...errors import UsageError
+from .members import Council
+from .messages import Kind, Message, decode, encode
+
+OPEN_MAX = 16  # Questions of one project that are not closed: people answer them.
+CLOSED_KEPT_MAX = 256  # The agenda travels in one message. Older decisions are in the audit log.
+
+
+class Question(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    project: str
+    run: str
+    task: str
+    generation: int  # Of the task: a gate that is retried asks anew.
+    text: str
+
+
+class Vote(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    approve: bool
+    by: str
+    comment: str
+
+
+class Item(msgspec.Struct):
+    number: int
+    question: Question
+    votes: dict[str, Vote] = {}  # By member.
+    decision: str = ""  # "approve" or "deny".
+    is_closed: bool = False
+
+    @property
+    def state(self) -> str:
+        if self.decision:
+            return "approved" if self.decision == "approve" else "denied"
+        return "withdrawn" if self.is_closed else "open"
+
+    def check_open(self) -> None:
+        if self.state != "open":
+            raise UsageError(
+                f"question {self.number} takes no more votes: it is {self.state}",
+                hint="its project can ask anew with `aip retry RUN/TASK`",
+            )
+
+
+class Agenda(msgspec.Struct):
+    asked: int = 0
+    items: dict[int, Item] = {}
+
+    def snapshot(self) -> bytes:
+        """The same bytes at all replicas that have executed the same requests."""
+        return encode(self)
+
+    def unclosed(self) -> list[Item]:
+        return [item for item in self.items.values() if not item.is_closed]
+
+    def find(self, question: Question) -> Item | None:
+        return next((item for item in self.items.values() if item.question == question), None)
+
+    def has_room(self, project: str) -> bool:
+        return sum(item.question.project == project for item in self.unclosed()) < OPEN_MAX
+
+    def is_changed_by(self, request: Message) -> bool:
+        if request.kind is Kind.ASK:
+            question = decode(request.body, Question)
+            is_next = request.sequence == self.asked + 1
+            return is_next and self.find(question) is None and self.has_room(question.project)
+        item = self.items.get(request.sequence)
+        if item is None or item.is_closed:
+            return False
+        return request.kind is Kind.CLOSE or not (item.decision or request.sender in item.votes)
+
+    def execute(self, request: Message, council: Council) -> None:
+        if not self.is_changed_by(request):
+            return
+        if request.kind is Kind.ASK:
+            self.asked += 1
+            self.items[self.asked] = Item(self.asked, decode(request.body, Question))
+            closed = [item.number for item in self.items.values() if item.is_closed]
+            for number in closed[:-CLOSED_KEPT_MAX]:
+                del self.items[number]
+            return
+        item = self.items[request.sequence]
+        if request.kind is Kind.CLOSE:
+            item.is_closed = True
+            return
+        item.votes[request.sender] = decode(request.body, Vote)
+        approvals = sum(vote.approve for vote in item.votes.values())
+        if approvals >= council.needed:
+            item.decision = "approve"
+        elif len(item.votes) - approvals > len(council.members) - council.needed:
+            item.decision = "deny"

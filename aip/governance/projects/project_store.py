@@ -1,0 +1,210 @@
+"""`ProjectStore`: the file of projects and access keys, and the audit entries for its changes.
+
+Readers see each change of the file at once (`shared_file.py`). So a revoked key is refused from the next request on, in every
+process of this machine, without a message.
+
+Changes are recorded in the audit log before they are written, so the file never has a change that the log does not. A crash in
+between leaves a recorded change that was not made; making it again makes it. The entries follow from a comparison of the file
+before and after, so that no way to change it can leave one out. They never contain a key itself:
+
+    project.made        with its quota and weight
+    project.changed     quota and weight, old and new; things that its plans may use from now on, or no longer; offers
+    project.removed
+    role.granted        a person is a member, or has another role
+    role.removed
+    credential.issued   a key: its id, role, scopes, and until when
+    credential.revoked
+
+The subject is the project, the person who has the role, or the person for whom the key acts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ...errors import NotFound, UsageError
+from ...storage import stores
+from ...storage.settings import Home
+from .project import ANYONE, DEFAULT, MEMBERS_MAX, OFFERS_MAX, USES_MAX, AccessKey, Offer, Project, check_name
+from .shared_file import SharedFile
+
+PROJECTS_MAX = 1_000
+KEYS_MAX = 10_000  # Each is about 300 bytes of a file that is read whole.
+Record = Callable[["Sequence[ProjectChange]"], None]  # Returns when the entries are on the disk.
+
+
+class Page(msgspec.Struct):
+    """The content of the file. Changed only within `ProjectStore.changed`."""
+
+    format: int = 2
+    projects: dict[str, Project] = {}
+    keys: dict[str, AccessKey] = {}
+
+    @property
+    def is_earlier(self) -> bool:
+        """Whether the file was begun by a version in which people had no issuer (`names.py`)."""
+        return self.format == 1
+
+    def project(self, name: str) -> Project:
+        found = self.projects.get(name)
+        if found is not None:
+            return found
+        if name == DEFAULT:
+            return Project(DEFAULT)
+        raise NotFound(f"there is no project {name!r}", hint="see `aip project list`")
+
+    def offer(self, name: str, buyer: str) -> tuple[Project, Offer]:
+        """The seller, and what it sells to `buyer` as PROJECT/NAME. Raises `NotFound`, `UsageError`."""
+        seller, _, what = name.partition("/")
+        found = self.projects.get(seller)
+        offer = None if found is None else found.offers.get(what)
+        if found is None or offer is None or not offer.is_for(buyer):
+            raise NotFound(f"there is no offer {name[:80]!r} for {buyer}", hint="it is PROJECT/NAME")
+        if buyer == seller:
+            raise UsageError(f"{name} is an offer of this project", hint="call the agent itself")
+        return found, offer
+
+    def all(self) -> list[Project]:
+        """Each project, the home's own first."""
+        return [
+            self.project(DEFAULT),
+            *(one for name, one in sorted(self.projects.items()) if name != DEFAULT),
+        ]
+
+    def create(self, name: str, now: float) -> Project:
+        if name == ANYONE:
+            raise UsageError(
+                f"{ANYONE} is reserved for anonymous clients who buy offers", hint="choose another name"
+            )
+        if name == DEFAULT or check_name(name) in self.projects:
+            raise UsageError(f"there is a project {name} already", hint=f"see `aip project show {name}`")
+        if len(self.projects) >= PROJECTS_MAX:
+            raise UsageError(f"limit of {PROJECTS_MAX} projects reached")
+        return self.put(Project(name, now))
+
+    def put(self, project: Project) -> Project:
+        """Raises `UsageError` where it grows beyond a limit."""
+        before = self.projects.get(project.name) or Project(project.name)
+        for what, most in (("members", MEMBERS_MAX), ("uses", USES_MAX), ("offers", OFFERS_MAX)):
+            if len(getattr(project, what)) > max(most, len(getattr(before, what))):
+                raise UsageError(f"limit of {most:,} {what} in a project reached", hint="remove some first")
+        self.projects[project.name] = project
+        return project
+
+    def add_key(self, key: AccessKey) -> None:
+        self.project(key.project)
+        if len(self.keys) >= KEYS_MAX:
+            raise UsageError(
+                f"limit of {KEYS_MAX} keys reached", hint="remove those that are expired or revoked"
+            )
+        self.keys[key.id] = key
+
+
+# Made with the module: see `aip/actors/records/run_spec.py`.
+_decode_page = msgspec.json.Decoder(Page).decode
+
+
+class ProjectStore:
+    def __init__(self, home: Home) -> None:
+        self._file = SharedFile(stores.PROJECTS.at(home), _decode_page, Page)
+
+    def page(self) -> Page:
+        """The current content, read-only."""
+        return self._file.current()
+
+    def weight(self, name: str) -> int:
+        """A project's share of scarce slots; 1 if there is no such project."""
+        page = self.page()
+        return page.project(name).weight if name in page.projects else 1
+
+    @contextmanager
+    def changed(self, record: Record) -> Iterator[Page]:
+        """The content, to be changed by this block alone. When it ends well its changes are recorded, then written."""
+        with self._file.changed() as page:
+            before = Page(projects=dict(page.projects), keys=dict(page.keys))
+            yield page
+            if found := list(changes(before, page)):
+                record(found)
+
+
+# Audit entries ----------------------------------------------------------------------------------------------------------
+
+
+class ProjectChange(NamedTuple):
+    kind: str
+    subject: str
+    detail: dict[str, Any]
+
+
+def changes(before: Page, after: Page) -> Iterator[ProjectChange]:
+    for name, project in after.projects.items():
+        yield from _of_project(before.projects.get(name), project)
+    for name in before.projects.keys() - after.projects.keys():
+        yield ProjectChange("project.removed", name, _where(name))
+    for name, key in after.keys.items():
+        yield from _of_key(before.keys.get(name), key)
+    for name in before.keys.keys() - after.keys.keys():
+        key = before.keys[name]
+        if not (key.presentation or key.code):  # Those are removed after their end.
+            yield _revoked(key)
+
+
+def _of_project(old: Project | None, new: Project) -> Iterator[ProjectChange]:
+    if old is None:
+        yield ProjectChange("project.made", new.name, _where(new.name) | _limits(new))
+        old = msgspec.structs.replace(new, members={}, uses=(), offers={})
+    detail: dict[str, Any] = {}
+    if _limits(old) != _limits(new):
+        detail = {"was": _limits(old), "is": _limits(new)}
+    if granted := [use for use in new.uses if use not in old.uses]:
+        detail["granted"] = granted
+    if taken := [use for use in old.uses if use not in new.uses]:
+        detail["taken_back"] = taken
+    if changed := {name: one for name, one in new.offers.items() if old.offers.get(name) != one}:
+        detail["offered"] = msgspec.to_builtins(changed)
+    if withdrawn := sorted(old.offers.keys() - new.offers.keys()):
+        detail["withdrawn"] = withdrawn
+    if detail:
+        yield ProjectChange("project.changed", new.name, _where(new.name) | detail)
+    for person, role in new.members.items():
+        if old.members.get(person) != role:
+            yield ProjectChange("role.granted", person, _where(new.name) | {"role": str(role)})
+    for person in old.members.keys() - new.members.keys():
+        yield ProjectChange("role.removed", person, _where(new.name) | {"role": str(old.members[person])})
+
+
+def _of_key(old: AccessKey | None, new: AccessKey) -> Iterator[ProjectChange]:
+    if old == new:
+        return
+    if new.revoked_at:
+        yield _revoked(new)
+        return
+    detail = {
+        "credential": new.id,
+        "role": str(new.role),
+        "scopes": list(new.scopes),
+        "may": list(new.may),
+        "expires_at": new.expires_at,
+        **({"budget": new.budget} if new.budget else {}),
+        **({"deploys": True} if new.deploys else {}),
+        **({"names_users": True} if new.names_users else {}),
+    }
+    yield ProjectChange("credential.issued", new.person, _where(new.project) | detail)
+
+
+def _revoked(key: AccessKey) -> ProjectChange:
+    return ProjectChange("credential.revoked", key.person, _where(key.project) | {"credential": key.id})
+
+
+def _limits(project: Project) -> dict[str, Any]:
+    quota: dict[str, Any] = msgspec.to_builtins(project.quota)
+    return {"weight": project.weight, "quota": quota}
+
+
+def _where(project: str) -> dict[str, Any]:
+    """The project, and its tenant unless it is the home's own: as entries of its agents have them."""
+    return {"project": project} | ({"tenant": project} if project != DEFAULT else {})

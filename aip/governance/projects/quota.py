@@ -1,0 +1,331 @@
+"""Quotas of projects: their limits, their current use, and the check of a new run or agent against both.
+
+    agents         that live, or that unfinished runs may have
+    slots          the same in Ray's unit: a cell takes as many slots as it has room for agents
+    usd_a_day      micro-dollars, of a day by UTC
+    stored_bytes   records, logs and results of the project's runs, and its memories
+
+A run is checked against all four when it is submitted or retried, a call against the first three. Money is reserved before and
+settled after, so a project with a quota of money takes only runs that limit their spending.
+
+**The current use** (`ProjectUsage`) follows from runs, which are entered as they begin and end, and from the live agents that the
+caller passes in (`LiveAgents`):
+
+    agents    of each unfinished run, all that its plan may have, or its live ones where they are more;
+              and every other live agent: woken by a call, or left by a run that has ended
+    slots     of the cells for them, pool by pool: those that the plans may need, or the existing ones where they are more
+    money     of this day (UTC): what ended runs spent, the whole limit of each unfinished one, and what calls spent
+
+Runs of the same code share cells, and shared slots count once (`SlotUsage`).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import dataclass, field
+
+import msgspec
+
+from ...base.formats.amounts import dollars, figure
+from ...errors import BudgetExceeded
+
+USD = "usd_micro"
+DAY_S = 86_400
+
+
+class QuotaExceeded(BudgetExceeded):
+    """The project's quota has too little left for this run or call (429). `details` has the quota's name, its use, the request
+    and the limit.
+    """
+
+    code = "refused.quota"
+    retryable = True
+    default_hint = "wait until runs of the project have ended, or ask its owner: `aip project quota`"
+
+
+class Quota(msgspec.Struct, frozen=True):
+    """The limits of a project. None: no limit."""
+
+    agents: int | None = None
+    slots: int | None = None
+    usd_a_day: int | None = None
+    stored_bytes: int | None = None
+
+
+PoolAgents = Mapping[str, tuple[int, int]]  # Pool -> its agents, and how many of them share a cell.
+
+
+class SlotBid(msgspec.Struct, frozen=True):
+    """The most that a run pays for a slot and hour on nodes of a kind. Its deadline limits the sum."""
+
+    kind: str
+    usd_micro: int
+    deadline_s: float
+
+
+class Demand(msgspec.Struct, frozen=True):
+    """The most that a run may use, by its plan. `usd_micro` is None where the plan sets no limit."""
+
+    agents: int = 0
+    slots: int = 0  # The slots of its cells, if it shares none.
+    usd_micro: int | None = None
+    rooms: dict[str, tuple[int, int]] = {}  # As `PoolAgents`.
+    apart: tuple[str, ...] = ()  # Pools on special nodes, which have slots of their own.
+    kinds: tuple[str, ...] = ()  # The kind of node of each of them.
+    bid: SlotBid | None = None
+
+    def ordinary(self) -> Demand:
+        """The part on ordinary nodes, for whose slots runs queue."""
+        return self._only(self.rooms.keys() - set(self.apart)) if self.apart else self
+
+    def on(self, kind: str) -> Demand:
+        """The part on nodes of a kind, with the bid for them."""
+        part = self._only({pool for pool, its in zip(self.apart, self.kinds, strict=False) if its == kind})
+        return part if part.bid and part.bid.kind == kind else msgspec.structs.replace(part, bid=None)
+
+    def _only(self, pools: Set[str]) -> Demand:
+        usage = SlotUsage()
+        usage.add({pool: room for pool, room in self.rooms.items() if pool in pools})
+        return msgspec.structs.replace(self, slots=usage.slots, rooms=usage.pools(), apart=(), kinds=())
+
+
+class Use(msgspec.Struct, frozen=True):
+    """The current use of a project."""
+
+    agents: int = 0
+    slots: int = 0
+    usd_a_day: int = 0
+    stored_bytes: int = 0
+
+
+def check(project: str, quota: Quota, used: Use, then: Use, demand: Demand) -> None:
+    """Check a new run: `used` is the use without it, `then` with it. Raises `QuotaExceeded`."""
+    for what in ("agents", "slots"):
+        most, before, after = (getattr(one, what) for one in (quota, used, then))
+        if most is not None and after > most:
+            raise exceeded(project, what, most, before, after - before, getattr(demand, what))
+    if quota.usd_a_day is not None:
+        if demand.usd_micro is None:
+            raise QuotaExceeded(
+                f"project {project} has a quota of money, and this plan has no limit",
+                hint="limit the run's spending in the plan: limits.budget.usd, or limits.budget.per_day.usd",
+                what="usd_a_day",
+                retry=False,
+            )
+        if then.usd_a_day > quota.usd_a_day:
+            raise exceeded(project, "usd_a_day", quota.usd_a_day, used.usd_a_day, demand.usd_micro)
+
+
+def check_stored(project: str, quota: Quota, stored_bytes: int) -> None:
+    """Raises `QuotaExceeded` where a run could store nothing."""
+    if quota.stored_bytes is not None and stored_bytes >= quota.stored_bytes:
+        raise exceeded(project, "stored_bytes", quota.stored_bytes, stored_bytes, 1)
+
+
+def exceeded(project: str, what: str, most: int, used: int, asked: int, alone: int = 0) -> QuotaExceeded:
+    """The refusal, with the quota and a remedy. `alone`: what this needs if the project has nothing else."""
+    needed = max(asked, alone)
+    fits_later = needed <= most and what != "stored_bytes"  # Records of runs are kept.
+    unit = "usd" if what == "usd_a_day" else what
+    if what == "usd_a_day":
+        use = f"{dollars(used)} of its {dollars(most)} a day, and this takes {dollars(asked)}"
+        enough = figure(USD, needed).replace(",", "")
+    else:
+        use = f"{used} of {most} {what} in use, and this takes up to {asked if fits_later else needed}"
+        enough = f"{needed}"
+    if fits_later:
+        wait = "it is 00:00 UTC" if what == "usd_a_day" else "some of it is free"
+        hint = f"wait until {wait}, or ask the platform's owner: `aip project quota {project} {unit}=…`"
+    elif what == "stored_bytes":
+        hint = f"runs keep their records: ask the platform's owner for more, `aip project quota {project} {unit}=…`"
+    else:
+        hint = (
+            f"waiting does not help, the whole quota is too small: {_LESS[what]}, "
+            f"or ask the platform's owner for more: `aip project quota {project} {unit}={enough}`"
+        )
+    return QuotaExceeded(
+        f"project {project} has {use}",
+        hint=hint,
+        what=what,
+        used=used,
+        asked=asked,
+        quota=most,
+        retry=fits_later,
+    )
+
+
+_LESS = {
+    "agents": "give the plan fewer `replicas`",
+    "slots": "give its agents a smaller `density`",
+    "usd_a_day": "let it spend less (`limits.budget.usd`)",
+}
+
+
+# Current use ------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class LiveAgents:
+    """The live agents of a project by run ("": of no run), and the slots of each pool's cells."""
+
+    agents: Counter[str] = field(default_factory=Counter)
+    slots: Counter[str] = field(default_factory=Counter)
+
+
+NO_AGENTS = LiveAgents()
+
+
+class ProjectUsage:
+    """The current use of one project. Plain arithmetic."""
+
+    def __init__(self) -> None:
+        self.unfinished: dict[str, Demand] = {}
+        self._ended: dict[str, tuple[float, int]] = {}  # Run -> when, and what it spent.
+        self._planned = SlotUsage()
+        # The part of an ended run's money that counts for a day, from the run, the time and the whole.
+        self.of_today: Callable[[str, float, int], int] = lambda run, now, whole: whole
+        self._day = 0.0  # Runs that ended before it are forgotten.
+
+    def began(self, run: str, demand: Demand) -> None:
+        """Count a run that was submitted, or that continues after its end."""
+        self.withdrawn(run)
+        self._ended.pop(run, None)
+        self.unfinished[run] = demand
+        self._planned.add(demand.rooms)
+
+    def ended(self, run: str, at: float, usd_micro: int) -> None:
+        self.withdrawn(run)
+        self._ended[run] = at, usd_micro
+
+    def withdrawn(self, run: str) -> None:
+        """Forget the demand of a run that has ended, or did not begin after all."""
+        demand = self.unfinished.pop(run, None)
+        if demand is not None:
+            self._planned.remove(demand.rooms)
+
+    def demand_of(self, run: str) -> Demand | None:
+        """The demand of an unfinished run."""
+        return self.unfinished.get(run)
+
+    def usd_micro(self, now: float) -> int:
+        """Money of runs, today."""
+        today = now - now % DAY_S
+        if today != self._day:
+            self._day = today
+            self._ended = {run: (at, usd) for run, (at, usd) in self._ended.items() if at >= today}
+        spent = sum(self.of_today(run, now, usd) for run, (at, usd) in self._ended.items() if at >= today)
+        return spent + sum(demand.usd_micro or 0 for demand in self.unfinished.values())
+
+    def use(self, now: float, living: LiveAgents = NO_AGENTS, called_usd_micro: int = 0) -> Use:
+        agents, slots = self.agents_and_slots(living)
+        return Use(agents, slots, self.usd_micro(now) + called_usd_micro)
+
+    def agents_and_slots(self, living: LiveAgents) -> tuple[int, int]:
+        agents = living.agents.total() + sum(
+            max(0, demand.agents - living.agents[run]) for run, demand in self.unfinished.items()
+        )
+        slots = self._planned.slots + sum(
+            max(0, there - self._planned.of(pool)) for pool, there in living.slots.items()
+        )
+        return agents, slots
+
+    def admit(
+        self,
+        project: str,
+        quota: Quota,
+        run: str,
+        demand: Demand,
+        now: float,
+        living: LiveAgents,
+        called: int,
+    ) -> None:
+        """Count a run if it fits the quota. Raises `QuotaExceeded`, and then nothing has changed."""
+        before = self.unfinished.get(run), self._ended.get(run)
+        self.withdrawn(run)
+        self._ended.pop(run, None)
+        used = self.use(now, living, called)
+        self.began(run, demand)
+        try:
+            check(project, quota, used, self.use(now, living, called), demand)
+        except QuotaExceeded:
+            self.withdrawn(run)
+            if before[0] is not None:
+                self.began(run, before[0])
+            elif before[1] is not None:
+                self._ended[run] = before[1]
+            raise
+
+    def admit_agents(
+        self,
+        project: str,
+        quota: Quota,
+        pool: str,
+        density: int,
+        runs: Iterable[str],
+        living: LiveAgents,
+        here: int,
+    ) -> list[QuotaExceeded | None]:
+        """Check new agents, each of a run, for a pool that has `here` agents. The admitted ones are added to `living`."""
+        agents_used, slots_used = self.agents_and_slots(living)
+        answers: list[QuotaExceeded | None] = []
+        for run in runs:
+            planned = self.unfinished[run].agents if run in self.unfinished else 0
+            agent = 0 if living.agents[run] < planned else 1
+            there = max(self._planned.of(pool), living.slots[pool])
+            slots = max(0, -(-(here + 1) // density) * density - there)
+            refusal = None
+            if agent and quota.agents is not None and agents_used + agent > quota.agents:
+                refusal = exceeded(project, "agents", quota.agents, agents_used, agent)
+            elif slots and quota.slots is not None and slots_used + slots > quota.slots:
+                refusal = exceeded(project, "slots", quota.slots, slots_used, slots)
+            else:
+                here += 1
+                living.agents[run] += 1
+                living.slots[pool] = max(living.slots[pool], there + slots)
+                agents_used += agent
+                slots_used += slots
+            answers.append(refusal)
+        return answers
+
+
+class SlotUsage:
+    """Agents by pool, and the slots that their cells take."""
+
+    def __init__(self) -> None:
+        self._agents: dict[str, int] = {}
+        self._density: dict[str, int] = {}
+        self.slots = 0
+
+    def pools(self) -> dict[str, tuple[int, int]]:
+        return {pool: (agents, self._density[pool]) for pool, agents in self._agents.items()}
+
+    def of(self, pool: str) -> int:
+        """The slots that one pool's cells take."""
+        return _cells(self._agents.get(pool, 0), self._density.get(pool, 1))
+
+    def add(self, pools: PoolAgents) -> None:
+        self._change(pools, 1)
+
+    def remove(self, pools: PoolAgents) -> None:
+        self._change(pools, -1)
+
+    def _change(self, pools: PoolAgents, sign: int) -> None:
+        for pool, (agents, density) in pools.items():
+            self.slots -= self.of(pool)
+            self._density[pool] = density
+            self._agents[pool] = self._agents.get(pool, 0) + sign * agents
+            self.slots += self.of(pool)
+            if not self._agents[pool]:
+                del self._agents[pool], self._density[pool]
+
+    def slots_with(self, pools: PoolAgents) -> int:
+        """The number of slots with these agents added."""
+        self.add(pools)
+        slots = self.slots
+        self.remove(pools)
+        return slots
+
+
+def _cells(agents: int, density: int) -> int:
+    return -(-agents // density) * density

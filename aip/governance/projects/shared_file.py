@@ -1,0 +1,61 @@
+"""A small JSON file that every process of the machine reads, and one at a time changes.
+
+A change is written whole or not at all, and is on the disk when it returns: a new file replaces the old one. Readers check the
+file each time (a `stat`, about a microsecond) and read it again when it was replaced.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Generic, TypeVar
+
+import msgspec
+
+from ...base.system.private_file import write_private
+from ...errors import Corrupt
+
+T = TypeVar("T")
+
+
+class SharedFile(Generic[T]):
+    def __init__(self, path: Path, decode: Callable[[bytes], T], empty: Callable[[], T]) -> None:
+        self._path, self._decode, self._empty = path, decode, empty
+        self._seen: tuple[int, int, int] | None = None
+        self._content = empty()
+
+    def current(self) -> T:
+        """The content, read-only."""
+        try:
+            found = os.stat(self._path)
+        except FileNotFoundError:
+            self._seen, self._content = None, self._empty()
+            return self._content
+        seen = (found.st_ino, found.st_mtime_ns, found.st_size)
+        if seen != self._seen:
+            self._content, self._seen = self._read(), seen
+        return self._content
+
+    def _read(self) -> T:
+        try:
+            return self._decode(self._path.read_bytes())
+        except FileNotFoundError:
+            return self._empty()
+        except msgspec.DecodeError as error:
+            raise Corrupt(
+                f"{self._path} is not a file of {self._path.stem}: {error}", hint="restore it"
+            ) from None
+
+    @contextmanager
+    def changed(self) -> Iterator[T]:
+        """The content, to be changed by this block alone. It is written when the block ends well."""
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with self._path.with_suffix(".lock").open("ab") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            content = self._read()
+            yield content
+            data = msgspec.json.format(msgspec.json.encode(content), indent=1)
+            write_private(self._path, data, replace=True)

@@ -1,0 +1,316 @@
+"""A dealing: dealers share a secret each, and every new holder sums what it got into its share of one key.
+
+    purpose                       dealers                      each deals        weights of the sum
+    a new key                     the new holders              a random secret   1
+    refresh, other holders        the holders of the source    its share         Lagrange's, so the public key stays
+    spreading a whole key         a committee of one           that key          the same
+
+    step      a participant signs
+    offer     a public key for this dealing alone; the offers are part of the terms, and all later messages are bound to those
+    deal      Feldman's commitments, a proof that it knows the secret, and a sealed share for each holder
+    check     a receipt of each deal that it saw, and complaints about shares that do not fit their commitments
+    answer    for each complaint the share and the randomness of its box, so that all can see which of the two lied
+    sum       the resulting key, once its own share is on disk
+
+Guarantees
+  - A dealer is left out if its deal is malformed, deals another secret than its share, exists in two versions, or has a complaint
+    that it does not refute. `judge` calls a participant a liar only by messages that it has signed.
+  - The carrier of the messages learns no share of an honest holder: only a holder's own complaint opens its box.
+  - A key counts once *all* its holders have signed the same result. If n - t were enough, t liars among them could drop their
+    shares after the old ones are erased, and the key would be lost.
+  - A participant lives in memory. After a crash its offer is gone, so it cannot sign a second deal under the same terms.
+
+Limits: a dealer that drops out after it has seen the others' commitments can bias a new public key, but learns no secret by it.
+
+Sources: Pedersen, 1991, with the proofs of Komlo and Goldberg, 2020; Desmedt and Jajodia, 1997; Wong, Wang and Wing, 2002.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from ...storage.crypto import sealed_box
+from .groups import Entropy, Group
+from .records import (
+    HOLDERS_MIN,
+    Committee,
+    HolderRefused,
+    Identity,
+    Receipt,
+    SharedKey,
+    Signed,
+    decoded,
+    digest_of,
+    encode,
+    group_named,
+    name_of,
+)
+from .sharing import is_share, lagrange, polynomial, public_share, share_at, weighted_sum
+
+
+class Terms(msgspec.Struct, frozen=True):
+    committee: Committee
+    source: SharedKey | None  # None for a new key.
+    session: bytes
+    offers: tuple[Signed, ...]
+
+    @property
+    def group(self) -> Group:
+        return group_named(self.committee.group)
+
+    @property
+    def dealers(self) -> Committee:
+        return self.committee if self.source is None else self.source.committee
+
+    def offered(self, holder: bytes) -> bytes:
+        return next(one.body for one in self.offers if one.author == holder)
+
+
+class Deal(msgspec.Struct, frozen=True):
+    commitments: tuple[bytes, ...]
+    proof: tuple[bytes, bytes]  # Schnorr's, of the secret behind the first commitment.
+    boxes: tuple[bytes, ...]  # In the order of the holders.
+
+
+class Check(msgspec.Struct, frozen=True):
+    receipts: tuple[Receipt, ...]
+    complaints: tuple[bytes, ...]  # Dealers.
+
+
+Openings = dict[bytes, tuple[bytes, bytes]]  # By holder: its share, and the ephemeral key of its box.
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    reason: str
+    is_lie: bool = True  # False for silence and refusals, which may have honest causes.
+
+
+Faults = dict[bytes, Fault]
+NO_SHARE = Fault("has no share to deal", is_lie=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    key: SharedKey | None  # None with too few good deals.
+    weights: Mapping[bytes, int]  # By dealer that counts.
+    faults: Faults
+
+
+class Participant:
+    """One dealer or holder in one dealing. Each step can be taken once, in order; all else raises `HolderRefused`."""
+
+    def __init__(self, identity: Identity, session: bytes, entropy: Entropy) -> None:
+        self._identity = identity
+        self._entropy = entropy
+        self._private = entropy(sealed_box.KEY_BYTES)
+        self._steps = ["deal", "check", "answer", "sum"]
+        self._dealt: Openings = {}
+        self._received: dict[bytes, bytes] = {}  # By dealer.
+        self.session = session
+        self.committee: Committee | None = None  # Once it has accepted the terms.
+        self.offer = identity.sign("offer", session, sealed_box.public_of(self._private))
+
+    def deal(self, terms: Terms, share: bytes | None) -> Signed:
+        """`share` is that of the source. The body is empty if this is no dealer."""
+        if self.offer not in terms.offers or not _are_sound(terms):
+            raise HolderRefused("the terms of the dealing are malformed, or lack this holder's offer")
+        self._enter("deal")
+        self._terms, group, committee = terms, terms.group, terms.committee
+        self.committee = committee
+        secret = group.random(self._entropy) if terms.source is None else share
+        if secret is None:
+            return self._signed("deal", b"")
+        coefficients = polynomial(group, secret, committee.need, self._entropy)
+        commitments = tuple(map(group.public, coefficients))
+        for index, holder in enumerate(committee.holders, 1):
+            self._dealt[holder] = share_at(group, coefficients, index), self._entropy(sealed_box.KEY_BYTES)
+        boxes = tuple(sealed_box.seal(terms.offered(one), *opening) for one, opening in self._dealt.items())
+        nonce = group.random(self._entropy)
+        point = group.public(nonce)
+        challenge = _challenge(terms, self._identity.public, commitments, point)
+        proof = point, group.add(nonce, group.multiply(secret, challenge))
+        return self._signed("deal", encode(Deal(commitments, proof, boxes)))
+
+    def check(self, deals: Sequence[Signed]) -> Signed:
+        self._enter("check")
+        terms, me = self._terms, self._identity.public
+        self._deals = _by_author(terms, "deal", deals, terms.dealers)
+        complaints = []
+        if me in terms.committee.holders:
+            index = terms.committee.index(me)
+            for dealer, message in self._deals.items():
+                if (deal := _well_formed(terms, message)) is None:
+                    continue
+                share = sealed_box.unseal(self._private, deal.boxes[index - 1])
+                if share is not None and is_share(terms.group, deal.commitments, index, share):
+                    self._received[dealer] = share
+                else:
+                    complaints.append(dealer)
+        receipts = tuple(one.receipt for one in self._deals.values())
+        return self._signed("check", encode(Check(receipts, tuple(complaints))))
+
+    def answer(self, checks: Sequence[Signed]) -> Signed:
+        self._enter("answer")
+        self._checks = checks
+        openings = {
+            holder: self._dealt[holder]
+            for holder, check in _checks(self._terms, checks).items()
+            if check is not None and self._identity.public in check.complaints and self._dealt
+        }
+        return self._signed("answer", encode(openings))
+
+    def sum(self, answers: Sequence[Signed]) -> tuple[SharedKey, bytes, Signed]:
+        """The key, this holder's share, and the confirmation to send once both are on disk."""
+        self._enter("sum")
+        terms = self._terms
+        verdict = judge(terms, self._deals.values(), self._checks, answers)
+        if verdict.key is None or not verdict.weights.keys() <= self._received.keys():
+            raise HolderRefused("this holder has too few good shares of the dealing")
+        share = weighted_sum(terms.group, ((self._received[one], by) for one, by in verdict.weights.items()))
+        box = sealed_box.seal(terms.committee.recovery.public, share, self._entropy(sealed_box.KEY_BYTES))
+        return verdict.key, share, self._identity.sign("sum", digest_of(verdict.key), box)
+
+    def _enter(self, step: str) -> None:
+        if self._steps[:1] != [step]:
+            raise HolderRefused(f"`{step}` is not the next step of this dealing")
+        del self._steps[0]
+
+    def _signed(self, step: str, body: bytes) -> Signed:
+        return self._identity.sign(step, digest_of(self._terms), body)
+
+
+def judge(
+    terms: Terms, deals: Iterable[Signed], checks: Iterable[Signed], answers: Iterable[Signed]
+) -> Verdict:
+    """The result of a dealing, from its public messages."""
+    faults: Faults = {}
+    good: dict[bytes, Deal] = {}
+    messages = _by_author(terms, "deal", deals, terms.dealers)
+    for dealer, message in messages.items():
+        deal = _well_formed(terms, message)
+        if not message.body:
+            faults[dealer] = NO_SHARE
+        elif deal is None:
+            faults[dealer] = Fault("dealt something malformed, or a point outside the group")
+        elif flaw := _flaw_of_secret(terms, dealer, deal):
+            faults[dealer] = Fault(flaw)
+        else:
+            good[dealer] = deal
+
+    complaints = _compare(terms, messages, checks, faults)
+    replies = _by_author(terms, "answer", answers, terms.dealers)
+    for holder, dealer in complaints:
+        if dealer in faults or dealer not in good:
+            continue
+        opening = (decoded(replies[dealer].body, Openings) or {}).get(holder) if dealer in replies else None
+        if opening is None:
+            faults[dealer] = Fault(f"did not answer the complaint of {name_of(holder)}", is_lie=False)
+        elif _refutes(terms, good[dealer], holder, *opening):
+            faults[holder] = Fault(f"complained about a good share from {name_of(dealer)}")
+        else:
+            faults[dealer] = Fault(f"dealt a wrong share to {name_of(holder)}")
+    return _sum(terms, {dealer: deal for dealer, deal in good.items() if dealer not in faults}, faults)
+
+
+def _compare(
+    terms: Terms, deals: Mapping[bytes, Signed], checks: Iterable[Signed], faults: Faults
+) -> list[tuple[bytes, bytes]]:
+    """Compare the deals that all holders saw, and add to `faults`. Returns holder and dealer of each complaint."""
+    context, known = digest_of(terms), {dealer: one.receipt for dealer, one in deals.items()}
+    complaints = []
+    for holder, check in _checks(terms, checks).items():
+        others = [one for one in check.receipts if one != known.get(one.author)] if check else []
+        if check is None or not all(one.holds("deal", context) for one in others):
+            faults[holder] = Fault("sent a malformed check, or a forged receipt")
+            continue
+        for receipt in others:
+            if receipt.author in known and receipt.digest != known[receipt.author].digest:
+                faults[receipt.author] = Fault("signed two versions of its deal")
+        complaints += [(holder, dealer) for dealer in known if dealer in check.complaints]
+    return complaints
+
+
+def _sum(terms: Terms, deals: Mapping[bytes, Deal], faults: Faults) -> Verdict:
+    if len(deals) < terms.dealers.need:
+        return Verdict(None, {}, faults)
+    group, source, indices = terms.group, terms.source, {one: terms.dealers.index(one) for one in deals}
+    weights = {one: 1 if source is None else lagrange(group, indices[one], indices.values()) for one in deals}
+    commitments = tuple(
+        group.combine((deal.commitments[power], weights[dealer]) for dealer, deal in deals.items())
+        for power in range(terms.committee.need)
+    )
+    made_at_s = terms.committee.since_s if source is None else source.made_at_s
+    return Verdict(SharedKey(terms.committee, commitments, made_at_s), weights, faults)
+
+
+def is_box_key(public: bytes) -> bool:
+    try:
+        sealed_box.seal(public, b"", bytes(sealed_box.KEY_BYTES))
+    except ValueError:
+        return False
+    return True
+
+
+def _are_sound(terms: Terms) -> bool:
+    new, old, source = terms.committee, terms.dealers, terms.source
+    authors = {
+        one.author for one in terms.offers if one.holds("offer", terms.session) and is_box_key(one.body)
+    }
+    return (
+        len(authors) == len(terms.offers)
+        and len(authors & set(new.holders)) == len(new.holders) >= HOLDERS_MIN
+        and is_box_key(new.recovery.public)
+        and (new.id, new.group, new.log) == (old.id, old.group, old.log)
+        and (source is None or len(source.commitments) == old.need)
+        and (source is None or all(map(terms.group.is_point, source.commitments)))
+    )
+
+
+def _by_author(terms: Terms, step: str, messages: Iterable[Signed], among: Committee) -> dict[bytes, Signed]:
+    context = digest_of(terms)
+    found = {one.author: one for one in messages if one.holds(step, context)}
+    return {author: found[author] for author in among.holders if author in found}
+
+
+def _checks(terms: Terms, messages: Iterable[Signed]) -> dict[bytes, Check | None]:
+    found = _by_author(terms, "check", messages, terms.committee)
+    return {holder: decoded(message.body, Check) for holder, message in found.items()}
+
+
+def _well_formed(terms: Terms, message: Signed) -> Deal | None:
+    deal, group, committee = decoded(message.body, Deal), terms.group, terms.committee
+    if deal is None or (len(deal.commitments), len(deal.boxes)) != (committee.need, len(committee.holders)):
+        return None
+    point, response = deal.proof
+    return (
+        deal if group.is_scalar(response) and all(map(group.is_point, (point, *deal.commitments))) else None
+    )
+
+
+def _flaw_of_secret(terms: Terms, dealer: bytes, deal: Deal) -> str:
+    group, source, public, (point, response) = terms.group, terms.source, deal.commitments[0], deal.proof
+    if source is not None and public != public_share(group, source.commitments, terms.dealers.index(dealer)):
+        return "dealt a share of another epoch or key"
+    challenge = _challenge(terms, dealer, deal.commitments, point)
+    if group.public(response) != group.combine([(point, 1), (public, challenge)]):
+        return "did not prove that it knows its secret"
+    return ""
+
+
+def _challenge(terms: Terms, dealer: bytes, commitments: Sequence[bytes], point: bytes) -> int:
+    said = encode(("aip/threshold/1", "possession", digest_of(terms), dealer, commitments, point))
+    return int.from_bytes(hashlib.sha512(said).digest())
+
+
+def _refutes(terms: Terms, deal: Deal, holder: bytes, share: bytes, ephemeral: bytes) -> bool:
+    index = terms.committee.index(holder)
+    return (
+        len(ephemeral) == sealed_box.KEY_BYTES
+        and sealed_box.seal(terms.offered(holder), share, ephemeral) == deal.boxes[index - 1]
+        and is_share(terms.group, deal.commitments, index, share)
+    )

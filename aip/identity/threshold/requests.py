@@ -1,0 +1,124 @@
+"""The requests that a holder answers, and the audit entries that it demands for them."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any
+
+import msgspec
+
+from ..proof import Signable, read_document
+from .dealing import Terms
+from .frost import Pair
+from .records import HolderRefused, KeyId, KeyRecord, Signed, digest_of, name_of
+
+DOCUMENT_BYTES_MAX = 16 * 2**20  # A card has the schemas and all credentials of its agent.
+PROOF_MESSAGE_BYTES = 64
+NAME_CHARS_MAX = 200  # Of each value that an entry quotes from a document.
+UNSEALING = b"aip/at-rest/1/nodes"  # The BLS signature over this is the key of a home.
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """The members of an audit entry that a holder compares."""
+
+    kind: str
+    subject: str
+    detail: dict[str, Any]
+
+
+def signing_entry(document: Signable) -> Entry:
+    """Raises `ProofRefused` for a body that is no JSON object."""
+    if document.form == "jws" and len(document.message) <= PROOF_MESSAGE_BYTES:
+        raise HolderRefused("a JWS this short could pass for the hashes of another document")
+    body = read_document(document.body, DOCUMENT_BYTES_MAX)
+    kind, about = body.get("type", "card"), body.get("credentialSubject")
+    detail = {
+        "type": (" ".join(map(str, kind)) if isinstance(kind, list) else str(kind))[:NAME_CHARS_MAX],
+        "about": str(about.get("id", "") if isinstance(about, dict) else "")[:NAME_CHARS_MAX],
+        "digest": hashlib.sha256(document.message).hexdigest(),
+    }
+    return Entry("keys.signing", str(body.get("id", body.get("name", "")))[:NAME_CHARS_MAX], detail)
+
+
+def dealing_entry(terms: Terms) -> Entry:
+    committee = terms.committee
+    detail = {
+        "epoch": committee.epoch,
+        "is_new": terms.source is None,
+        "holders": [name_of(one) for one in committee.holders],
+        "recovery": committee.recovery.id,
+        "digest": digest_of(terms).hex(),
+    }
+    return Entry("keys.dealing", committee.id, detail)
+
+
+class LogProof(msgspec.Struct, frozen=True):
+    """A checkpoint, with proofs that it has an entry, and that it continues the last one that a holder saw."""
+
+    note: str
+    log_key: str
+    line: bytes = b""
+    index: int = 0
+    inclusion: tuple[bytes, ...] = ()
+    old_size: int = 0
+    consistency: tuple[bytes, ...] = ()
+
+
+class _Request(msgspec.Struct, frozen=True, tag=True):
+    session: bytes  # Random, and the same in all steps of one act.
+
+
+class Hello(_Request, frozen=True):
+    """Tells a holder the records in force. The answer is a signed `Presence`."""
+
+    records: tuple[KeyRecord, ...]
+
+
+class Presence(msgspec.Struct, frozen=True):
+    held: tuple[str, ...]  # Ids of the records of which this holder has a share.
+    later: tuple[KeyRecord, ...]  # Its own, where their epoch is a later one.
+
+
+class Offer(_Request, frozen=True):
+    pass
+
+
+class DealShares(_Request, frozen=True):
+    terms: Terms
+    proof: LogProof | None
+
+
+class CheckDeals(_Request, frozen=True):
+    deals: tuple[Signed, ...]
+
+
+class AnswerComplaints(_Request, frozen=True):
+    checks: tuple[Signed, ...]
+
+
+class SumShares(_Request, frozen=True):
+    answers: tuple[Signed, ...]
+
+
+class Commit(_Request, frozen=True):
+    """FROST's round one. The subject is a document, or the time at which the proof's checkpoint is cosigned."""
+
+    id: KeyId
+    epoch: int
+    subject: Signable | int
+    proof: LogProof
+
+
+class Sign(_Request, frozen=True):
+    commitments: dict[int, Pair]
+
+
+class Unseal(_Request, frozen=True):
+    """Asks for a part of the key of a home, sealed for a public key."""
+
+    id: KeyId
+    epoch: int
+    public: bytes
+
+
+Request = Hello | Offer | DealShares | CheckDeals | AnswerComplaints | SumShares | Commit | Sign | Unseal

@@ -1,4 +1,0 @@
-"""The input of a model: a chat's history, its tools, and the part of both that fits its context window.
-
-`LLMAgent`, the adapters and the broker's chats share it. `aip/models/__init__.py` maps the other packages about models.
-"""

@@ -1,4 +1,0 @@
-"""Facts about providers and their models: names, addresses, prices, context windows, and the settings that each takes.
-
-This package calls no model, so plans are checked with it. `aip/models/__init__.py` maps the other packages about models.
-"""

@@ -1,4 +1,0 @@
-"""The route of a model call: it waits at its vendor's rate limit, and falls back to the next model in an outage.
-
-A cell gets this as its `Extension` (`model_calls.py`). `aip/models/__init__.py` maps the other packages about models.
-"""

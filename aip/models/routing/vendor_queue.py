@@ -1,0 +1,235 @@
+"""The calls of one cell that wait at vendor gates (`vendor_gate.py`), and the cell's reports to the gates.
+
+Calls go by rank. With new work runs take turns, so that a small run does not wait for a whole batch. A call that the vendor
+refuses keeps its place. While the gates do not answer, the cell keeps its slots.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import math
+import os
+from collections import Counter, OrderedDict
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import Context
+from itertools import count
+
+from ...base.system import open_files_max
+from ...errors import AIPError
+from ...runtime.executor import Tasks
+from ...runtime.ports import CellLost, NotSent
+from .vendor_gate import RANKS, REPORT_S, Lane, Report, Share, VendorGates
+
+Gates = Callable[[list[Report]], Awaitable[list[Share]]]
+Place = tuple[int, int, int]  # Rank, the turn of its run, arrival.
+
+QUIET_REPORT_S = 0.5
+IDLE_S = 2.0  # A lane without calls for this long gives its slots back.
+CONNECTIONS_MAX = 2_000  # Of one lane in a cell. One core reads no more answers in time.
+BEGUN_MAX = 50_000  # Pieces of work that are remembered, at some 200 bytes each.
+
+
+class LaneQueue:
+    """One lane in this cell. `news` collects the next report."""
+
+    def __init__(self, lane: Lane, hurry: Callable[[], None]) -> None:
+        self.news = Report(lane)
+        self.calls = 0
+        self.used_at = self._now()
+        self.paused_until = -math.inf
+        self.quickest = math.inf  # The least part of its time limit that an answer has taken.
+        self.overloaded_at = -math.inf
+        self.refusing_since = math.inf
+        self.last_refusal: tuple[float, object] | None = (
+            None  # Its time and its call, until a later request is answered.
+        )
+        self.tolerance = 0.0  # Refusals that do not pause the gate.
+        self.begun: OrderedDict[str, Place] = OrderedDict()  # Work, and the place of its first call.
+        self._hurry = hurry
+        self._slots_max = min(CONNECTIONS_MAX, (open_files_max(os.getpid()) or 2 * CONNECTIONS_MAX) // 2)
+        self._slots = self.running = 0
+        self._starts: int | None = None
+        self._heap: list[tuple[Place, int, asyncio.Future[AIPError | None]]] = []
+        self._waiting = [0] * RANKS
+        self._runs: Counter[tuple[str, str, bool]] = Counter()
+        self._turns: dict[tuple[int, str], int] = {}  # The last that each run has taken in each rank.
+        self._served = [0] * RANKS
+        self._numbers = count()
+
+    @staticmethod
+    def _now() -> float:
+        return asyncio.get_running_loop().time()
+
+    @property
+    def pause_s(self) -> float:
+        return max(0.0, self.paused_until - self._now())
+
+    @property
+    def is_paced(self) -> bool:
+        """Whether the rate limit is what calls wait for."""
+        return self._starts is not None and self.running < self._slots
+
+    @property
+    def crowding(self) -> float:
+        """A factor for the pauses of calls that poll, so that many of them cost no more than a few hundred."""
+        return 1 + self.calls / 200
+
+    @property
+    def is_urgent(self) -> bool:
+        return any(self._waiting) and (self.is_paced or not self._slots) and self.pause_s < QUIET_REPORT_S
+
+    def place(self, rank: int, run: str, work: str) -> Place:
+        """Work that has begun has `rank`, and goes in the order in which it began. New work has the next rank."""
+        if (first := self.begun.get(work)) is not None:
+            return rank, first[1], first[2]
+        rank += 1
+        turn = self._turns[rank, run] = max(self._served[rank], self._turns.get((rank, run), 0)) + 1
+        return rank, turn, next(self._numbers)
+
+    def try_enter(self) -> bool:
+        if self.running >= self._slots or self._starts == 0:
+            return False
+        self.running += 1
+        self.news.sent += 1
+        if self._starts is not None:
+            self._starts -= 1
+        return True
+
+    async def enter(self, place: Place) -> AIPError | None:
+        """Wait for a slot and a start; `leave` must follow. Returns the error of `give_up` instead."""
+        if self.try_enter():
+            return None
+        future: asyncio.Future[AIPError | None] = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._heap, (place, next(self._numbers), future))
+        if not any(self._waiting[: place[0] + 1]):
+            self._hurry()
+        self._waiting[place[0]] += 1
+        try:
+            return await future
+        except asyncio.CancelledError:
+            if not future.cancelled() and future.result() is None:
+                self.leave()
+            raise
+        finally:
+            self._waiting[place[0]] -= 1
+
+    @contextmanager
+    def shown(self, run: str, name: str, was_refused: bool) -> Iterator[None]:
+        """Count a call among those that people see waiting."""
+        self._runs[run, name, was_refused] += 1
+        try:
+            yield
+        finally:
+            self._runs[run, name, was_refused] -= 1
+
+    def leave(self) -> None:
+        self.running -= 1
+        self._admit()
+        if self.running >= self._slots == 0 or (self.news.widen > self._slots // 4 and self._heap):
+            self._hurry()
+
+    def _admit(self) -> None:
+        while self._heap and (self._heap[0][2].done() or self.try_enter()):
+            (rank, turn, _), _, future = heapq.heappop(self._heap)
+            if not future.done():
+                self._served[rank] = max(self._served[rank], turn)
+                future.set_result(None)
+
+    def pause(self, pause_s: float) -> None:
+        self.paused_until = max(self.paused_until, self._now() + pause_s)
+        self._starts, self.news.pause_s = 0, pause_s
+        self._hurry()
+
+    def give_up(self, error: Callable[[], AIPError]) -> None:
+        """End all waits: the vendor accepts nothing any more."""
+        for _, _, future in self._heap:
+            if not future.done():
+                future.set_result(error())
+
+    def report(self) -> Report:
+        report, self.news = self.news, Report(self.news.lane)
+        if len(self._heap) > 2 * sum(self._waiting):  # Mostly calls that were cancelled.
+            self._heap = sorted(one for one in self._heap if not one[2].done())
+        self._runs = +self._runs
+        runs = {run for run, _, _ in self._runs}
+        self._turns = {key: turn for key, turn in self._turns.items() if key[1] in runs}
+        while len(self.begun) > BEGUN_MAX:
+            self.begun.popitem(last=False)
+        report.slots, report.running, report.waiting = self._slots, self.running, list(self._waiting)
+        report.runs = [(*key, calls) for key, calls in self._runs.items()]
+        report.pause_s = None if report.pause_s is None else self.pause_s
+        report.is_last = not self.calls and self._now() - self.used_at > IDLE_S
+        return report
+
+    def adopt(self, share: Share) -> None:
+        if self.running <= share.slots <= self._slots // 2 < self._slots:
+            self._hurry()  # Another cell waits for them.
+        self._slots = min(share.slots, self._slots_max)
+        if self.news.pause_s is None:  # Else the gate does not know the newest refusal.
+            self._starts, self.paused_until = share.starts, self._now() + share.pause_s
+        self._admit()
+
+
+class VendorQueues:
+    """The lanes of a cell. Without `gates` it has gates of its own, as in a test."""
+
+    def __init__(self, tasks: Tasks, gates: Gates | None = None) -> None:
+        self._tasks = tasks
+        self._gates = gates or _own_gates()
+        self._lanes: dict[Lane, LaneQueue] = {}
+        self._is_reporting = False
+        self._due = asyncio.Event()
+        self._new = asyncio.Event()
+
+    @contextmanager
+    def using(self, lane: Lane) -> Iterator[LaneQueue]:
+        if (queue := self._lanes.get(lane)) is None:
+            queue = self._lanes[lane] = LaneQueue(lane, self._due.set)
+            self._new.set()
+        if not self._is_reporting:
+            self._is_reporting = True
+            Context().run(self._tasks.start, self._keep_reporting())  # A turn's context would keep its agent.
+        queue.calls += 1
+        try:
+            yield queue
+        finally:
+            queue.calls -= 1
+            queue.used_at = asyncio.get_running_loop().time()
+
+    async def _keep_reporting(self) -> None:
+        last: list[Report] = []  # Repeated until they arrive, since they free slots.
+        try:
+            while self._lanes or last:
+                self._due.clear()
+                self._new.clear()
+                reports = [queue.report() for queue in self._lanes.values()]
+                last += [one for one in reports if one.is_last]
+                reports = [one for one in reports if not one.is_last]
+                self._lanes = {one.lane: self._lanes[one.lane] for one in reports}
+                with suppress(AIPError, NotSent, CellLost):  # The orchestrator is restarting.
+                    shares = await self._gates([*last, *reports])
+                    for report, share in zip(reports, shares[len(last) :], strict=True):
+                        self._lanes[report.lane].adopt(share)
+                    last = []
+                await _wait(self._new, REPORT_S)
+                if not any(queue.is_urgent for queue in self._lanes.values()):
+                    await _wait(self._due, QUIET_REPORT_S - REPORT_S)
+        finally:
+            self._is_reporting = False
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+
+
+def _own_gates() -> Gates:
+    gates = VendorGates()
+
+    async def share(reports: list[Report]) -> list[Share]:
+        return gates.share("", reports, asyncio.get_running_loop().time())
+
+    return share

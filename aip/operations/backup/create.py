@@ -1,0 +1,128 @@
+"""Writes the backup of a home. It needs no platform and no key, and changes nothing in the home."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import BinaryIO
+
+from aip.actors.records.platform import refuse_half_restored
+from aip.consensus.settings import RESTORE
+
+from ...base.system.private_file import private_file
+from ...consensus.settings import group_of
+from ...errors import NotFound, Unavailable, UsageError
+from ...storage import stores
+from ...storage.at_rest import NODES, sealing_of
+from ...storage.settings import VERSION, Home
+from .archive import FORMAT, ArchiveWriter, Contents, Head
+from .contents import Kind, is_copied, kind_of
+from .own_files import is_shared_memory
+from .report import Report, audit_problems, disk_errors
+from .snapshot import Snapshot
+
+NAMED_MAX = 10
+
+
+def back_up(
+    home: Home,
+    target: Path | BinaryIO,
+    *,
+    with_keys: bool = True,
+    force: bool = False,
+    with_data: bool = True,
+) -> Report:
+    """Write a file, whole and synced or not at all, or a stream. With `force` an existing file is replaced.
+
+    Raises `UsageError`, `NotFound`, `DiskFull` and `Unavailable`.
+    """
+    with disk_errors("the backup"):
+        _check_home(home)
+        if isinstance(target, Path):
+            _check_target(home, target, force=force)
+            with private_file(target, replace=force) as file:
+                report = _write(home, file, with_keys=with_keys, with_data=with_data)
+        else:
+            report = _write(home, target, with_keys=with_keys, with_data=with_data)
+            target.flush()
+    try:
+        return replace(report, audit_problems=audit_problems(home))
+    except OSError as error:  # Retention may drop a segment meanwhile.
+        return replace(report, warnings=(*report.warnings, f"the audit log was not verified: {error}"))
+
+
+def _check_home(home: Home) -> None:
+    names = os.listdir(home.root) if home.root.is_dir() else []
+    if not any(
+        kind_of(f"{name}/") in (Kind.DATA, Kind.OF_AGENTS) or name == stores.SECRETS.path for name in names
+    ):
+        raise NotFound(
+            f"there is no data to back up in {home.root}", hint="name the data directory with --home"
+        )
+    refuse_half_restored(home)
+    if (group := group_of(home)) is not None and group.unfinished == RESTORE:
+        raise UsageError(
+            f"the restore of {home.root} from its replicas has not ended",
+            hint="wait for `aip up --restore`, or repeat it",
+        )
+
+
+def _check_target(home: Home, path: Path, *, force: bool) -> None:
+    if not path.parent.is_dir():
+        raise NotFound(f"there is no folder {path.parent}", hint="create it, or choose another")
+    own = [home.root, *(one for one in home.root.iterdir() if is_copied(f"{one.name}/", with_keys=True))]
+    if any(path.parent.resolve().is_relative_to(folder.resolve()) for folder in own):
+        raise UsageError(f"{path} is inside the data directory", hint="choose a place on another disk")
+    if path.is_symlink() or (path.exists() and not path.is_file()):
+        raise UsageError(f"{path} is no regular file", hint="name a file, or - for standard output")
+    if path.exists() and not force:
+        raise UsageError(f"{path} exists already", hint="choose another name, or add --force")
+
+
+def _write(home: Home, file: BinaryIO, *, with_keys: bool, with_data: bool) -> Report:
+    before = home.root.stat()
+    archive = ArchiveWriter(file, Head(FORMAT, VERSION, str(home.root)))
+
+    def is_own(path: str) -> bool:
+        return kind_of(path) is Kind.OF_AGENTS
+
+    def is_wanted(path: str) -> bool:
+        is_index = path.endswith("-shm") and is_own(path) and is_shared_memory(home.root / path)
+        return not is_index and is_copied(path, with_keys=with_keys, with_data=with_data)
+
+    with closing(Snapshot(home.root, is_wanted, archive, is_in_place=is_own)) as snapshot:
+        taken = snapshot.take()
+    if not os.path.samestat(before, home.root.stat()):
+        raise Unavailable(f"{home.root} was replaced during the backup", hint="repeat the backup")
+    for folder, changed_s in sorted(taken.folders.items()):
+        if folder:
+            archive.add_folder(folder, changed_s)
+    for path in taken.removed:
+        del archive.sizes[path]
+    included = tuple(sorted(path for path in archive.sizes if kind_of(path) is Kind.KEY))
+    left_out = tuple(path for path in taken.left_out if kind_of(path) is Kind.KEY and not is_wanted(path))
+    archive.finish(Contents(taken.at_s, included, left_out, tuple(taken.removed)))
+    warnings = keys_elsewhere(home)
+    if others := [path for path in taken.left_out if kind_of(path) is Kind.FOREIGN or is_wanted(path)]:
+        more = f" and {len(others) - NAMED_MAX} more" if len(others) > NAMED_MAX else ""
+        warnings.append(f"left out, since AIP does not write them: {', '.join(others[:NAMED_MAX])}{more}")
+    if not with_data and stores.DATA.at(home).exists():
+        warnings.append(f"left out, as you have asked: {stores.DATA.relative()}/")
+    sizes = archive.sizes.values()
+    return Report(str(home.root), taken.at_s, len(sizes), sum(sizes), included, left_out, tuple(warnings))
+
+
+def keys_elsewhere(home: Home) -> list[str]:
+    """A sentence for each key that a home needs and does not contain."""
+    found = []
+    if (sealing := sealing_of(home)) is not None and sealing.key != NODES:
+        found.append(
+            f"the files are encrypted with {sealing.key}, which is in no backup and is needed for a start"
+        )
+    for name in home.shared_keys:
+        found.append(
+            f"nodes hold the {name} key, whose shares are in no backup; see `aip keys recover --help`"
+        )
+    return found

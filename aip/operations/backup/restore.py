@@ -1,0 +1,328 @@
+"""Restores a backup into a home that has no data.
+
+    1  verify     the whole file is read and checked; nothing is written
+    2  unpack     into `.restoring/` within the home, which may be a volume of its own. No platform starts while that exists
+    3  prepare    there the audit log is verified, and gets the entry `home.restored`
+    4  move       the paths are noted in `.restoring/moves.json`, moved into the home and synced; then `.restoring/` goes
+
+A restore that fails undoes its moves and removes what it made. After `kill -9` or a power cut the next restore does so.
+Settings, keys, secrets and agents' folders that the home has already stay, in place of the backup's.
+All else is for the owner only.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import BinaryIO
+
+from aip.actors.consensus.restore import AUDIT_KEY, audit_signer
+from aip.actors.launch.volume import IN_POD
+from aip.actors.records.platform import RESTORING, locked
+from aip.actors.records.running import find
+
+from ...base.system import sync_file
+from ...base.system.private_file import sync_folder, write_private
+from ...compute.bundle import make_readable
+from ...consensus.settings import folder_of
+from ...errors import AIPError, FromLater, NotFound, UsageError
+from ...governance.audit.log_writer import LogWriter
+from ...governance.audit.segments import is_log, log_path
+from ...governance.session_labels import SessionLabels
+from ...runtime.guard.restore_note import record_path
+from ...runtime.journal.later_versions import refuse_later_home
+from ...runtime.journal.log import DiskFull
+from ...storage import stores
+from ...storage.at_rest.sealing import HomeKeyNeeded
+from ...storage.settings import GROUP_RECORD, Home
+from .archive import ArchiveReader, Contents, Member
+from .contents import Kind, kind_of
+from .create import keys_elsewhere
+from .report import Report, audit_problems, disk_errors
+
+MOVES = "moves.json"
+SYNC_THREADS = 16  # Concurrent fsyncs share their flushes of the disk.
+SYNC_BATCH = 50  # Ctrl-C waits for one.
+
+
+@dataclass(frozen=True, slots=True)
+class _Verified:
+    checksum: str
+    contents: Contents
+    files: dict[str, int]  # By path, the number of the member that counts.
+    folders: dict[str, int]  # With the time of their last change.
+    size_bytes: int
+
+
+def restore(home: Home, path: Path, by: str, *, dry_run: bool = False) -> Report:
+    """A `dry_run` only verifies the file.
+
+    Raises `Corrupt`, `FromLater`, `UsageError`, `NotFound`, `HomeKeyNeeded`, `DiskFull` and `Unavailable`.
+    """
+    with disk_errors("the restore"):
+        if not path.is_file():
+            raise NotFound(f"there is no file {path}", hint="name a file that `aip backup` wrote")
+        if not dry_run and not (home.root / RESTORING).exists():
+            _check_home(home)  # Before the minutes that a large file takes.
+        with path.open("rb") as file:
+            found = _verify(ArchiveReader(file, str(path)))
+            contents = found.contents
+            report = Report(
+                str(home.root),
+                contents.taken_at_s,
+                len(found.files),
+                found.size_bytes,
+                contents.keys_included,
+                contents.keys_left_out,
+            )
+            if dry_run:
+                return report
+            with _staging(home, found.size_bytes) as staged:
+                _unpack(file, str(path), found, staged.root)
+                _refuse_later(staged, path)
+                report = _prepare(home, staged, found, report, by)
+                _move_in(home, staged)
+            return report
+
+
+def _verify(archive: ArchiveReader) -> _Verified:
+    files: dict[str, int] = {}
+    sizes: dict[str, int] = {}
+    folders: dict[str, int] = {}
+    for number, member in enumerate(archive.members()):
+        if _is_reserved(member.path):
+            raise archive.damaged(f"no backup has the member {member.path[:200]!a}")
+        if member.path.endswith("/"):
+            folders[member.path] = member.changed_s
+        else:
+            files[member.path], sizes[member.path] = number, member.size_bytes
+    for path in archive.contents.removed:
+        files.pop(path, None)
+    for path in (*files, *folders):
+        above = path.removesuffix("/").rpartition("/")[0]
+        if f"{path}/" in folders or (above and f"{above}/" not in folders):
+            raise archive.damaged(f"the member {path[:200]!a} has no folder, or is one too")
+    return _Verified(archive.checksum, archive.contents, files, folders, sum(sizes[path] for path in files))
+
+
+def _is_reserved(path: str) -> bool:
+    """Whether a path is not AIP's, or would tie the home to processes or replicas."""
+    top, slash, _ = path.partition("/")
+    if top == "platform":
+        return kind_of(path) is Kind.TRANSIENT
+    return path == GROUP_RECORD or kind_of(top + slash) in (Kind.FOREIGN, Kind.TRANSIENT)
+
+
+def _check_home(home: Home) -> None:
+    if home.root.exists() and not home.root.is_dir():
+        raise UsageError(f"{home.root} is no folder", hint="name the data directory with --home")
+    if find(home) is not None:
+        raise UsageError(
+            f"a platform is running in {home.root}",
+            hint="restore into another folder with --home; or run `aip down` and move this one away",
+        )
+    for top in sorted(home.root.glob("*/")):
+        for path in _files_in(top) if kind_of(f"{top.name}/") in (Kind.DATA, Kind.KEY) else ():
+            name = path.relative_to(home.root).as_posix()
+            if name == GROUP_RECORD or kind_of(name) in (Kind.DATA, Kind.WITNESS):
+                raise UsageError(
+                    f"{home.root} has data already, such as {name}",
+                    hint="a restore replaces nothing: move that folder away, or name a new one with --home",
+                )
+
+
+def _files_in(folder: Path) -> Iterator[Path]:
+    return (Path(place, name) for place, _, names in os.walk(folder) for name in names)
+
+
+@contextmanager
+def _staging(home: Home, size_bytes: int) -> Iterator[Home]:
+    """An empty home within the home, under its launch lock. If the block fails, the home is left as it was."""
+    made = [path for path in (home.platform, home.root, *home.root.parents) if not path.exists()]
+    staging = home.root / RESTORING
+    try:
+        home.make()
+        with locked(home):
+            _undo(home)
+            _check_home(home)
+            if size_bytes > (free_bytes := shutil.disk_usage(home.root).free):
+                raise DiskFull(
+                    f"the backup needs {size_bytes:,} bytes, and the disk of {home.root} has {free_bytes:,} free",
+                    hint="free space there, or choose another disk with --home",
+                )
+            try:
+                staging.mkdir(mode=0o700)
+                (staging / "home").mkdir(mode=0o700)
+                yield Home(staging / "home")
+                (staging / MOVES).unlink()  # From here on the restore counts.
+            except BaseException:
+                _undo(home)
+                raise
+            shutil.rmtree(staging)
+            sync_folder(home.root)
+    except BaseException:
+        with suppress(OSError):  # A folder that is not empty stays.
+            if made and not staging.exists():
+                (home.platform / "launch.lock").unlink(missing_ok=True)
+            for path in filter(Path.exists, made):
+                path.rmdir()
+        raise
+
+
+def _undo(home: Home) -> None:
+    staging = home.root / RESTORING
+    if (staging / MOVES).exists():
+        for path in (home.root / name for name in json.loads((staging / MOVES).read_bytes())):
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink(missing_ok=True)
+    if staging.exists():
+        shutil.rmtree(staging)
+
+
+def _unpack(file: BinaryIO, name: str, found: _Verified, root: Path) -> None:
+    for folder in sorted(found.folders):
+        (root / folder).mkdir(mode=0o700)
+    file.seek(0)
+    archive = ArchiveReader(file, name)
+    for number, member in enumerate(archive.members()):
+        if found.files.get(member.path) == number:
+            _write_file(root, member, archive.chunks())
+    if archive.checksum != found.checksum:
+        raise archive.damaged("it changed while it was read")
+    for bundle in Home(root).code.glob("*/"):
+        make_readable(bundle)
+    for folder, changed_s in found.folders.items():
+        os.utime(root / folder, (changed_s, changed_s))  # Retention of code counts from it.
+
+
+def _write_file(root: Path, member: Member, chunks: Iterator[bytes]) -> None:
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    with open(os.open(root / member.path, flags, 0o600), "wb") as file:
+        file.writelines(chunks)
+    os.utime(root / member.path, (member.changed_s, member.changed_s))
+
+
+def _refuse_later(staged: Home, backup: Path) -> None:
+    try:
+        refuse_later_home(staged)
+    except FromLater as error:
+        raise FromLater(error.message.replace(str(staged.root), f"the data in {backup}")) from None
+
+
+def _keep_own_folders(home: Home, staged: Home) -> list[str]:
+    """Leave the folders of agents whole that the home has already: a database and another one's log do not fit."""
+    found = (one.relative_to(staged.root) for one in stores.DATA.at(staged).glob("*/*/"))
+    kept = sorted(one for one in found if any(_files_in(home.root / one)))
+    for folder in kept:
+        shutil.rmtree(staged.root / folder)
+    return [f"{one}/" for one in kept]
+
+
+def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str) -> Report:
+    warnings = keys_elsewhere(staged)
+    with suppress(AIPError):  # The start reports invalid settings.
+        if folder := folder_of(home) or folder_of(staged):
+            warnings.append(f"if the original still runs, change `consensus.folder`: its nodes use {folder}")
+    if stores.LABELS.at(staged).is_dir():
+        with closing(SessionLabels(stores.LABELS.at(staged))) as labels:
+            labels.recount()
+    if (home.root / AUDIT_KEY).exists():
+        (staged.root / AUDIT_KEY).parent.mkdir(mode=0o700, exist_ok=True)
+        write_private(staged.root / AUDIT_KEY, (home.root / AUDIT_KEY).read_bytes(), replace=True)
+    missing = tuple(path for path in report.keys_left_out if not os.path.lexists(home.root / path))
+    if missing:
+        write_private(stores.TO_BRING.at(staged), b"".join(os.fsencode(path) + b"\n" for path in missing))
+        warnings.append(
+            f"bring the keys and secrets that {stores.TO_BRING.at(home)} lists before the first start"
+        )
+    taken_at_s = found.contents.taken_at_s
+    times = {"taken_at_s": taken_at_s, "restored_at_s": max(taken_at_s, time.time())}
+    if (
+        stores.ORCHESTRATOR.at(staged).is_dir() or IN_POD in os.environ
+    ):  # Else it has no work, and no pod waits for this.
+        staged.state.mkdir(mode=0o700, exist_ok=True)
+        write_private(record_path(staged), json.dumps(times).encode(), replace=True)
+    problems = audit_problems(staged)
+    if not problems and is_log(log_path(staged.audit)):
+        warnings += _enter_restore(home, staged, found, by)
+    own = _keep_own_folders(home, staged)
+    others = (path for path in found.files if not path.startswith(tuple(own)))
+    if kept := own + sorted(path for path in others if os.path.lexists(home.root / path)):
+        warnings.append(f"these files were there and stay, in place of the backup's: {', '.join(kept)}")
+    return replace(report, keys_left_out=missing, warnings=tuple(warnings), audit_problems=problems)
+
+
+def _enter_restore(home: Home, staged: Home, found: _Verified, by: str) -> list[str]:
+    """Enter the restore into the audit log, and sign it. Returns warnings."""
+    has_key = (staged.root / AUDIT_KEY).exists()
+    try:
+        signer = audit_signer(staged)
+    except HomeKeyNeeded as error:
+        if not has_key:  # The next start could not continue the log.
+            raise HomeKeyNeeded(
+                f"the backup lacks {AUDIT_KEY}, and a new one cannot be encrypted: {error.message}",
+                hint=f"provide that key, or copy {AUDIT_KEY} into {home.root} first",
+            ) from None
+        return ["the audit log has no entry about this restore, since its key could not be decrypted"]
+    except UsageError:
+        raise UsageError(
+            f"{home.root / AUDIT_KEY} is the key of another audit log",
+            hint="move it away, and repeat the restore",
+        ) from None
+    detail = {"by": by, "files": len(found.files), "taken_at": found.contents.taken_at_s}
+    with closing(LogWriter(staged.audit, signer)) as log:
+        log.enter(time.time(), "home.restored", f"sha256:{found.checksum}", detail)
+        log.sync()
+        if (statement := log.statement()) is not None:
+            log.publish(*statement)
+    return [] if has_key else ["the audit log continues under a new key; give verifiers `aip audit key`"]
+
+
+def _move_in(home: Home, staged: Home) -> None:
+    moves = list(_new_paths(staged.root, home.root, ""))
+    write_private(home.root / RESTORING / MOVES, json.dumps(moves))
+    sync_folder(home.root)
+    for path in moves:
+        shutil.move(staged.root / path, home.root / path)  # A folder of the home may be on another disk.
+    paths = [path for top in moves for path in _all_paths(f"{home.root}/{top}")]
+    with ThreadPoolExecutor(SYNC_THREADS) as threads:
+        list(threads.map(_sync, (paths[at : at + SYNC_BATCH] for at in range(0, len(paths), SYNC_BATCH))))
+    for folder in {(home.root / path).parent for path in moves} | {home.root.parent}:
+        with suppress(PermissionError):  # The folder above the home may be closed to its owner.
+            sync_folder(folder)
+
+
+def _new_paths(source: Path, target: Path, folder: str) -> Iterator[str]:
+    """The topmost paths of `source` that `target` lacks."""
+    for name in sorted(os.listdir(source / folder)):
+        path = folder + name
+        if not os.path.lexists(target / path):
+            yield path
+        elif (source / path).is_dir():
+            if not (target / path).is_dir():
+                raise UsageError(f"{target / path} is no folder", hint="move it away, and repeat the restore")
+            yield from _new_paths(source, target, f"{path}/")
+
+
+def _all_paths(top: str) -> Iterator[str]:
+    yield top
+    for place, folders, names in os.walk(top):
+        yield from (f"{place}/{name}" for name in (*folders, *names))
+
+
+def _sync(paths: list[str]) -> None:
+    for path in paths:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            sync_file(descriptor)
+        finally:
+            os.close(descriptor)

@@ -1,0 +1,200 @@
+"""Manifests of clusters: the files that `ray up` and KubeRay read, written and checked.
+
+`render` writes YAML with a reason above each part, for people who read it too. `problems_of` checks a file against the schema
+that its launcher publishes. For `ray up` that is `ray-schema.json` of the installed Ray. For Kubernetes it is the
+CustomResourceDefinition of the target cluster (`kubectl get crd rayclusters.ray.io -o yaml`), which knows its own version as a
+copy of ours would not. `kuberay_rules.py` has what KubeRay's operator refuses beyond that; its Deployment shows which of its
+feature gates are on. `kubernetes.json` has Kubernetes' own kinds that our files use: they change seldom, and only by additions.
+A file with an unknown kind is an error, rather than passed unchecked.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import yaml
+from jsonschema import Draft7Validator
+from jsonschema.exceptions import best_match
+
+from ...errors import NotFound, UsageError
+from . import kuberay, kuberay_rules, ray_up
+from .spec import ClusterSpec, Provider
+
+Json = Mapping[str, Any]
+LINE_CHARS = 110
+OPERATOR = "Deployment"  # The kind of KubeRay's operator, among the definitions.
+_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # Definitions have a megabyte each.
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """The documents of one file. `notes` are written above the keys that they explain."""
+
+    about: str
+    documents: tuple[Mapping[str, Any], ...]
+    notes: Mapping[str, str]
+
+    def text(self) -> str:
+        parts = [_comment(self.about)]
+        for number, document in enumerate(self.documents):
+            parts.append("---\n" if number else "\n")
+            for key, value in document.items():
+                if key in self.notes:
+                    parts.append(_comment(self.notes[key]))
+                parts.append(yaml.dump({key: value}, Dumper=_Dumper, sort_keys=False, width=LINE_CHARS))
+        return "".join(parts)
+
+
+def render(spec: ClusterSpec, kind: str = "cluster") -> Manifest:
+    """The file for `ray up`, or the `kind` of file for KubeRay."""
+    if spec.provider is Provider.KUBERAY:
+        about, documents = kuberay.documents(spec, kind)
+        return Manifest(about, documents, kuberay.NOTES)
+    return Manifest(ray_up.about(spec), (ray_up.document(spec),), ray_up.NOTES)
+
+
+def _comment(text: str) -> str:
+    return "".join(f"# {line}".rstrip() + "\n" for line in text.splitlines())
+
+
+class _Dumper(yaml.SafeDumper):
+    """Long commands as folded blocks, lists indented below their key, nothing as an alias."""
+
+    def ignore_aliases(self, data: Any) -> bool:
+        return True
+
+    def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:
+        super().increase_indent(flow, False)
+
+
+def _text(dumper: yaml.SafeDumper, text: str) -> yaml.Node:
+    style = "|" if "\n" in text else ">" if len(text) > LINE_CHARS - 10 else None
+    return dumper.represent_scalar("tag:yaml.org,2002:str", text, style=style)
+
+
+_Dumper.add_representer(str, _text)
+
+
+# Checks -----------------------------------------------------------------------------------------------------------------
+
+
+def problems_of(text: str, definitions: Iterable[str] = ()) -> list[str]:
+    """The problems of a file's documents, in order. Raises `UsageError`, `NotFound` where it cannot be checked."""
+    try:
+        documents = [one for one in yaml.safe_load_all(text) if one is not None]
+        given = [one for source in definitions for one in _listed(source)]
+        known = {**_of_kubernetes(), **dict(_of_definitions(given))}
+    except yaml.YAMLError as error:
+        raise UsageError(f"this is not YAML: {error}") from None
+    if not documents:
+        raise UsageError("there is nothing in it")
+    operators = [kuberay_rules.gates_of(one) for one in given if one["kind"] == OPERATOR]
+    gates = operators[-1] if operators else kuberay_rules.GATES
+    return [problem for document in documents for problem in _problems(document, known, gates)]
+
+
+def _problems(document: Any, known: Mapping[tuple[str, str], Json], gates: Collection[str]) -> Iterator[str]:
+    if not isinstance(document, dict):
+        yield f"{document!r:.80} is not a manifest"
+    elif "cluster_name" in document:
+        yield from _schema_problems(ray_schema(), document, "")
+        yield from _ray_stop(document)
+    elif "kind" in document:
+        kind = str(document.get("apiVersion")), str(document["kind"])
+        is_of_ray = kind[0].startswith("ray.io/")
+        found = list(_schema_problems(known[kind], document, f"{kind[1]} ")) if kind in known else []
+        if is_of_ray and not found:
+            found = [f"{kind[1]} {problem}" for problem in kuberay_rules.problems(document, gates)]
+        if kind not in known and not found:
+            of_ray = f"kubectl get crd {kind[1].lower()}s.ray.io -o yaml >crd.yaml, then --crd crd.yaml"
+            raise NotFound(
+                f"not checked: there is no schema for a {kind[1]} of {kind[0]}",
+                hint=of_ray if is_of_ray else "kubectl apply --dry-run=server -f FILE",
+            )
+        yield from found
+    else:
+        yield "neither a file for `ray up` (cluster_name) nor a Kubernetes manifest (kind)"
+
+
+def _schema_problems(schema: Json, document: Json, prefix: str) -> Iterator[str]:
+    for error in sorted(
+        Draft7Validator(schema).iter_errors(document), key=lambda one: list(map(str, one.path))
+    ):
+        closest = best_match([error]) or error
+        yield f"{prefix}{'.'.join(map(str, closest.absolute_path)) or 'top'}: {closest.message:.300}"
+
+
+def _ray_stop(document: Json) -> Iterator[str]:
+    """Find `ray stop`, which Ray's schema allows and its defaults contain."""
+    for key in ("head_start_ray_commands", "worker_start_ray_commands"):
+        commands = document.get(key)
+        if commands is None:
+            yield f"{key}: missing, and Ray's default begins with `ray stop`, which ends every Ray of the host"
+        elif any("ray stop" in command for command in commands):
+            yield f"{key}: `ray stop` ends every Ray of the host"
+
+
+def ray_schema() -> Json:
+    """The schema of the installed Ray, without importing Ray."""
+    found = find_spec("ray")
+    places = list(found.submodule_search_locations or ()) if found else []
+    for place in places:
+        path = Path(place) / "autoscaler" / "ray-schema.json"
+        if path.is_file():
+            schema: Json = json.loads(path.read_bytes())
+            return schema
+    raise NotFound("the installed Ray has no ray-schema.json", hint="pip install 'ray[default]'")
+
+
+def _of_kubernetes() -> dict[tuple[str, str], Json]:
+    kept = json.loads(Path(__file__).with_name("kubernetes.json").read_bytes())
+    found: dict[tuple[str, str], Json] = {}
+    for named, definition in kept["kinds"].items():
+        version, _, kind = named.partition(" ")
+        found[version, kind] = {"allOf": [{"$ref": f"#/$defs/{definition}"}], "$defs": kept["$defs"]}
+    return found
+
+
+def _listed(source: str) -> Iterator[Json]:
+    """Read the output of `kubectl get … -o yaml`: one resource, or a list of several."""
+    for document in yaml.load_all(source, _LOADER):
+        several = document.get("items") if isinstance(document, dict) else [document]
+        for one in [document] if several is None else several:
+            if not isinstance(one, dict) or one.get("kind") not in ("CustomResourceDefinition", OPERATOR):
+                raise UsageError("this is no CustomResourceDefinition", hint="kubectl get crd NAME -o yaml")
+            yield one
+
+
+def _of_definitions(given: Iterable[Json]) -> Iterator[tuple[tuple[str, str], Json]]:
+    """Each served version of each definition, as a schema that refuses unknown fields."""
+    for document in given:
+        if document["kind"] == OPERATOR:
+            continue
+        group, named = document["spec"]["group"], document["spec"]["names"]["kind"]
+        for version in document["spec"]["versions"]:
+            schema = _closed(version["schema"]["openAPIV3Schema"], top=True)
+            yield (f"{group}/{version['name']}", named), schema
+
+
+def _closed(schema: Any, *, top: bool = False) -> Any:
+    """The schema without room for unknown fields: Kubernetes drops them silently, and a typing error would go unnoticed."""
+    if not isinstance(schema, dict):
+        return schema
+    found = {key: value for key, value in schema.items() if not key.startswith("x-")}
+    if schema.get("x-kubernetes-int-or-string"):
+        return {"anyOf": [{"type": "integer"}, {"type": "string"}]}
+    for key in ("items", "additionalProperties"):
+        if key in found:
+            found[key] = _closed(found[key])
+    if "properties" in found:
+        found["properties"] = {name: _closed(value) for name, value in found["properties"].items()}
+        if not schema.get("x-kubernetes-preserve-unknown-fields"):
+            found.setdefault("additionalProperties", False)
+    if top:
+        found["properties"] = {**found.get("properties", {}), "metadata": {"type": "object"}}
+    return found

@@ -1,0 +1,80 @@
+"""Reads and replaces objects of a pod's namespace, as its service account.
+
+A replacement names the `resourceVersion` that was read, so of two writers one is refused.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+from pathlib import Path
+from typing import Any
+
+import httpx2
+
+from aip.actors.launch.volume import IN_POD
+
+from ...errors import PlatformUnavailable, UsageError
+
+ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+ANSWER_WITHIN_S = 4.0  # Two attempts fit into the duration of a Lease.
+LEASES = "apis/coordination.k8s.io/v1/namespaces/{}/leases"
+SECRETS = "api/v1/namespaces/{}/secrets"
+
+Json = dict[str, Any]
+
+
+class Api:
+    def __init__(self, url: str, account: Path = ACCOUNT) -> None:
+        self._account = account
+        self._namespace = (account / "namespace").read_text().strip()
+        trusted = ssl.create_default_context(cafile=account / "ca.crt")
+        # A proxy of the environment is for addresses outside of the cluster.
+        self._client = httpx2.AsyncClient(
+            base_url=url, verify=trusted, timeout=ANSWER_WITHIN_S, trust_env=False
+        )
+
+    @classmethod
+    def of_pod(cls) -> Api:
+        """Raises `UsageError` outside of a pod."""
+        host = os.environ.get(IN_POD, "")
+        if not host or not (ACCOUNT / "token").exists():
+            raise UsageError(
+                "this is not a pod of Kubernetes with the token of a service account",
+                hint="apply configs/kubernetes/deployment.yaml; elsewhere use `aip up --foreground`",
+            )
+        return cls(f"https://{f'[{host}]' if ':' in host else host}:{os.environ['KUBERNETES_SERVICE_PORT']}")
+
+    async def close(self) -> None:
+        await self._client.aclose()
+
+    async def get(self, kind: str, name: str) -> Json:
+        """Raises `PlatformUnavailable`."""
+        return _object(await self._request("GET", kind, name))
+
+    async def replace(self, kind: str, changed: Json) -> Json | None:
+        """The stored object; None if another writer was first. Raises `PlatformUnavailable`."""
+        answer = await self._request("PUT", kind, changed["metadata"]["name"], changed)
+        return None if answer.status_code == httpx2.codes.CONFLICT else _object(answer)
+
+    async def _request(self, method: str, kind: str, name: str, body: Json | None = None) -> httpx2.Response:
+        try:
+            token = (self._account / "token").read_text().strip()  # The kubelet replaces it every hour.
+            path, headers = f"{kind.format(self._namespace)}/{name}", {"Authorization": f"Bearer {token}"}
+            return await self._client.request(method, path, json=body, headers=headers)
+        except (httpx2.HTTPError, OSError) as error:
+            why = str(error) or type(error).__name__
+            raise PlatformUnavailable(f"Kubernetes does not answer: {why}", hint="") from None
+
+
+def _object(answer: httpx2.Response) -> Json:
+    try:
+        found: Json = answer.json()
+    except ValueError:  # A load balancer's page, or the server's plain text under overload.
+        found = {"kind": "Status", "message": answer.text}
+    if answer.is_success and found.get("kind") != "Status":
+        return found
+    raise PlatformUnavailable(
+        f"Kubernetes answers {answer.status_code}: {str(found.get('message')).strip()[:300]}",
+        hint="configs/kubernetes/deployment.yaml has the Lease, the Secret and the Role that a pod needs",
+    )

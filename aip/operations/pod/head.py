@@ -1,0 +1,150 @@
+"""The head's process: `python -m aip.operations.pod.head` starts the platform, serves its gateway, and reports on the replicas.
+
+It waits for a `Start` on stdin. On stdout it writes an empty line for each step of the start, and a `Report` every second once
+the gateway listens. The supervisor ends the platform.
+
+Imports would be the longest step of a takeover. So every pod has this process on standby, and the gateway runs here, not in Ray
+Serve.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import getpass
+import importlib
+import signal
+import sys
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from aip.actors.clients.audit import AuditClient
+from aip.actors.ipc.platform_keys import identity_key
+from aip.actors.keys.issuing import issuing_key
+from aip.actors.launch import launcher
+from aip.actors.launch.ray_head import LaunchOptions
+from aip.actors.serving import deployment as serving
+
+from ...client import Platform, connect
+from ...consensus.repair import CAUGHT_UP_ENTRIES
+from ...errors import AIPError
+from ...gateway.app import application
+from ...gateway.listen import Endpoint
+from ...gateway.settings import APP, load
+from ...governance.audit.entry import batch_by
+from ...governance.kill.settings import mark_as_cluster
+from ...governance.projects.project_store import ProjectChange
+from ...storage.settings import Home
+from ..cluster import node as cluster_node
+from .messages import GATEWAY_PORT, REPLICAS, Report, Start, say, text_of
+from .mounted import MountedFiles
+
+REPORT_EVERY_S = 1.0
+ANSWER_WITHIN_S = 5.0
+# The gateway imports these only while it opens.
+LATE_IMPORTS = ("aip.protocols.mcp.server", "aip.protocols.a2a.server", "aip.protocols.acp.server")
+
+
+def report_of(group: Mapping[str, Any]) -> Report:
+    """The report for an answer of `aip consensus status`."""
+    voters = (row for row in group["members"] if row["role"] in ("leader", "follower"))
+    nodes = (
+        row["node"] for row in voters if row["behind"] is not None and row["behind"] <= CAUGHT_UP_ENTRIES
+    )
+    return Report(group["holds"], tuple(nodes))
+
+
+def _progress(text: str) -> None:
+    say(text)
+    print(flush=True)
+
+
+def run(start: Start) -> None:
+    home = Home(Path(start.home))
+    mounted = MountedFiles(Path(start.mounted), home, say)
+    if start.is_first:
+        mounted.copy()
+    options = LaunchOptions(
+        port=cluster_node.PORT,
+        agent_slots=start.slots,
+        ray_environment=cluster_node.SILENCE,
+        node_ip=start.ip,
+        token=start.token,
+        replicas=REPLICAS,
+        restore_if_lost=True,
+        take_over=not start.is_writer,
+    )
+    launcher.start(home, options, _progress)
+    mark_as_cluster(home)
+    mounted.copy()
+    with connect(home, start=True, on_progress=_progress, idle_stop_s=0.0) as platform:
+        # These are made on first use otherwise, and might sign before the Secret has them.
+        identity_key(home)
+        issuing_key(home)
+        _progress("opening the gateway")
+        _serve(start, platform, mounted)
+
+
+def _serve(start: Start, platform: Platform, mounted: MountedFiles) -> None:
+    """Serve until SIGTERM, or the end of the platform."""
+
+    def record(changes: Sequence[ProjectChange]) -> None:
+        batch = batch_by(f"user:{getpass.getuser()}", changes, time.time())
+        platform.get(AuditClient(platform.peers).enter.within(ANSWER_WITHIN_S)(batch))
+
+    listening: Future[None] = Future()
+    ending = threading.Event()
+    # Not in the main thread, where uvicorn would take the signals.
+    with ThreadPoolExecutor(1) as thread:
+        gateway = thread.submit(asyncio.run, _gateway(platform, start.ip, listening, ending))
+        try:
+            while launcher.find(platform.home) is not None and not gateway.done():
+                try:
+                    mounted.copy(record)
+                except (AIPError, OSError) as error:
+                    say(f"{start.mounted} is not copied yet: {text_of(error)}")
+                with suppress(TimeoutError, AIPError):  # The supervisor acts on a long silence.
+                    listening.result(REPORT_EVERY_S)
+                    report = report_of(
+                        platform.get(platform.orchestrator.consensus.within(ANSWER_WITHIN_S)())
+                    )
+                    print(msgspec.json.encode(report).decode(), flush=True)
+                if listening.done():
+                    time.sleep(REPORT_EVERY_S)
+        finally:
+            ending.set()
+        gateway.result()
+
+
+async def _gateway(platform: Platform, ip: str, listening: Future[None], ending: threading.Event) -> None:
+    home, endpoint = platform.home, Endpoint(ip, GATEWAY_PORT)
+    app = application(home, [endpoint])
+    serving.write(home, serving.Deployment(APP, (asdict(endpoint),), url=load(home).url or endpoint.url))
+    async with app.router.lifespan_context(app):
+        listening.set_result(None)
+        await asyncio.to_thread(ending.wait)
+
+
+def main() -> int:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        for module in LATE_IMPORTS:
+            importlib.import_module(module)
+        if start := sys.stdin.buffer.read():  # Empty if the supervisor has ended.
+            run(msgspec.json.decode(start, type=Start))
+    except KeyboardInterrupt:
+        return 0
+    except (AIPError, OSError) as error:
+        say(text_of(error))
+    return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

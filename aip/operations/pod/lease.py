@@ -1,0 +1,144 @@
+"""The Lease whose holder is the head, by the rules of client-go's leader election.
+
+A Lease has expired when it was seen unchanged for its duration, on the reader's own clock, so the clocks of pods need not agree.
+Time in which the API server did not answer does not count: the holder could not renew it either.
+
+The holder publishes `Notes` in an annotation with each renewal. That is all that pods tell each other outside of Ray.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime
+
+import msgspec
+from msgspec.structs import replace
+
+from ...errors import PlatformUnavailable
+from .api import LEASES, Api, Json
+
+DURATION_S = 10
+ANNOTATION = "aip.io/head"
+
+
+class Notes(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The state of the platform. Pods of other versions read it during a rollout, so fields are only added."""
+
+    group: str = ""  # The id of the Raft group, once it is founded.
+    writer: str = ""  # The pod whose data directory wrote to the group last, if that is certain.
+    # The others end with the term of the holder.
+    term: str = ""  # Random, and new each time the Lease is taken.
+    ip: str = ""  # Of the head, once the Secret has the token of its Ray.
+    versions: dict[str, str] = {}
+    is_serving: bool = False
+    members: tuple[str, ...] = ()  # The nodes whose members vote, and have caught up.
+
+
+class Lease:
+    def __init__(self, api: Api, name: str, pod: str, clock: Callable[[], float] = time.monotonic) -> None:
+        self._api = api
+        self._name = name
+        self._pod = pod
+        self._clock = clock
+        self._stored: Json = {}
+        self._unchanged_since_s: float | None = None
+        self._own_term = ""
+        self._first_term: str | None = None  # That of the first look.
+        self.notes = Notes()  # As last read; while this pod holds the Lease, as they are to be written.
+
+    @property
+    def holder(self) -> str:
+        return str(self._spec.get("holderIdentity") or "")
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this process holds the Lease, as far as it knows."""
+        return bool(self._own_term) and self.notes.term == self._own_term
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the Lease has been read."""
+        return self._first_term is not None
+
+    @property
+    def _spec(self) -> Json:
+        return self._stored.get("spec") or {}
+
+    async def keep(self, *, may_take: bool) -> None:
+        """Renew the Lease, or read it and take it if it is free. Raises `PlatformUnavailable`."""
+        try:
+            if self.is_held and await self._write(self.notes, self._pod):
+                return
+            self._read(await self._api.get(LEASES, self._name))
+            if self.is_held:  # Another field has changed, or the answer to a write was lost.
+                await self._write(self.notes, self._pod)
+            elif may_take and self._is_free():
+                await self._take()
+        except PlatformUnavailable:
+            self._unchanged_since_s = None
+            raise
+
+    async def release(self) -> None:
+        """Let another pod take over at once. After `PlatformUnavailable` it expires instead."""
+        term, self._own_term = self._own_term, ""
+        left = self.notes = Notes(self.notes.group, self.notes.writer)
+        if term:
+            self._unchanged_since_s = None
+            self._stored = await self._api.get(LEASES, self._name)
+            if _notes_of(self._stored).term == term:
+                await self._write(left, "")
+
+    def _read(self, stored: Json) -> None:
+        if self._unchanged_since_s is None or stored.get("spec") != self._stored.get("spec"):
+            self._unchanged_since_s = self._clock()
+        self._stored, notes = stored, _notes_of(stored)
+        if self._first_term is None:
+            self._first_term = notes.term
+        if self.is_held and (notes.term == self._own_term or not (notes.term or self.holder)):
+            return  # A Lease that was deleted and made again is its holder's, unless another pod is faster.
+        self.notes = notes
+
+    def _is_free(self) -> bool:
+        # Kubernetes runs one container of a name, so a holder of this name at the first look has ended.
+        if not self.holder or (self.holder == self._pod and self.notes.term == self._first_term):
+            return True
+        duration_s = self._spec.get("leaseDurationSeconds") or DURATION_S
+        return self._unchanged_since_s is not None and self._clock() - self._unchanged_since_s > duration_s
+
+    async def _take(self) -> None:
+        self._own_term = os.urandom(8).hex()
+        # Any other pod begins with a restore, which supersedes the last writer even if it fails later.
+        notes = Notes(self.notes.group, self._pod if self.notes.writer == self._pod else "", self._own_term)
+        transitions = self._spec.get("leaseTransitions", -1) + 1
+        if await self._write(notes, self._pod, acquireTime=_now(), leaseTransitions=transitions):
+            self.notes = notes
+
+    async def _write(self, notes: Notes, holder: str, **more: object) -> bool:
+        metadata = self._stored["metadata"]
+        annotations = {**(metadata.get("annotations") or {}), ANNOTATION: msgspec.json.encode(notes).decode()}
+        spec = {"holderIdentity": holder, "leaseDurationSeconds": DURATION_S, "renewTime": _now(), **more}
+        changed = {"metadata": metadata | {"annotations": annotations}, "spec": self._spec | spec}
+        stored = await self._api.replace(LEASES, self._stored | changed)
+        self._stored = stored or self._stored
+        return stored is not None
+
+    def note(self, **changes: object) -> None:
+        """Publish these with the next renewal, if this process still holds the Lease."""
+        if self.is_held:
+            self.notes = replace(self.notes, **changes)
+
+
+def _notes_of(stored: Json) -> Notes:
+    try:
+        return msgspec.json.decode(
+            (stored["metadata"].get("annotations") or {}).get(ANNOTATION, "{}"), type=Notes
+        )
+    except msgspec.DecodeError:  # Edited by hand. Without notes the next head restores, which is always safe.
+        return Notes()
+
+
+def _now() -> str:
+    """Kubernetes' MicroTime, which must have six digits after the point."""
+    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

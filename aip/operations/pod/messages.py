@@ -1,0 +1,37 @@
+"""The messages between a pod's supervisor and its head's process, and the log that both write."""
+
+from __future__ import annotations
+
+import sys
+import time
+
+import msgspec
+
+from ...errors import AIPError
+
+REPLICAS = 3
+GATEWAY_PORT = 8001  # Pods forward their own port to it.
+AWAITING = "awaits-restore"  # In `platform/` of a pod's home, while `aip restore` may fill it.
+
+
+class Start(msgspec.Struct, frozen=True):
+    home: str
+    mounted: str
+    ip: str
+    token: str
+    slots: int
+    is_writer: bool  # Whether this home has all that the replicas have, and needs no restore.
+    is_first: bool  # Whether no group is known yet.
+
+
+class Report(msgspec.Struct, frozen=True):
+    has_majority: bool
+    members: tuple[str, ...]  # The nodes whose members vote, and have caught up.
+
+
+def say(text: str) -> None:
+    print(f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())} {text}", file=sys.stderr, flush=True)
+
+
+def text_of(error: Exception) -> str:
+    return "; ".join(filter(None, (error.message, error.hint))) if isinstance(error, AIPError) else str(error)

@@ -1,0 +1,54 @@
+"""The Ray node of a pod that is not the head. It lives as long as that head's Ray."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+import uuid
+
+from aip.actors.ipc.paths import NODE_NUMBER, node_name
+from aip.actors.launch import local_nodes
+from aip.actors.launch.ray_head import LaunchOptions, temp_root
+from aip.actors.records import processes
+from aip.actors.records.platform import PlatformRecord, nodes_of, write_private
+
+from ...storage.settings import Home
+from ..cluster.node import PORT, SILENCE
+
+DRAIN_S = 20  # For the node's agents to move. Its member never ends, so Ray always waits this long.
+END_S = 5  # For Ray to end after that.
+
+
+class Node:
+    def __init__(self, ip: str, head_ip: str, token: str, slots: int) -> None:
+        folder = tempfile.mkdtemp(prefix="aip-", dir=temp_root())
+        token_path = os.path.join(folder, "token")
+        self._record = PlatformRecord(
+            uuid.uuid4().hex, f"{head_ip}:{PORT}", token_path, 0, time.time(), folder, ip
+        )
+        self._scratch = Home.find(folder)
+        write_private(self._scratch.root / "token", token.encode())
+        options = LaunchOptions(slots_per_node=slots, ray_environment=SILENCE)
+        # The number of a head, so that the pod has one replica folder in both roles.
+        environment = {NODE_NUMBER: "0", "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": str(DRAIN_S)}
+        self._process, self._node = local_nodes.begin(self._record, options, environment=environment)
+
+    @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
+
+    @property
+    def name(self) -> str:
+        """The platform's name for this node; empty until it has joined."""
+        return next((node_name(one.node_id) for one in nodes_of(self._record) if one.node_id), "")
+
+    def last_words(self) -> str:
+        return "\n".join(local_nodes.log_tail(self._node))
+
+    def drain(self) -> None:
+        """Have Ray mark the node as leaving, so that its agents move."""
+        self._process.terminate()
+
+    def kill(self) -> None:
+        processes.end(self._scratch, self._record, grace_s=0.0)

@@ -1,0 +1,344 @@
+"""The main process of a pod: keeps the Lease, and is the head or a node accordingly.
+
+It outlives every failure of a role, since Kubernetes waits up to five minutes before it restarts a container that often fails.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Awaitable
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from ipaddress import IPv4Address
+from pathlib import Path
+
+import msgspec
+
+from aip.actors.consensus.restore import SET_ASIDE, set_aside
+from aip.actors.ipc.paths import CONTROL, lasting_folders
+from aip.actors.launch import launcher
+from aip.actors.launch.drain import DRAIN_S
+from aip.actors.records.platform import RESTORING, version_difference, versions_here
+
+from ...base.system import raise_open_files
+from ...consensus.settings import group_of
+from ...errors import AIPError, UsageError
+from ...storage import stores
+from ...storage.settings import Home
+from ..cluster.node import PORT as RAY_PORT
+from . import node
+from .api import Api
+from .forwarder import CONNECTIONS_MAX, Address, Forwarder
+from .keys import KeySecret
+from .lease import Lease, Notes
+from .messages import AWAITING, GATEWAY_PORT, REPLICAS, Report, Start, say, text_of
+
+LEASE_EVERY_S = 1.0
+LOOK_EVERY_S = 0.2
+KEYS_EVERY_S = 5.0  # Of a node. The head stores a change within a second.
+REST_S = 5.0  # After a failure as the head, so that another pod tries.
+NEWCOMER_S = 30.0  # A pod with a new volume leaves the Lease to the others, which take over sooner.
+NO_MAJORITY_S = 30.0  # Then a head gives up: it may be the one that is cut off, or of the older version.
+STEP_WITHIN_S = 150.0  # Of a start. A restore that loses a member would wait for good.
+HEAD_ENDS_WITHIN_S = 15.0  # The gateway gives its requests 10 s.
+
+
+@dataclass(frozen=True, slots=True)
+class Pod:
+    name: str
+    ip: str
+    port: int
+    lease: str  # The name of the Secret too.
+    slots: int
+    home: Home
+    mounted: Path
+    awaits_restore: bool = False  # Until a group is founded, only a pod with a restored home takes the Lease.
+
+    def __post_init__(self) -> None:
+        try:
+            IPv4Address(self.ip)
+        except ValueError:
+            raise UsageError(
+                f"{self.ip[:80]!r} is no IPv4 address", hint="pods need an IPv4 network"
+            ) from None
+        if self.port in (GATEWAY_PORT, RAY_PORT):
+            raise UsageError(f"the head needs port {self.port} itself", hint="choose another --port")
+
+
+def run(pod: Pod) -> None:
+    """Return after SIGTERM. Raises `UsageError` where this is no pod, or the home is another platform's."""
+    api = Api.of_pod()
+    pod.home.make()
+    if stores.ORCHESTRATOR.at(pod.home).exists() and not (pod.home.is_replicated or pod.awaits_restore):
+        raise UsageError(
+            f"{pod.home.root} has the state of a platform without replicas",
+            hint="pods begin with empty volumes, or with those that they have left; for a restored one, set AIP_AWAIT_RESTORE",
+        )
+    raise_open_files(4 * CONNECTIONS_MAX)
+    asyncio.run(Supervisor(pod, api).run())
+
+
+class Supervisor:
+    def __init__(self, pod: Pod, api: Api) -> None:
+        self._pod = pod
+        self._api = api
+        self._lease = Lease(api, pod.lease, pod.name)
+        self._keys = KeySecret(api, pod.lease, pod.home, say)
+        self._forwarder = Forwarder(self._gateway)
+        self._versions = versions_here()
+        self._writing = asyncio.Lock()  # Of the Lease.
+        self._is_ending = False
+        self._has_joined = False  # Once true, it stays: a rollout may go on to the next pod.
+        self._resting_until_s = 0.0
+        self._new_until_s = 0.0 if self._has_replica() else time.monotonic() + NEWCOMER_S
+        self._standby: asyncio.subprocess.Process | None = None
+        self._problems: dict[str, str] = {}
+
+    async def run(self) -> None:
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, self.end)
+        with closing(await self._forwarder.listen("0.0.0.0", self._pod.port)):  # noqa: S104 - the pod's own network
+            async with asyncio.TaskGroup() as tasks:
+                keeping = tasks.create_task(self._keep_lease())
+                while not self._is_ending:
+                    await self._head_process()
+                    notes = self._lease.notes
+                    if self._lease.is_held:
+                        await self._lead()
+                    elif notes.ip and self._lease.holder != self._pod.name:
+                        await self._attempt("node", self._follow(notes))
+                    await asyncio.sleep(LOOK_EVERY_S)
+                await self._release()
+                keeping.cancel()
+        await self._api.close()
+        if self._standby is not None:
+            await _kill(self._standby)
+
+    def end(self) -> None:
+        self._is_ending = True
+
+    def _gateway(self) -> Address | None:
+        notes = self._lease.notes
+        return (notes.ip, GATEWAY_PORT) if notes.is_serving and self._has_joined else None
+
+    async def _attempt(self, what: str, work: Awaitable[object]) -> bool:
+        """Whether the work succeeded. A problem that lasts is logged once."""
+        try:
+            await work
+        except (AIPError, OSError) as error:
+            if self._problems.get(what) != text_of(error):
+                say(f"{what}: {text_of(error)}")
+            self._problems[what] = text_of(error)
+            return False
+        self._problems.pop(what, None)
+        return True
+
+    async def _keep_lease(self) -> None:
+        while True:
+            await self._renew()
+            self._forwarder.drop_others()
+            await asyncio.sleep(LEASE_EVERY_S)
+
+    async def _renew(self) -> None:
+        async with self._writing:
+            await self._attempt("Lease", self._lease.keep(may_take=self._may_lead()))
+            await self._attempt("restore", asyncio.to_thread(self._note_awaiting))
+
+    @property
+    def _is_first(self) -> bool:
+        """Whether the pods have no platform yet."""
+        return self._lease.is_known and not self._lease.notes.group
+
+    @property
+    def _has_backup(self) -> bool:
+        home = self._pod.home
+        return stores.RESTORED.at(home).exists() and not (home.root / RESTORING).exists()
+
+    def _note_awaiting(self) -> None:
+        mark = self._pod.home.platform / AWAITING
+        if not (self._pod.awaits_restore and self._is_first and not (self._lease.holder or self._has_backup)):
+            mark.unlink(missing_ok=True)
+        elif not mark.exists():
+            mark.parent.mkdir(mode=0o700, exist_ok=True)
+            mark.touch()
+            say(f"waiting for a backup: kubectl exec -i {self._pod.name} -- aip restore - < FILE")
+
+    def _may_lead(self) -> bool:
+        if self._pod.awaits_restore and not self._lease.notes.group and not self._has_backup:
+            return False
+        not_before_s = max(self._resting_until_s, 0.0 if self._is_first else self._new_until_s)
+        return not self._is_ending and time.monotonic() >= not_before_s
+
+    def _has_replica(self) -> bool:
+        return any(lasting_folders(str(self._pod.home.root)).glob("*/replica-*/m-*"))
+
+    async def _release(self) -> None:
+        async with self._writing:
+            self._resting_until_s = time.monotonic() + REST_S
+            await self._attempt("Lease", self._lease.release())
+
+    def _note_members(self, own: str, notes: Notes) -> None:
+        """Open the port once this pod's member has caught up, or the group is whole without it."""
+        is_settled = own in notes.members or len(notes.members) >= REPLICAS
+        if own and notes.is_serving and is_settled and not self._has_joined:
+            self._has_joined = True
+            say(f"ready at port {self._pod.port}")
+
+    def _is_of(self, group: str) -> bool:
+        """Whether the home has no data, or that of this group."""
+        known = group_of(self._pod.home)
+        return known is None or known.group == group
+
+    # The head
+
+    async def _head_process(self) -> asyncio.subprocess.Process:
+        """The process for this pod's next term as the head."""
+        if self._standby is None or self._standby.returncode is not None:
+            self._standby = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-P", "-m", "aip.operations.pod.head"),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                start_new_session=True,  # A restore is a child process, which must end with it.
+            )
+        return self._standby
+
+    async def _lead(self) -> None:
+        say(f"this pod holds the Lease {self._pod.lease}, and is the head")
+        if not await self._attempt("head", self._run_head()) or not self._is_ending:
+            self._lease.note(writer="")  # The home may be at fault, so the next start restores it.
+        await self._release()
+
+    async def _run_head(self) -> None:
+        pod, notes, known = self._pod, self._lease.notes, group_of(self._pod.home)
+        is_writer = notes.writer == pod.name and known is not None and not known.unfinished
+        is_writer = is_writer and self._is_of(notes.group)
+        has_own_keys = is_writer or (not notes.group and self._has_backup)
+        token = await self._keys.take_over(with_files=not has_own_keys)
+        self._lease.note(ip=pod.ip, versions=self._versions)
+        await self._renew()
+        is_first = not notes.group and not self._has_replica()
+        start = Start(str(pod.home.root), str(pod.mounted), pod.ip, token, pod.slots, is_writer, is_first)
+        process = await self._head_process()
+        try:
+            assert process.stdin is not None
+            assert process.stdout is not None
+            process.stdin.write(msgspec.json.encode(start))
+            process.stdin.close()
+            say(await self._watch_head(process.stdout, known.group if known else ""))
+        finally:
+            await self._end_head(process)
+
+    async def _watch_head(self, reports: asyncio.StreamReader, former_group: str) -> str:
+        """Publish the head's reports, until its term has to end. Returns why."""
+        deadline_s, has_started = time.monotonic() + STEP_WITHIN_S, False
+        while self._lease.is_held and not self._is_ending:
+            if time.monotonic() > deadline_s:
+                if has_started:
+                    return f"the platform has had no majority of its replicas for {NO_MAJORITY_S:g} s"
+                return f"the start has made no progress for {STEP_WITHIN_S:g} s"
+            try:
+                line = await asyncio.wait_for(reports.readline(), LOOK_EVERY_S)
+                if not line:
+                    return "the platform has ended"
+                if not has_started and line.isspace():
+                    deadline_s = time.monotonic() + STEP_WITHIN_S
+                report = msgspec.json.decode(line, type=Report)
+            except (TimeoutError, msgspec.DecodeError):  # A step of the start.
+                continue
+            if report.has_majority:
+                deadline_s, has_started = time.monotonic() + NO_MAJORITY_S, True
+            self._lease.note(members=report.members)
+            are_stored = await self._attempt("keys", self._keys.store())
+            if report.has_majority and are_stored and not self._lease.notes.is_serving:
+                await self._begin_serving(former_group)
+            self._note_members(CONTROL, self._lease.notes)
+        return "stopping" if self._is_ending else f"{self._lease.holder or 'no pod'} holds the Lease now"
+
+    async def _begin_serving(self, former_group: str) -> None:
+        known = group_of(self._pod.home)
+        group = known.group if known else ""
+        self._lease.note(group=group, writer=self._pod.name, is_serving=True)
+        await self._renew()
+        say("the platform serves")
+        if former_group in ("", group):  # The restore has set aside an older state of the same platform.
+            await asyncio.to_thread(shutil.rmtree, self._pod.home.root / SET_ASIDE, ignore_errors=True)
+
+    async def _end_head(self, process: asyncio.subprocess.Process) -> None:
+        is_orderly = self._is_ending and self._lease.is_held and self._lease.notes.is_serving
+        self._lease.note(is_serving=False, members=())
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGTERM if is_orderly else signal.SIGKILL)
+        try:
+            grace_s, drain_s = (10.0, DRAIN_S) if is_orderly else (0.0, None)
+            await asyncio.to_thread(launcher.stop, self._pod.home, grace_s, say, drain_s)
+            if is_orderly:
+                await self._attempt("keys", self._keys.store())
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(process.wait(), HEAD_ENDS_WITHIN_S)
+        finally:
+            await _kill(process)
+
+    # A node
+
+    def _follows(self, head: Notes) -> bool:
+        return self._lease.notes.term == head.term and not self._is_ending
+
+    async def _follow(self, head: Notes) -> None:
+        if difference := version_difference(head.versions, self._versions):
+            # Ray would refuse this node. The rollout has to go on until the new version has a majority.
+            say(f"only forwarding to the head {self._lease.holder}: {difference}")
+            while self._follows(head):
+                self._has_joined |= self._lease.notes.is_serving
+                await asyncio.sleep(LOOK_EVERY_S)
+            return
+        token = await self._keys.fetch(with_files=False)
+        say(f"joining the head {self._lease.holder} at {head.ip}")
+        own = await asyncio.to_thread(node.Node, self._pod.ip, head.ip, token, self._pod.slots)
+        try:
+            await self._watch_node(own, head)
+        finally:
+            await asyncio.to_thread(own.kill)
+
+    async def _watch_node(self, own: node.Node, head: Notes) -> None:
+        copied_s = -math.inf
+        while self._follows(head) and own.is_running:
+            notes = self._lease.notes
+            if not self._has_joined:
+                self._note_members(own.name, notes)
+            if notes.is_serving and time.monotonic() - copied_s > KEYS_EVERY_S and self._is_of(notes.group):
+                await self._attempt("keys", self._copy_keys())
+                copied_s = time.monotonic()
+            await asyncio.sleep(LOOK_EVERY_S)
+        if not own.is_running:
+            say(f"the node has ended: {own.last_words()}")
+            await asyncio.sleep(LEASE_EVERY_S)
+        elif self._is_ending and self._lease.notes.is_serving:
+            say("stopping: the agents move to other pods")
+            own.drain()
+            deadline_s = time.monotonic() + node.DRAIN_S + node.END_S
+            while own.is_running and self._lease.notes.is_serving and time.monotonic() < deadline_s:  # noqa: ASYNC110
+                await asyncio.sleep(LOOK_EVERY_S)
+
+    async def _copy_keys(self) -> None:
+        await asyncio.to_thread(forget_superseded, self._pod.home)
+        await self._keys.fetch(with_files=True)
+
+
+async def _kill(process: asyncio.subprocess.Process) -> None:
+    with suppress(ProcessLookupError):
+        process.kill()
+    await process.wait()
+
+
+def forget_superseded(home: Home) -> None:
+    """Remove the state of a former head. It is never used again, and would keep what the platform erases later."""
+    if home.is_replicated:
+        set_aside(home)
+        shutil.rmtree(home.root / SET_ASIDE, ignore_errors=True)
+        stores.GROUP.at(home).unlink()

@@ -1,0 +1,256 @@
+"""The report of a rehearsal, from its cases, and its thresholds (docs/guides/rehearsals.md).
+
+A live model differs from itself, so a sample of the turns also runs unchanged. A difference is *within the noise*, and counts
+against no threshold, if all of these hold:
+
+    the unchanged sample has it too        else even one turn counts
+    chance explains how often it occurs    by Fisher's exact test, at `FALSE_ALARM`
+    at most half of the turns have it      else the rehearsal has seen too little; any share may repeat a read
+
+A blocked attempt and a failure of the code are never noise: the rest of such a turn was not seen.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from fractions import Fraction
+from importlib import import_module
+from statistics import fmean
+from typing import Any
+
+from ...errors import UsageError
+from ...results.rehearsal_report import RehearsalChange, RehearsalReport
+from ...results.rehearsals import RehearsalCase, RehearsalSide
+from ...runtime.state.trial import chance
+from .call_arguments import facts_in
+from .turn_changes import HOW_OFTEN, MENDED, PAIRED, Difference, differences
+
+KINDS = ("blocked", "actions", "approvals", "refusals", "failures", "unrecorded", "wording", "answers")
+GROWTHS = {"cost": "usd_micro", "tokens": "tokens"}
+DEFAULT_MAXIMA = dict.fromkeys(("skipped", *KINDS[:-2]), 0)  # A live model seldom repeats its words.
+FALSE_ALARM = 0.01
+NOISY_SHARE_MAX = 0.5
+
+Signature = tuple[str, str, str]  # Kind, subject and aspect.
+Found = list[tuple[str, list[Difference]]]  # By transcript.
+Sides = list[tuple[RehearsalCase, RehearsalSide]]
+
+
+def report(cases: Sequence[RehearsalCase], scorers: Mapping[str, Any] | None = None) -> RehearsalReport:
+    """Compare each rehearsed turn with its record.
+
+    Args:
+        cases: The result of `Platform.rehearsal_cases`.
+        scorers: By name: evaluators of pydantic-evals, or functions of a case and one of its sides that return a number, a
+            bool, a dict of those, or None for no score. With an async one, an asyncio program needs `asyncio.to_thread`.
+    """
+    rehearsed = [(case, side) for case in cases if (side := case["rehearsed"])]
+    control = [(case, side) for case, _ in rehearsed if (side := case["control"])]
+    sides = {
+        "recorded": [(case, case["recorded"]) for case, _ in rehearsed],
+        "rehearsed": rehearsed,
+        "sample": [(case, case["recorded"]) for case, _ in control],
+        "control": control,
+    }
+    changes = _changes(_found(rehearsed, "rehearsed"), _found(control, "control"))
+    first: dict[str, str] = {}  # Of reasons that differ only in numbers, as those of a spent budget do.
+    reasons = [case["skipped"] for case in cases if not case["rehearsed"]]
+    skipped = Counter(first.setdefault(re.sub(r"\b\d[\d.,]*", "", why), why) for why in reasons)
+    if hidden := sum("differences" in case for case, _ in rehearsed):
+        scores, errors = (
+            dict[str, dict[str, float]](),
+            dict.fromkeys(scorers or {}, f"{hidden:,} turns, whose content this key may not read"),
+        )
+    else:
+        scores, errors = _scores(sides, scorers or {})
+    return {
+        "cases": len(cases),
+        "compared": len(rehearsed),
+        "controls": len(control),
+        "skipped": dict(skipped.most_common()),
+        "changes": changes,
+        "usage": {
+            unit: {name: sum(side["usage"].get(unit, 0) for _, side in some) for name, some in sides.items()}
+            for unit in GROWTHS.values()
+        },
+        "scores": scores,
+        "scorer_errors": errors,
+    }
+
+
+def _found(sides: Sides, which: str) -> Found:
+    found = []
+    for case, side in sides:
+        if "differences" in case:
+            some = [Difference(*one) for one in case["differences"][which]]
+        else:
+            some = list(
+                differences(case["recorded"], side, {*case.get("facts", ()), *facts_in(case["prompt"])})
+            )
+        found.append(
+            (case["transcript"], [one._replace(subject=one.subject or case["agent"]) for one in some])
+        )
+    return found
+
+
+def _signatures(some: list[Difference]) -> set[Signature]:
+    counted = (one for one in some if one.kind != PAIRED and one.phrase != MENDED)
+    return {
+        (one.kind, one.subject, one.aspect)
+        for one in counted
+        if one.kind == "wording" or not one.is_of_argument
+    }
+
+
+def _changes(rehearsed: Found, control: Found) -> dict[str, RehearsalChange]:
+    changes = {kind: RehearsalChange(transcripts=[], noise=0, beyond_noise=0, lines=[]) for kind in KINDS}
+    turns, noise = (
+        Counter(one for _, some in found for one in _signatures(some)) for found in (rehearsed, control)
+    )
+    beyond = {
+        one for one in turns if not _is_noise(one, turns[one], len(rehearsed), noise[one], len(control))
+    }
+    for transcript, some in rehearsed:
+        signatures = _signatures(some)
+        for kind in {one[0] for one in signatures}:
+            changes[kind]["transcripts"].append(transcript)
+        for kind in {one[0] for one in signatures & beyond}:
+            changes[kind]["beyond_noise"] += 1
+    for _, some in control:
+        for kind in {one[0] for one in _signatures(some)}:
+            changes[kind]["noise"] += 1
+    for kind, line in _lines([one for _, some in rehearsed for one in some]):
+        changes[kind]["lines"].append(line)
+    return changes
+
+
+def _is_noise(signature: Signature, count: int, turns: int, noise: int, controls: int) -> bool:
+    kind, subject, aspect = signature
+    if kind == "failures" and not subject.startswith(("llm.", "model.")):
+        return False  # The code has failed, perhaps only in its sandbox.
+    is_frequent = aspect != HOW_OFTEN and count > NOISY_SHARE_MAX * turns
+    if kind in ("blocked", "wording", "answers") or not noise or is_frequent:
+        return False
+    return chance(count, turns, noise, controls) >= FALSE_ALARM
+
+
+def _lines(found: list[Difference]) -> Iterator[tuple[str, str]]:
+    """Each line with its kind. Those of a tool's arguments follow that of its calls."""
+    paired = Counter(one.subject for one in found if one.kind == PAIRED)
+    tallies: dict[tuple[str, str], Counter[tuple[str, bool]]] = defaultdict(Counter)
+    for one in found:
+        if one.kind != PAIRED:
+            tallies[one.kind, one.subject][one.phrase, one.is_of_argument] += 1
+    for (kind, subject), tally in sorted(tallies.items(), key=lambda item: -item[1].total()):
+        noun = {"failures": " turn", "blocked": " turn", "answers": " answer"}.get(kind, " call")
+        parts, of_arguments = [], []
+        for (phrase, is_of_argument), count in tally.most_common():
+            if is_of_argument:
+                of_arguments.append(f"{phrase} in {count:,} of {paired[subject]:,}")
+            else:
+                parts.append(
+                    f"1{noun} is {phrase}" if count == 1 else f"{count:,}{noun and noun + 's'} are {phrase}"
+                )
+                noun = ""
+        yield from ((kind, f"{subject}: {', '.join(some)}") for some in (parts, of_arguments) if some)
+
+
+def _scores(
+    sides: Mapping[str, Sides], scorers: Mapping[str, Any]
+) -> tuple[dict[str, dict[str, float]], dict[str, str]]:
+    means: dict[str, dict[str, float]] = defaultdict(dict)
+    errors = {}
+    with closing(asyncio.Runner()) as runner:  # One loop for all calls: a judge keeps its connections.
+        for name, scorer in scorers.items():
+            values = defaultdict(list)
+            try:
+                for which, case, side in ((which, *one) for which, some in sides.items() for one in some):
+                    given = (
+                        scorer.evaluate(_context(case, side))
+                        if hasattr(scorer, "evaluate")
+                        else scorer(case, side)
+                    )
+                    given = runner.run(given) if inspect.iscoroutine(given) else given
+                    parts = given if isinstance(given, Mapping) else {"": given}
+                    for part, score in parts.items():
+                        if (value := getattr(score, "value", score)) is not None:  # Of an `EvaluationReason`.
+                            if isinstance(value, str) or not math.isfinite(value):
+                                raise ValueError(f"{value!r} is not a number or a bool")
+                            values[f"{name}.{part}" if part else name, which].append(value)
+            except Exception as error:  # noqa: BLE001  # The user's code; the rest of the report still holds.
+                errors[name] = f"{case['transcript']}: {type(error).__name__}: {error}"
+            else:
+                for (label, which), numbers in values.items():
+                    means[label][which] = fmean(numbers)
+    return dict(means), errors
+
+
+def _context(case: RehearsalCase, side: RehearsalSide) -> Any:
+    return import_module("pydantic_evals.evaluators").EvaluatorContext(
+        name=case["transcript"],
+        inputs=case["prompt"],
+        output=side["answer"],
+        expected_output=case["recorded"]["answer"],
+        metadata=case,
+        attributes=dict(side),
+        metrics=side["usage"],
+        duration=math.nan,  # Unknown, so no limit on it passes.
+        _span_tree=import_module("pydantic_evals.otel").SpanTreeRecordingError("a rehearsal has no spans"),
+    )
+
+
+def violations(
+    found: RehearsalReport,
+    at_most: Mapping[str, int | str] | None = None,
+    at_least: Mapping[str, float | str] | None = None,
+) -> list[str]:
+    """The reasons why a report does not pass. One without a compared turn never passes.
+
+    Args:
+        found: The result of `report`.
+        at_most: Turns (`3`, `"5%"`) for `skipped` and each kind of change beyond its noise, by default 0 for all but
+            `wording` and `answers`. Growth (`"20%"`) for `cost` and `tokens`.
+        at_least: The lowest mean of a score.
+
+    Raises:
+        UsageError: A threshold is malformed.
+    """
+    reasons = [] if found["compared"] else ["no turn was rehearsed"]
+    reasons += [f"the scorer {name} failed" for name in found["scorer_errors"]]
+    counts = dict.fromkeys(KINDS, (0, found["compared"]))  # A saved report may be of an earlier release.
+    for kind, one in found["changes"].items():
+        counts[kind] = one.get("beyond_noise", len(one["transcripts"])), found["compared"]
+    counts["skipped"] = found["cases"] - found["compared"], found["cases"]
+    for name, unit in GROWTHS.items():
+        used = found["usage"][unit]
+        counts[name] = used["rehearsed"] - used["recorded"], used["recorded"]
+    for name, limit in {**DEFAULT_MAXIMA, **(at_most or {})}.items():
+        if name not in counts:
+            raise UsageError(f"there is no threshold {name!r}", hint=f"choose from {', '.join(counts)}")
+        share = re.fullmatch(r"(\d{1,9}(?:\.\d{1,9})?)%", str(limit))
+        if not share and (name in GROWTHS or not re.fullmatch(r"\d{1,9}", str(limit))):
+            raise UsageError(
+                f"{limit!r} is not a maximum of {name}",
+                hint="write it like actions=3, answers=5% or cost=20%",
+            )
+        count, whole = counts[name]
+        if count > (Fraction(share[1]) * whole / 100 if share else int(limit)):
+            amount = growth(whole, whole + count) if name in GROWTHS else f"{count:,} of {whole:,} turns"
+            reasons.append(f"{name}: {amount}, the maximum is {limit}")
+    for name, least in (at_least or {}).items():
+        if not re.fullmatch(r"-?\d*\.?\d+(e-?\d+)?", str(least)):
+            raise UsageError(f"{least!r} is not a minimum of {name}", hint=f"write it like {name}=0.9")
+        mean = found["scores"].get(name, {}).get("rehearsed")
+        if mean is None or (mean < float(least) and not math.isclose(mean, float(least))):
+            reasons.append(f"{name}: {'no score' if mean is None else f'{mean:g}'}, the minimum is {least}")
+    return reasons
+
+
+def growth(before: float, after: float) -> str:
+    return "same" if before == after else f"{(after - before) / abs(before):+.1%}" if before else "from 0"

@@ -1,0 +1,129 @@
+"""The differences between two courses of one turn, for the report of a rehearsal. Pure.
+
+An action is a call that writes and is not refused, or a call of any other tool: nothing says that a plain function only reads.
+The order of a turn's calls is ignored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+from ...results.rehearsals import RehearsalSide, RehearsedCall
+from .call_arguments import Change, changes, number_of
+
+MENDED = "no longer failing"  # Reported, but not counted as a failure.
+PAIRED = "paired"  # The kind that counts the calls of a tool that both courses have.
+HOW_OFTEN = "how often"  # The aspect of a read that is made more or less often.
+NAME_CHARS_MAX = 64
+_FACTORS = {Decimal(2): "doubled", Decimal(3): "tripled", Decimal("0.5"): "halved"}
+
+Pair = tuple[str, RehearsedCall | None, RehearsedCall | None]
+
+
+class Difference(NamedTuple):
+    """It has names of tools, arguments, rules and errors, and none of the turn's values."""
+
+    kind: str
+    subject: str
+    phrase: str
+    aspect: str = ""  # Differences with the same kind, subject and aspect have one measure of noise.
+    is_of_argument: bool = False  # Such as `usd doubled`, beside the difference of its call.
+
+
+def differences(before: RehearsalSide, after: RehearsalSide, known: Collection[str]) -> Iterator[Difference]:
+    yield from _of_actions(before["calls"], after["calls"], known)
+    for name, old, new in _pairs(before["calls"], after["calls"], known):
+        for kind, verdict, phrase in (
+            ("approvals", "approval", "held for approval"),
+            ("refusals", "refused", "refused"),
+        ):
+            was, now = (one if one and one["verdict"] == verdict else None for one in (old, new))
+            if now and not was:
+                yield Difference(
+                    kind, name, f"newly {phrase}" + (f" ({now['rule']})" if now["rule"] else ""), "new"
+                )
+            elif was and not now:
+                yield Difference(kind, name, f"no longer {phrase if new else 'attempted'}", str(bool(new)))
+        if new and not new["is_on_record"] and new["verdict"] != "refused":
+            yield Difference("unrecorded", name, "without a record (not performed)")
+        elif new and new.get("is_approximate"):
+            yield Difference("wording", name, "answered from a similar call (approximate)")
+    for attempt in after.get("blocked", ()):
+        yield Difference("blocked", attempt, "affected")
+    failed, fails = (side["error"]["code"] if side["error"] else "" for side in (before, after))
+    if failed != fails:
+        yield Difference("failures", fails or failed, "newly failing" if fails else MENDED, str(bool(fails)))
+    if before["answer"] != after["answer"]:
+        yield Difference("answers", "", "missing" if after["answer"] is None else "different")
+
+
+def _of_actions(
+    before: list[RehearsedCall], after: list[RehearsedCall], known: Collection[str]
+) -> Iterator[Difference]:
+    before, after = (
+        [one for one in side if one["verdict"] != "refused" or not one["writes"]] for side in (before, after)
+    )
+    for name, old, new in _pairs(before, after, known):
+        if old and new:
+            yield Difference(PAIRED, name, "")
+            yield from _of_arguments(old, new, known)
+            continue
+        alone, others = (old, after) if old else (new, before)
+        assert alone is not None
+        if not alone["writes"] and any(_distance(alone, one, known) == 0 for one in others):
+            yield Difference("actions", name, f"made {'less' if old else 'more'} often", HOW_OFTEN)
+        elif old or alone["writes"]:  # Any other new call has no record, or is live.
+            yield Difference("actions", name, "no longer made" if old else "new", "gone" if old else "new")
+
+
+def _of_arguments(old: RehearsedCall, new: RehearsedCall, known: Collection[str]) -> Iterator[Difference]:
+    name, writes = new["capability"], old["writes"] or new["writes"]
+    found = changes(old["arguments"], new["arguments"], known, writes=writes)
+    is_answered = not writes and new["is_on_record"]  # As a search of knowledge is, whatever it asks.
+    changed = [] if is_answered else [one for one in found if not one.is_wording]
+    if changed:
+        keys = ", ".join(sorted(one.name[:NAME_CHARS_MAX] for one in changed))
+        yield Difference("actions", name, "made with other arguments" + (keys and f" ({keys})"), keys)
+    for one in found:
+        key = one.name[:NAME_CHARS_MAX] or "its request"
+        kind, how = ("actions", _how(one)) if one in changed else ("wording", "reworded")
+        yield Difference(kind, name, f"{key} {how}", is_of_argument=True)
+
+
+def _how(change: Change) -> str:
+    old, new = number_of(change.old), number_of(change.new)
+    if old is None or new is None or isinstance(change.old, str) or change.name.lower().endswith("id"):
+        return "changed"
+    return _FACTORS.get(new / old if old else old) or ("rose" if new > old else "fell")
+
+
+def _distance(old: RehearsedCall, new: RehearsedCall, known: Collection[str]) -> int | None:
+    """The number of arguments with other values; None for calls of different tools."""
+    if old["capability"] != new["capability"]:
+        return None
+    found = changes(old["arguments"], new["arguments"], known, writes=old["writes"] or new["writes"])
+    return sum(not one.is_wording for one in found)
+
+
+def _pairs(before: list[RehearsedCall], after: list[RehearsedCall], known: Collection[str]) -> Iterator[Pair]:
+    """Each call with its counterpart, if it has one. The most similar calls are paired first."""
+    left: dict[int, Any] = dict(enumerate(before))
+    right: dict[int, Any] = dict(enumerate(after))
+    for same in ("capability", "arguments", "verdict"), ("capability", "arguments"):
+        for place, new in list(right.items()):
+            at = next((at for at, one in left.items() if all(one[key] == new[key] for key in same)), None)
+            if at is not None:
+                yield new["capability"], left.pop(at), right.pop(place)
+    ranked = sorted(
+        (distance, old["verdict"] != new["verdict"], at, place)
+        for at, old in left.items()
+        for place, new in right.items()
+        if (distance := _distance(old, new, known)) is not None
+    )
+    for *_, at, place in ranked:
+        if at in left and place in right:
+            yield right[place]["capability"], left.pop(at), right.pop(place)
+    yield from ((old["capability"], old, None) for old in left.values())
+    yield from ((new["capability"], None, new) for new in right.values())

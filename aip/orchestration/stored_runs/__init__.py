@@ -1,0 +1,259 @@
+"""Reads runs from their files. This needs no running platform, takes no lock and changes nothing.
+
+    runs/<run>/spec.msgpack   the specification with which the run was submitted
+    runs/<run>/journal/       all events
+    runs/<run>/view.json      the last view, of a run that has ended or waits for a person
+    runs/<run>/log.jsonl      the output of its agents; in a long run the latest, with what was before it in log.old.jsonl
+
+The journal is read only where there is no last view. This needs the parser of plans and the state machine of runs, which are
+imported then. `aip.orchestration.stored_runs.index` lists all runs.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import Counter, deque
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
+
+import msgspec
+
+from ...errors import InvalidPayload, NotFound
+from ...storage.at_rest import read_file
+from ...storage.settings import Home
+
+if TYPE_CHECKING:
+    from ...results.runs import LogLine, RunEvent, RunRow, RunView
+
+SPEC_FILE = "spec.msgpack"  # Of a run (`aip.actors.records.run_spec`).
+VIEW_FILE = "view.json"
+LOG_FILE = "log.jsonl"
+OLD_LOG_FILE = "log.old.jsonl"
+USD = "usd_micro"
+ERROR_CHARS_MAX = 300  # Of the line that a list shows.
+
+# All files are returned at once. A result has at most 8 MiB, but a run has many.
+FILES_CHARS_MAX = 64 * 2**20
+
+
+class LogPlace(NamedTuple):
+    """The end of a line in one of the files of a run's log."""
+
+    file: int  # Its inode, since it may be renamed.
+    offset: int
+
+
+class _Error(msgspec.Struct):
+    message: str = ""
+
+
+class _Task(msgspec.Struct):
+    state: str
+    error: _Error | None = None
+
+
+class _Spend(msgspec.Struct, frozen=True):
+    spent: dict[str, int] = {}
+    limits: dict[str, int] = {}
+
+
+class _Spec(msgspec.Struct):
+    rehearsal: dict[str, msgspec.Raw] | None = None
+
+
+class ShortView(msgspec.Struct):
+    """What a list of runs shows of each. A view is mostly about tasks, and there may be thousands of runs."""
+
+    plan: str = ""
+    state: str = ""
+    reason: str = ""
+    submitted_by: str = ""
+    accepted_at_s: float | None = None
+    finished_at_s: float | None = None
+    tasks: dict[str, _Task] = {}
+    error: _Error | None = None
+    gates: list[Any] = []
+    spend: _Spend = _Spend()
+    moved_by: str = ""
+
+    def row(self, run: str, project: str | None) -> RunRow:
+        states = Counter(task.state for task in self.tasks.values())
+        return {
+            "run": run,
+            "plan": self.plan,
+            "state": self.state,
+            "reason": self.reason,
+            "submitted_by": self.submitted_by,
+            "accepted_at_s": self.accepted_at_s,
+            "finished_at_s": self.finished_at_s,
+            "tasks": len(self.tasks),
+            "tasks_done": states["succeeded"] + states["skipped"],
+            "tasks_failed": states["failed"],
+            "error": self._first_line(),
+            "usd_micro": self.spend.spent.get(USD, 0),
+            "usd_micro_max": self.spend.limits.get(USD),
+            "gates": self.gates,
+            "out_of_budget": self.state == "paused" and self.moved_by == "budget",
+            "project": project,
+        }
+
+    def _first_line(self) -> str:
+        """The first line of the run's error, or of its first failed task's."""
+        errors = (self.error, *(task.error for task in self.tasks.values() if task.state == "failed"))
+        message = next((one.message for one in errors if one and one.message), "")
+        return message.strip().partition("\n")[0][:ERROR_CHARS_MAX]
+
+
+decode_short = msgspec.json.Decoder(ShortView).decode
+
+
+def _folder(home: Home, run: str) -> Path:
+    folder = home.runs / run
+    if not run or "/" in run or not folder.is_dir():
+        raise unknown_run(run)
+    return folder
+
+
+def unknown_run(run: str) -> NotFound:
+    return NotFound(f"there is no run {run!r}", hint="see `aip run list`")
+
+
+def stored_events(home: Home, run: str, after: int = 0) -> Iterator[RunEvent]:
+    """All events of a run as JSON values, with their index in the journal."""
+    from ..stored_journal import journaled_events
+
+    yield from journaled_events(_folder(home, run), after)
+
+
+def stored_run(home: Home, run: str) -> RunView:
+    """The view of a run: the stored one of an ended run, otherwise computed from the journal."""
+    if (last := last_view(home, run)) is not None:
+        return last
+    view = None
+    if has_begun(home, run):
+        from ..stored_journal import journaled_view
+
+        view = journaled_view(_folder(home, run), home.artifacts)
+    if view is None:
+        view = {
+            "run": run,
+            "plan": "",
+            "state": "accepted",
+            "reason": "",
+            "accepted_at_s": None,
+            "finished_at_s": None,
+            "tasks": {},
+            "gates": [],
+            "critical_path": [],
+            "version": -1,
+        }
+    with suppress(FileNotFoundError):  # While the run is being submitted.
+        if tried := msgspec.msgpack.decode(read_file(home.runs / run / SPEC_FILE), type=_Spec).rehearsal:
+            view["rehearsal"] = msgspec.msgpack.decode(tried["view"])
+    return with_warnings(home, {**view, "version": -1})
+
+
+def with_warnings(home: Home, view: RunView) -> RunView:
+    """The view, whose approvals warn if the run is from a backup."""
+    for gate in view.get("gates") or ():
+        if "schema" not in gate and "doubt" not in gate:
+            from ...runtime.guard.restore_note import warned
+
+            gate["question"] = warned(home, view["accepted_at_s"], gate["question"])
+    return view
+
+
+def last_view(home: Home, run: str) -> RunView | None:
+    """The view that the run's process left when it ended, because the run had ended or waits for a person; else None."""
+    try:
+        shown: RunView = json.loads(read_file(_folder(home, run) / VIEW_FILE))
+    except FileNotFoundError:
+        return None
+    return with_warnings(home, shown)
+
+
+def is_asleep(home: Home, run: str) -> bool:
+    """Whether the run has no process, and continues by itself when a sleep ends."""
+    try:
+        return "wakes_at_s" in (last_view(home, run) or ())
+    except NotFound:
+        return False
+
+
+def last_view_changed(home: Home, run: str) -> int:
+    """When the run's last view was written, by the clock of its disk; 0 while there is none."""
+    try:
+        return (_folder(home, run) / VIEW_FILE).stat().st_mtime_ns
+    except FileNotFoundError:
+        return 0
+
+
+def has_begun(home: Home, run: str) -> bool:
+    """Whether the run ever had a process. Until then it has been submitted only."""
+    return (_folder(home, run) / "journal").exists()
+
+
+def stored_files(home: Home, run: str) -> dict[str, str]:
+    """The files that tasks of the run returned (`output.files`), as text by name."""
+    from ..stored_journal import journaled_files
+
+    files = journaled_files(_folder(home, run), home.artifacts)
+    if sum(map(len, files.values())) > FILES_CHARS_MAX:
+        raise InvalidPayload(f"the files of {run} have more than {FILES_CHARS_MAX >> 20} MiB together")
+    return files
+
+
+def _open_logs(folder: Path) -> list[BinaryIO]:
+    """The files of a run's log, the older one first."""
+    found: list[BinaryIO] = []
+    for name in (LOG_FILE, OLD_LOG_FILE):  # In this order none is missed if the log is renamed meanwhile.
+        with suppress(FileNotFoundError):
+            file = (folder / name).open("rb")
+            if found and os.path.sameopenfile(found[0].fileno(), file.fileno()):
+                file.close()
+            else:
+                found.insert(0, file)
+    return found
+
+
+def log_lines(home: Home, run: str, after: LogPlace | None = None) -> Iterator[tuple[LogPlace, LogLine]]:
+    """Whole lines of a run's log, each with its place, behind which a later call goes on."""
+    from ...storage.at_rest.lines import line_opener  # Few commands read logs.
+
+    folder = _folder(home, run)
+    opened = line_opener(folder / LOG_FILE)
+    with ExitStack() as stack:
+        files = [stack.enter_context(file) for file in _open_logs(folder)]
+        numbers = [os.fstat(file.fileno()).st_ino for file in files]
+        begin = numbers.index(after.file) if after is not None and after.file in numbers else 0
+        for number, file in list(zip(numbers, files, strict=True))[begin:]:
+            offset = after.offset if after is not None and after.file == number else 0
+            file.seek(offset)
+            for line in file:
+                if not line.endswith(b"\n"):
+                    break
+                offset += len(line)
+                yield LogPlace(number, offset), json.loads(opened(line))
+
+
+def stored_logs(home: Home, run: str, task: str | None = None) -> Iterator[LogLine]:
+    for _, line in log_lines(home, run):
+        if task is None or line["task"] == task:
+            yield line
+
+
+def last_logs(home: Home, run: str, task: str | None, most: int) -> list[LogLine]:
+    """The last lines of a run's log, or of one task. Only these are decoded: a log may have 64 MiB."""
+    from ...storage.at_rest.lines import line_opener
+
+    # In a text, quotation marks are escaped.
+    wanted = b'"task": ' + json.dumps(task, ensure_ascii=False).encode() if task else b""
+    folder = _folder(home, run)
+    with ExitStack() as stack:
+        files = [stack.enter_context(file) for file in _open_logs(folder)]
+        whole = (line for file in files for line in file if line.endswith(b"\n"))
+        lines = deque((line for line in map(line_opener(folder / LOG_FILE), whole) if wanted in line), most)
+    return [json.loads(line) for line in lines]

@@ -1,0 +1,380 @@
+"""The catalog of a home's runs, `cache/runs.sqlite`: it answers questions about all runs without reading their folders.
+
+It is a cache. The orchestrator fills it from the files of runs (`actors/retention/catalog.py`), and makes it again if it is
+missing. Any process may read it. It is neither replicated nor encrypted, so names and idempotency keys are in it as hashes.
+
+    an open run     has not ended, or has not been filed yet. The catalog knows its id, and readers look at its files
+    an ended run    has its state, its size, and the names of what it uses: types, code and artifacts
+
+The catalog records the time of the last change of `runs/`. If anything but the orchestrator has changed that folder, the times
+differ, and `reading` gives no catalog until the orchestrator has caught up.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import sqlite3
+import threading
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from enum import StrEnum
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from ...storage import stores
+from ...storage.settings import Home
+
+FILE = f"{stores.CACHE.path}/runs.sqlite"
+FORMAT = 2
+BUSY_S = 5.0
+LOG_BYTES_MAX = 4 * 2**20  # Of SQLite's write-ahead log after a checkpoint.
+_LAST = "\U0010ffff"  # Sorts behind every id.
+
+_SCHEMA = """
+CREATE TABLE meta (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
+CREATE TABLE runs (
+    run TEXT PRIMARY KEY, project BLOB, plan BLOB, parent TEXT, key BLOB,
+    state TEXT NOT NULL, ended_s REAL, size_bytes INTEGER NOT NULL, usd_micro INTEGER NOT NULL, person BLOB, accepted_s REAL
+) WITHOUT ROWID;
+CREATE INDEX by_state ON runs (state, run);
+CREATE INDEX by_project ON runs (project, state, run);
+CREATE INDEX by_plan ON runs (plan, run);
+CREATE INDEX by_end ON runs (ended_s, run) WHERE ended_s IS NOT NULL;
+CREATE INDEX by_parent ON runs (parent) WHERE parent IS NOT NULL;
+CREATE INDEX by_key ON runs (key) WHERE key IS NOT NULL;
+CREATE INDEX by_person ON runs (person, project, state, run);
+CREATE INDEX by_start ON runs (accepted_s) WHERE accepted_s IS NOT NULL;
+CREATE TABLE people (person BLOB, project BLOB, state TEXT, runs INTEGER, PRIMARY KEY (person, project, state)) WITHOUT ROWID;
+CREATE TABLE totals (project BLOB, state TEXT, runs INTEGER, size_bytes INTEGER, PRIMARY KEY (project, state)) WITHOUT ROWID;
+CREATE TRIGGER filed AFTER INSERT ON runs WHEN new.state != '' BEGIN
+    INSERT INTO totals VALUES (new.project, new.state, 1, new.size_bytes)
+    ON CONFLICT (project, state) DO UPDATE SET runs = runs + 1, size_bytes = size_bytes + new.size_bytes;
+    INSERT INTO people VALUES (new.person, new.project, new.state, 1)
+    ON CONFLICT (person, project, state) DO UPDATE SET runs = runs + 1;
+END;
+CREATE TRIGGER unfiled AFTER DELETE ON runs WHEN old.state != '' BEGIN
+    UPDATE totals SET runs = runs - 1, size_bytes = size_bytes - old.size_bytes
+    WHERE project = old.project AND state = old.state;
+    UPDATE people SET runs = runs - 1 WHERE person = old.person AND project = old.project AND state = old.state;
+    DELETE FROM people WHERE person = old.person AND runs = 0;
+END;
+CREATE TABLE uses (name BLOB, run TEXT, PRIMARY KEY (name, run)) WITHOUT ROWID;
+CREATE INDEX by_user ON uses (run);
+CREATE TABLE released (digest TEXT PRIMARY KEY) WITHOUT ROWID;
+CREATE TABLE spent (run TEXT PRIMARY KEY, project BLOB, ended_s REAL, usd_micro INTEGER) WITHOUT ROWID;
+"""
+
+
+class Progress(StrEnum):
+    BUILDING = "building"
+    CATCHING_UP = "catching up"  # With runs that were copied in or deleted by hand.
+    WHOLE = "whole"
+
+
+class Entry(NamedTuple):
+    """A run as it is entered. An open one has no `state`."""
+
+    run: str
+    project: str | None = None  # None: its specification cannot be read.
+    plan: str = ""
+    parent: str = ""
+    key: str = ""
+    state: str = ""
+    ended_s: float | None = None
+    size_bytes: int = 0
+    usd_micro: int = 0
+    uses: Collection[str] = ()
+    released: Collection[str] = ()  # Artifacts that it has dropped.
+    person: str = ""
+    accepted_s: float | None = None
+
+
+class Ended(NamedTuple):
+    ended_s: float
+    run: str
+    size_bytes: int
+
+
+def _hash(name: str) -> bytes:
+    return hashlib.sha256(name.encode(errors="surrogatepass")).digest()[:16]
+
+
+def _person(name: str) -> bytes:
+    return _hash(name.removeprefix("user:"))
+
+
+def _stamp(home: Home) -> str:
+    try:
+        found = os.stat(home.runs)
+    except FileNotFoundError:
+        return ""
+    return f"{found.st_ino} {found.st_mtime_ns}"
+
+
+class RunCatalog:
+    """Its methods block, and may be called by any thread. A `project` of None means all projects."""
+
+    def __init__(self, home: Home, connection: sqlite3.Connection) -> None:
+        self._home = home
+        self.connection = connection
+        self._lock = threading.RLock()
+
+    def _rows(self, query: str, *values: object) -> list[Any]:
+        with self._lock:
+            return self.connection.execute(query, values).fetchall()
+
+    def _column(self, query: str, *values: object) -> list[Any]:
+        return [row[0] for row in self._rows(query, *values)]
+
+    def noted(self, name: str) -> Any:
+        return next(iter(self._column("SELECT value FROM meta WHERE name = ?", name)), None)
+
+    def is_current(self) -> bool:
+        """Whether it has exactly the runs of the folder."""
+        with self._lock:
+            return bool(
+                self.noted("progress") == Progress.WHOLE and self.noted("stamp") == _stamp(self._home)
+            )
+
+    def open_runs(self, project: str | None = None) -> list[str]:
+        """Newest first."""
+        if project is None:
+            return self._column("SELECT run FROM runs WHERE state = '' ORDER BY run DESC")
+        query = "SELECT run FROM runs WHERE project = ? AND state = '' ORDER BY run DESC"
+        return self._column(query, _hash(project))
+
+    def ended_runs(self, project: str | None, states: Iterable[str], before: str, limit: int) -> list[str]:
+        """The newest runs in these states whose ids sort `before`; "" is after all."""
+        whose, values = ("", []) if project is None else ("project = ? AND", [_hash(project)])
+        query = f"SELECT run FROM runs WHERE {whose} state = ? AND run < ? ORDER BY run DESC LIMIT ?"  # noqa: S608
+        found = (run for one in states for run in self._column(query, *values, one, before or _LAST, limit))
+        return sorted(found, reverse=True)[:limit]
+
+    def ended_of(
+        self, person: str, project: str | None, states: Collection[str], before: str, limit: int
+    ) -> tuple[list[str], int]:
+        """As `ended_runs`, for the runs of one person; and the number of all those in these states."""
+        who, found, count = _person(person), list[str](), 0
+        groups = "SELECT project, state, runs FROM people WHERE person = ?1 AND (?2 IS NULL OR project = ?2)"
+        query = """SELECT run FROM runs INDEXED BY by_person
+                   WHERE person = ? AND project = ? AND state = ? AND run < ? ORDER BY run DESC LIMIT ?"""
+        for whose, state, runs in self._rows(groups, who, None if project is None else _hash(project)):
+            if state in states:
+                found += self._column(query, who, whose, state, before or _LAST, limit)
+                count += runs
+        return sorted(found, reverse=True)[:limit], count
+
+    def ended_accepted(
+        self, since_s: float, until_s: float, person: str, project: str | None, states: Collection[str]
+    ) -> list[str]:
+        """The ended runs that were accepted in this time, newest first. A `person` of "" means everyone."""
+        query = """SELECT run, state FROM runs INDEXED BY by_start WHERE accepted_s >= ?1 AND accepted_s < ?2
+                   AND (?3 IS NULL OR person = ?3) AND (?4 IS NULL OR project = ?4) ORDER BY run DESC"""
+        whose = _person(person) if person else None, None if project is None else _hash(project)
+        return [run for run, state in self._rows(query, since_s, until_s, *whose) if state in states]
+
+    def totals(self, project: str | None = None) -> dict[str, tuple[int, int]]:
+        """The number and the bytes of ended runs, by state."""
+        query = """SELECT state, sum(runs), sum(size_bytes) FROM totals
+                   WHERE runs > 0 AND (?1 IS NULL OR project = ?1) GROUP BY state"""
+        rows = self._rows(query, None if project is None else _hash(project))
+        return {state: (runs, size_bytes) for state, runs, size_bytes in rows}
+
+    def beginning_with(self, beginning: str, limit: int) -> list[str]:
+        """Newest first."""
+        query = "SELECT run FROM runs WHERE run >= ? AND run < ? ORDER BY run DESC LIMIT ?"
+        return self._column(query, beginning, beginning + _LAST, limit)
+
+    def of_plan(self, plan: str, limit: int) -> list[str]:
+        """Newest first."""
+        return self._column(
+            "SELECT run FROM runs WHERE plan = ? ORDER BY run DESC LIMIT ?", _hash(plan), limit
+        )
+
+    def with_key(self, key: str) -> str:
+        """The run that was submitted under an idempotency key, and has begun; "" for none."""
+        return max(self._column("SELECT run FROM runs WHERE key = ?", _hash(key)), default="")
+
+    def spent_since(self, project: str, since_s: float) -> list[tuple[str, float, int]]:
+        """Id, end and micro-dollars of the runs that have ended since then, removed ones too. A child's are its parent's."""
+        query = """SELECT run, ended_s, usd_micro FROM runs INDEXED BY by_end
+                   WHERE ended_s >= ?2 AND project = ?1 AND parent IS NULL AND usd_micro > 0
+                   UNION ALL SELECT run, ended_s, usd_micro FROM spent WHERE ended_s >= ?2 AND project = ?1"""
+        return self._rows(query, _hash(project), since_s)
+
+    def ended_before(self, before_s: float, after: Ended | None, limit: int) -> list[Ended]:
+        """The oldest first, from behind the run `after`."""
+        query = """SELECT ended_s, run, size_bytes FROM runs
+                   WHERE (ended_s, run) > (?, ?) AND ended_s < ? ORDER BY ended_s, run LIMIT ?"""
+        start = after or Ended(-1.0, "", 0)
+        return list(map(Ended._make, self._rows(query, start.ended_s, start.run, before_s, limit)))
+
+    def children(self, run: str) -> list[str]:
+        return self._column("SELECT run FROM runs WHERE parent = ?", run)
+
+    def open_relative(self, run: str) -> str:
+        """The parent or a child of a run that is open; "" if none is."""
+        query = """SELECT run FROM runs WHERE run = (SELECT parent FROM runs WHERE run = ?1) AND state = ''
+                   UNION ALL SELECT run FROM runs INDEXED BY by_parent WHERE parent = ?1 AND state = ''"""
+        return min(self._column(query, run), default="")
+
+    def is_used(self, name: str, but: Collection[str] = ()) -> bool:
+        """Whether a run that has ended uses a type, a bundle of code or an artifact. The runs of `but` do not count."""
+        query = "SELECT run FROM uses WHERE name = ? ORDER BY run DESC"
+        with self._lock, closing(self.connection.execute(query, (_hash(name),))) as users:
+            return any(run not in but for (run,) in users)
+
+
+@contextmanager
+def reading(home: Home, *, exact: bool = True) -> Iterator[RunCatalog | None]:
+    """The catalog at one moment; None if the folders have to be read instead.
+
+    Without `exact` it may lack runs that the orchestrator has not made.
+    """
+    try:
+        uri = f"{(home.root / FILE).absolute().as_uri()}?mode=ro"
+        connection = sqlite3.connect(uri, uri=True, timeout=BUSY_S, isolation_level=None)
+    except sqlite3.Error:
+        yield None
+        return
+    with closing(connection):
+        catalog, is_fit = RunCatalog(home, connection), False
+        with suppress(sqlite3.Error):  # The orchestrator makes a damaged one again.
+            connection.execute("BEGIN")
+            if connection.execute("PRAGMA user_version").fetchone() == (FORMAT,):
+                is_built = catalog.noted("progress") in (Progress.CATCHING_UP, Progress.WHOLE)
+                is_fit = catalog.is_current() if exact else is_built
+        yield catalog if is_fit else None
+
+
+class CatalogWriter(RunCatalog):
+    """The orchestrator's catalog. Each change is durable when its method returns. Raises `sqlite3.Error`."""
+
+    def __init__(self, home: Home, term: int) -> None:
+        """Open the catalog that the last orchestrator, of this `term`, has left. Any other one is replaced by an empty one."""
+        home.runs.mkdir(mode=0o700, parents=True, exist_ok=True)
+        super().__init__(home, _connect(home.root / FILE))
+        if not self._is_of(term):
+            self.reset()
+        self.note(term=term + 1)
+
+    def _is_of(self, term: int) -> bool:
+        """A copy of a home has other inodes, and a catalog that may be older or newer than its runs."""
+        try:
+            return (
+                self._column("PRAGMA user_version") == [FORMAT]
+                and self.noted("term") in (term, term + 1)
+                and str(self.noted("stamp")).split(" ")[0] == _stamp(self._home).split(" ")[0]
+            )
+        except sqlite3.OperationalError:
+            raise  # The disk, not the content.
+        except sqlite3.DatabaseError:
+            return False
+
+    def reset(self, term: int = 0) -> None:
+        """Begin again with an empty catalog."""
+        path = self._home.root / FILE
+        with self._lock:
+            self.connection.close()
+            for suffix in ("", "-wal", "-shm"):
+                Path(f"{path}{suffix}").unlink(missing_ok=True)
+            self.connection = _connect(path)
+            self.connection.executescript(
+                f"PRAGMA journal_mode = WAL; BEGIN; {_SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT;"
+            )
+            self.note(progress=Progress.BUILDING, stamp=_stamp(self._home), term=term)
+
+    def close(self) -> None:
+        with self._lock:
+            self.connection.close()
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        with self._lock:
+            if self.connection.in_transaction:
+                yield
+                return
+            self.connection.execute("BEGIN IMMEDIATE")
+            try:
+                yield
+                self.connection.execute("COMMIT")
+            finally:
+                self.connection.rollback()  # After a commit it does nothing.
+
+    def note(self, **values: str | float) -> None:
+        with self._transaction():
+            self.connection.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", values.items())
+
+    @contextmanager
+    def changing_folder(self) -> Iterator[None]:
+        """Make or remove folders of runs, and enter that, in one transaction."""
+        with self._transaction():
+            was_known = self.noted("stamp") == _stamp(self._home)
+            yield
+            if was_known:
+                self.note(stamp=_stamp(self._home))
+
+    def differences(self) -> tuple[list[str], list[str]]:
+        """Begin to catch up: the folders that are not entered, and the entries without a folder."""
+        with self._transaction():
+            is_new = self.noted("progress") == Progress.BUILDING
+            self.note(
+                stamp=_stamp(self._home), progress=Progress.BUILDING if is_new else Progress.CATCHING_UP
+            )
+            there, known = set(os.listdir(self._home.runs)), set(self._column("SELECT run FROM runs"))
+        return sorted(there - known, reverse=True), sorted(known - there)
+
+    def enter(self, entries: Iterable[Entry]) -> None:
+        """Enter runs, in place of what was known of them. One that is open again keeps its key and all that it has used."""
+        run = self.connection.execute
+        with self._transaction():
+            for one in entries:
+                keys = self._column("SELECT key FROM runs WHERE run = ?", one.run)
+                key = _hash(one.key) if one.key else next(iter(keys), None)
+                project = None if one.project is None else _hash(one.project)
+                row = (one.run, project, _hash(one.plan), one.parent or None, key)
+                figures = (one.state, one.ended_s, one.size_bytes, one.usd_micro)
+                run("DELETE FROM runs WHERE run = ?", (one.run,))
+                run(
+                    "INSERT INTO runs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                    (*row, *figures, _person(one.person), one.accepted_s),
+                )
+                if one.state:
+                    run("DELETE FROM uses WHERE run = ?", (one.run,))
+                    for name in one.uses:
+                        run("INSERT OR IGNORE INTO uses VALUES (?, ?)", (_hash(name), one.run))
+                    self.release(one.released)
+
+    def forget(self, runs: Iterable[str], today_s: float) -> None:
+        """Forget runs, but for the money that counts against the quotas of the day that began at `today_s`."""
+        spent = """INSERT OR REPLACE INTO spent SELECT run, project, ended_s, usd_micro FROM runs
+                   WHERE run = ? AND ended_s >= ? AND parent IS NULL AND usd_micro > 0"""
+        with self._transaction():
+            self.connection.execute("DELETE FROM spent WHERE ended_s < ?", (today_s,))
+            for run in runs:
+                self.connection.execute(spent, (run, today_s))
+                self.connection.execute("DELETE FROM runs WHERE run = ?", (run,))
+                self.connection.execute("DELETE FROM uses WHERE run = ?", (run,))
+
+    def release(self, digests: Iterable[str]) -> None:
+        """Note artifacts that have lost a user, and perhaps their last one."""
+        with self._transaction():
+            self.connection.executemany("INSERT OR IGNORE INTO released VALUES (?)", zip(digests))
+
+    def released(self) -> list[str]:
+        return self._column("SELECT digest FROM released")
+
+    def settle(self, digests: Iterable[str]) -> None:
+        """Forget released artifacts that are deleted, or have another user."""
+        with self._transaction():
+            self.connection.executemany("DELETE FROM released WHERE digest = ?", zip(digests))
+
+
+def _connect(path: Path) -> sqlite3.Connection:
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))  # SQLite's own files get the same mode.
+    connection = sqlite3.connect(path, timeout=BUSY_S, isolation_level=None, check_same_thread=False)
+    with suppress(sqlite3.DatabaseError):  # A damaged file is replaced next.
+        connection.executescript(f"PRAGMA synchronous = FULL; PRAGMA journal_size_limit = {LOG_BYTES_MAX};")
+    return connection

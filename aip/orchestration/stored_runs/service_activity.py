@@ -1,0 +1,242 @@
+"""Turns, failures, latency and cost of a service, from the transcripts that are filed. Its functions block.
+
+A turn is a durable call that did not come from an agent of the service itself. Costs include such inner calls. The result has
+sums and error codes, and nothing of people or of what was said.
+
+The work is bounded, however many turns there are. The index gives the number of rows in each interval by bisection, and the
+intervals take turns in reading the files of rows that are drawn at random. Where some stay unread, each file stands for its
+share of its interval, and the figures are marked `is_estimate`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice, zip_longest
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ...base.ids import levels_below
+from ...errors import Cancelled, Corrupt, InvalidPayload, UsageError
+from ...runtime.transcripts import lifetime
+from ...runtime.transcripts.files import TranscriptFiles
+from ...runtime.transcripts.index import Row
+from ...runtime.transcripts.transcript import Transcript, decode_entry
+from ...storage.at_rest.lines import line_opener
+from ...storage.settings import Home
+from . import LOG_FILE
+from .transcript_view import summary
+
+Json = dict[str, Any]
+
+# The seconds of an interval, and their number.
+PERIODS = {"1h": (120, 30), "24h": (3_600, 24), "7d": (6 * 3_600, 28), "30d": (86_400, 30)}
+PERIOD = "24h"
+READ_MAX = 1_200
+READ_BYTES_MAX = 32 * 2**20
+HEALTH_TURNS = 50
+HEALTH_READ_MAX = 4 * HEALTH_TURNS
+HEALTH_BYTES_MAX = 8 * 2**20
+CALLS_WINDOW_S = 3_600
+CALLS_BYTES_MAX = 256 * 2**10
+_FAILED_CALL = re.compile(
+    r"\S+ failed( \(.*\))?: .* \[[\w.]+\]", re.DOTALL
+)  # As `actors/runs/run.py` logs it.
+CODES_MAX = 5
+CODE_CHARS_MAX = 80
+
+
+@dataclass(frozen=True, slots=True)
+class _Work:
+    at_s: float
+    outcome: (
+        str  # `succeeded`, `failed`, `cancelled` or `waiting`; "" for work that is no turn, or has not ended.
+    )
+    code: str
+    has_failed_tool: bool
+    worked_s: float
+    usd_micro: int
+    tokens: int
+
+
+class _Files:
+    def __init__(self, home: Home, now: float) -> None:
+        self._files, self._now = TranscriptFiles(home.state), now
+        self.index = self._files.index
+        self.size_bytes = self.damaged = 0
+
+    def work(self, row: Row) -> _Work | None:
+        try:
+            return self._work(row)
+        except (Corrupt, InvalidPayload):
+            self.damaged += 1
+            return None
+
+    def _work(self, row: Row) -> _Work | None:
+        log = self._files.read(row.id)
+        if log is None:
+            return None
+        self.size_bytes += sum(map(len, log.entries))
+        if log.filed_us != row.filed_us or not lifetime.is_shown(log, self._now):
+            return None
+        entries = [self._files.entry(row.id, one) for one in log.entries]
+        self.size_bytes += sum(map(len, entries)) - sum(map(len, log.entries))
+        transcript = Transcript(map(decode_entry, entries))
+        found = summary(msgspec.structs.replace(log, entries=entries), transcript)
+        code = found["error_code"] or log.state
+        outcome: str = log.state
+        # Records of earlier releases lack `is_nested`.
+        if log.work.is_nested or levels_below(log.work.agent) is not None or log.state == "running":
+            outcome = ""
+        elif log.state == "interrupted":
+            outcome = "cancelled" if code == Cancelled.code else "failed"
+        worked_s = sum(
+            max(0.0, end.at_s - transcript.attempts[n].at_s)
+            for n, end in transcript.outcomes.items()
+            if n >= 0
+        )
+        usage = found["usage"]
+        return _Work(
+            log.touched_s,
+            outcome,
+            code[:CODE_CHARS_MAX],
+            bool(found["failed_tools"]),
+            worked_s,
+            usage["usd_micro"],
+            usage["tokens"],
+        )
+
+
+def health(home: Home, run: str, now: float) -> Json:
+    """How many of the latest `turns` that have succeeded or failed have `failed`. This is never an estimate.
+
+    `failed_calls` is the least number of calls from outside that have failed in the last hour.
+    """
+    files, outcomes, last_at_s = _Files(home, now), Counter[str](), None
+    for row in islice(files.index.newest(("run", run), 2**63), HEALTH_READ_MAX):
+        if (work := files.work(row)) and work.outcome in ("succeeded", "failed"):
+            outcomes[work.outcome] += 1
+            last_at_s = last_at_s or work.at_s
+        if outcomes.total() >= HEALTH_TURNS or files.size_bytes >= HEALTH_BYTES_MAX:
+            break
+    return {
+        "turns": outcomes.total(),
+        "failed": outcomes["failed"],
+        "last_at_s": last_at_s,
+        "damaged": files.damaged,
+        "failed_calls": _failed_calls(home.runs / run / LOG_FILE, now - CALLS_WINDOW_S),
+    }
+
+
+def _failed_calls(path: Path, since_s: float) -> int:
+    """The failed calls at the end of a service's log. It also has those without a transcript: refused, or not durable."""
+    try:
+        with path.open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - CALLS_BYTES_MAX))
+            lines = file.read().splitlines(keepends=True)
+    except FileNotFoundError:
+        return 0
+    opened, count = line_opener(path), 0
+    for line in lines:
+        with suppress(ValueError, Corrupt):  # The first one may be cut.
+            told = json.loads(opened(line))
+            count += (
+                isinstance(told, dict)
+                and told.get("level") == "ERROR"
+                and told["at"] >= since_s
+                and bool(_FAILED_CALL.match(told["text"]))
+            )
+    return count
+
+
+def activity(home: Home, run: str, now: float, period: str = PERIOD) -> Json:
+    """The figures of each interval of a period that ends now, and their `total`. A turn counts at its last entry."""
+    if period not in PERIODS:
+        raise UsageError(f"unknown period {period[:40]!r}", hint=f"use {', '.join(PERIODS)}")
+    step_s, count = PERIODS[period]
+    since_s = (int(now // step_s) + 1 - count) * step_s
+    files = _Files(home, now)
+    spans = files.index.between(("run", run), [(since_s + n * step_s) * 10**6 for n in range(count + 1)])
+    # Seeded, so that the figures do not flicker. Every n-th row would miss whatever happens in a rhythm.
+    drawn = [
+        [
+            (n, place)
+            for place in random.Random(since_s + n * step_s).sample(
+                range(len(span)), min(len(span), READ_MAX)
+            )
+        ]
+        for n, span in enumerate(spans)
+    ]
+    read: list[list[_Work | None]] = [[] for _ in spans]
+    for one_of_each in zip_longest(*drawn):
+        places = [*filter(None, one_of_each)]
+        if sum(map(len, read)) + len(places) > READ_MAX or files.size_bytes >= READ_BYTES_MAX:
+            break
+        for n, place in places:
+            with suppress(FileNotFoundError):  # A sweep has removed these rows meanwhile.
+                read[n].append(files.work(spans[n].row(place)))
+    intervals: list[list[tuple[_Work, float]]] = [[] for _ in spans]
+    for span, works in zip(spans, read, strict=True):
+        for work in filter(None, works):
+            if work.at_s >= since_s:  # It may have been filed long after its end.
+                intervals[min(int((work.at_s - since_s) // step_s), count - 1)].append(
+                    (work, len(span) / len(works))
+                )
+    every = [one for interval in intervals for one in interval]
+    codes: dict[str, float] = {}
+    for work, weight in every:
+        if work.outcome == "failed":
+            codes[work.code] = codes.get(work.code, 0) + weight
+    return {
+        "period": period,
+        "step_s": step_s,
+        "is_estimate": sum(map(len, read)) < sum(map(len, spans)),
+        "read": sum(map(len, read)),
+        "records": sum(map(len, spans)),
+        "damaged": files.damaged,
+        "total": _figures(every),
+        "intervals": [{"at_s": since_s + n * step_s, **_figures(one)} for n, one in enumerate(intervals)],
+        "errors": [
+            {"code": code, "turns": round(turns)}
+            for code, turns in sorted(codes.items(), key=lambda one: (-one[1], one[0]))[:CODES_MAX]
+        ],
+    }
+
+
+def _figures(works: list[tuple[_Work, float]]) -> Json:
+    def total(amounts: Iterable[float]) -> int:
+        return round(sum(amounts))
+
+    times = sorted(
+        (work.worked_s, weight) for work, weight in works if work.outcome in ("succeeded", "failed")
+    )
+    return {
+        "turns": total(weight for work, weight in works if work.outcome),
+        **{
+            outcome: total(weight for work, weight in works if work.outcome == outcome)
+            for outcome in ("failed", "waiting", "cancelled")
+        },
+        "tool_failed": total(weight for work, weight in works if work.outcome and work.has_failed_tool),
+        "p50_s": _quantile(times, 0.5),
+        "p95_s": _quantile(times, 0.95),
+        "usd_micro": total(work.usd_micro * weight for work, weight in works),
+        "tokens": total(work.tokens * weight for work, weight in works),
+    }
+
+
+def _quantile(times: list[tuple[float, float]], share: float) -> float | None:
+    """By nearest rank, of sorted times with their weights."""
+    left = share * sum(weight for _, weight in times)
+    for took_s, weight in times:
+        left -= weight
+        if left <= 1e-9:
+            return took_s
+    return None

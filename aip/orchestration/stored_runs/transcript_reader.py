@@ -1,0 +1,332 @@
+"""Reads the transcripts of a home. This needs no running platform, takes no lock and changes nothing.
+
+Work in progress is read from a copy of the journal, and all other from its files, which the index finds. The journal is read
+first: a work that leaves it meanwhile is in its file by then.
+"""
+
+from __future__ import annotations
+
+import heapq
+import re
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, get_args
+
+import msgspec
+
+from ...base.ids import person_name
+from ...errors import Corrupt, InvalidPayload, NotFound, UsageError
+from ...models.input import history_refs
+from ...models.input.chat_history import History
+from ...runtime.journal.log import open_copy
+from ...runtime.journal.state_journal import replay
+from ...runtime.transcripts import lifetime
+from ...runtime.transcripts.files import WORK, TranscriptFiles
+from ...runtime.transcripts.index import Key, Row, agent_name, person_key, row_of, tag
+from ...runtime.transcripts.step_log import FORM, Log, StepTable
+from ...runtime.transcripts.transcript import REHEARSAL, State, Transcript, Work, decode_entry, encode_entry
+from .transcript_search import has_words, preview, words_of
+from .transcript_view import summary, view
+
+if TYPE_CHECKING:
+    from ...results.transcripts import TranscriptPage, TranscriptRow, TranscriptView
+
+LISTED = 50
+LISTED_MAX = 500
+# A page ends after so many files, bytes or rows, whether or not it is full. Its `next` goes on there.
+READ_MAX = 2_000
+READ_BYTES_MAX = 64 * 2**20
+ROWS_MAX = 200_000
+TOOL_FAILED = "tool_failed"  # As a filter: a tool has failed, whatever became of the work.
+STATES = (*get_args(State), TOOL_FAILED)
+_CURSOR = re.compile(r"([0-9]{1,18})-([0-9a-f]{32})\Z")
+_NEWEST = 10**18, b""
+
+
+@dataclass(frozen=True, slots=True)
+class Viewer:
+    """A member of a project. The platform's owner, who can read the files, needs none.
+
+    work                                   its person    an admin                other members
+    of a task: the project shares its runs reads         reads                   read
+    of a call or a message                 reads         reads                   no
+    of or for a conversation               reads         sees it in lists        no
+    """
+
+    tenant: str
+    person: str
+    is_admin: bool = False
+    has_tasks: bool = True  # Whether the scopes of their key cover runs.
+    has_calls: bool = True  # And agents.
+
+    def sees(self, work: Work) -> bool:
+        return self.reads(work) or (self.is_admin and self._covers(work))
+
+    def _covers(self, work: Work) -> bool:
+        is_shared = lifetime.is_of_task(work) and not work.is_private
+        return work.tenant == self.tenant and (self.has_tasks if is_shared else self.has_calls)
+
+    def reads(self, work: Work) -> bool:
+        if not self._covers(work):
+            return False
+        if work.person and work.person == self.person:
+            return True
+        return not work.is_private and (self.is_admin or lifetime.is_of_task(work))
+
+
+class TranscriptReader:
+    """Has the work in progress as it was at its first use: make one for each request. Its methods block."""
+
+    def __init__(
+        self,
+        state: Path,
+        viewer: Viewer | None = None,
+        now: float | None = None,
+        history_of: Callable[[Work], History | None] = lambda work: None,
+        rating_of: Callable[[Work], tuple[str, str]] = lambda work: ("", ""),
+    ) -> None:
+        self.rating_of = rating_of
+        self._history_of = history_of
+        self._state = state
+        self._files = TranscriptFiles(state)
+        self._viewer = viewer
+        self._now = time.time() if now is None else now
+
+    @cached_property
+    def _table(self) -> StepTable:
+        table = StepTable()
+        replay(open_copy(self._state / "steps", FORM), table)
+        return table
+
+    def _log(self, id: str) -> Log | None:
+        table = self._table
+        filed = self._files.read(id)
+        if filed is None and id in table.logs and table.logs[id].first:
+            return None  # It was removed since the journal was read.
+        return table.whole(id, filed)
+
+    def _with_parts(self, log: Log) -> Log:
+        return msgspec.structs.replace(
+            log, entries=[self._files.entry(log.work.id, one) for one in log.entries]
+        )
+
+    def log(self, id: str, *, is_filed: bool = False) -> Log | None:
+        """A transcript that the viewer may read, with all that it refers to. With `is_filed` only its file is read."""
+        log = (self._files.read if is_filed else self._log)(id) if WORK.match(id) else None
+        if log is None or not lifetime.is_shown(log, self._now):
+            return None
+        if self._viewer is not None and not self._viewer.reads(log.work):
+            return None
+        log = self._with_parts(log)
+        if (
+            history_refs.LABEL in log.work.labels
+            and log.entries
+            and history_refs.refers(decode_entry(log.entries[0]))
+        ):
+            entries = history_refs.resolved(list(map(decode_entry, log.entries)), self._history_of(log.work))
+            log.entries = list(map(encode_entry, entries))
+        return log
+
+    def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
+        """The view of a transcript. Raises `NotFound`, also for one that the viewer may not read."""
+        return self.view(self.readable(id), whole=whole)
+
+    def readable(self, id: str) -> Log:
+        """As `log`, but raises `NotFound`."""
+        if (log := self.log(id)) is None:
+            raise _unknown(id)
+        return log
+
+    def view(self, log: Log, *, whole: bool = False) -> TranscriptView:
+        """The view of a log that this reader has given."""
+        found = view(log, whole=whole)
+        found["rating"], found["comment"] = self.rating_of(log.work)
+        if self._viewer is not None and not self._viewer.has_tasks:  # Code and logs belong to runs.
+            for error in filter(None, (one["error"] for one in (found, *found["attempts"], *found["steps"]))):
+                error["details"].pop("location", None)
+                error["details"].pop("traceback", None)
+        return found
+
+    def transcripts(
+        self,
+        *,
+        run: str = "",
+        task: str = "",
+        agent: str = "",
+        message: str = "",
+        person: str = "",
+        state: str = "",
+        search: str = "",
+        rating: str = "",
+        limit: int = LISTED,
+        before: str = "",
+    ) -> TranscriptPage:
+        """Summaries, the latest first. `next` is the `before` of the following page, or None.
+
+        A `message` gives the work for a message of the broker, such as a turn of a conversation; to a viewer only their own.
+        A `search` or a `rating` finds only transcripts that the viewer may read.
+        """
+        if not 1 <= limit <= LISTED_MAX:
+            raise UsageError(f"a page has 1 to {LISTED_MAX} transcripts, not {limit}")
+        if task and not run:
+            raise UsageError("a task is named with its run", hint="give the run too")
+        if state and state not in STATES:
+            raise UsageError(f"no transcript has the state {state[:40]!r}", hint=f"use {', '.join(STATES)}")
+        if rating not in ("", "good", "bad"):
+            raise UsageError(f"{rating[:40]!r} is not a rating", hint="use good or bad")
+        agent, viewer, words = agent_name(agent), self._viewer, words_of(search)
+        tags = tag(run), tag(task), tag(agent)
+
+        def may_fit(row: Row) -> bool:
+            pairs = zip((run, task, agent), tags, (row.run, row.task, row.agent), strict=True)
+            return all(not name or wanted == found for name, wanted, found in pairs)
+
+        def fits(work: Work) -> bool:
+            pairs = (run, work.run), (task, work.labels.get("task")), (agent, agent_name(work.agent))
+            if message and (
+                work.labels.get("message") != message or (viewer and viewer.person != work.person)
+            ):
+                return False
+            if work.capability == REHEARSAL and not run:
+                return False
+            if person and person_name(person) != person_name(work.person):
+                return False
+            if (words or rating) and viewer and not viewer.reads(work):
+                return False
+            if rating and self.rating_of(work)[0] != rating:
+                return False
+            return all(wanted in ("", found) for wanted, found in pairs) and (not viewer or viewer.sees(work))
+
+        until = _cursor(before)
+        at_hand = [
+            row_of(log.work, round(log.touched_s * 1e6))
+            for log in self._table.logs.values()
+            if fits(log.work)
+        ]
+        sources: list[Iterator[tuple[Row, bool]]] = [((row, True) for row in sorted(at_hand, reverse=True))]
+        sources += [self._filed(key, wanted, until[0]) for key, wanted in self._keys(run, agent, message)]
+        # By id: a clock that was set back may give a work two rows alike.
+        listed: dict[str, TranscriptRow] = {}
+        unreadable: list[str] = []
+        rows, reads, read_bytes, last, more = 0, 0, 0, None, None
+        for row, is_wanted in heapq.merge(*sources, reverse=True):
+            if row[:2] >= until or row == last:
+                continue
+            is_read = is_wanted and may_fit(row)
+            is_spent = reads >= READ_MAX or read_bytes >= READ_BYTES_MAX or rows >= ROWS_MAX
+            if last and ((is_read and len(listed) >= limit) or is_spent):
+                more = f"{last.filed_us}-{last.raw_id.hex()}"
+                break
+            rows, reads, last = rows + 1, reads + is_read, row
+            try:
+                if is_read and (log := self._latest(row)) and fits(log.work):
+                    log = self._with_parts(log)
+                    read_bytes += sum(map(len, log.entries))
+                    if state in ("", TOOL_FAILED, log.state) and (found := self._row(log, state, words)):
+                        listed[row.id] = found
+            except (Corrupt, InvalidPayload):
+                unreadable.append(row.id)
+        # Nothing says whose a damaged file is.
+        return {"transcripts": [*listed.values()], "next": more, "damaged": [] if viewer else unreadable}
+
+    def _row(self, log: Log, state: str, words: set[str]) -> TranscriptRow | None:
+        transcript = Transcript(map(decode_entry, log.entries))
+        if words and not has_words(transcript, words):
+            return None
+        found, reads_it = summary(log, transcript), not self._viewer or self._viewer.reads(log.work)
+        if state == TOOL_FAILED and not found["failed_tools"]:
+            return None
+        return {**found, "readable": reads_it, "preview": preview(transcript) if reads_it else ""}
+
+    def _keys(self, run: str, agent: str, message: str) -> list[tuple[Key, Callable[[Row], bool]]]:
+        """The indexes with the fewest other rows, and which of their rows may be for the viewer."""
+        viewer = self._viewer
+        if viewer is not None and (message or not viewer.is_admin):
+            own: tuple[Key, Callable[[Row], bool]] = person_key(viewer.person), _any
+            return [own, (("run", run), lambda row: row.is_of_task)] if run else [own]
+        if run or agent:
+            return [(("run", run) if run else ("agent", agent), _any)]
+        return [(("project", viewer.tenant) if viewer else ("all",), _any)]
+
+    def _filed(self, key: Key, is_wanted: Callable[[Row], bool], until_us: int) -> Iterator[tuple[Row, bool]]:
+        for row in self._files.index.newest(key, until_us):
+            yield row, row.id not in self._table.logs and is_wanted(row)
+
+    def _latest(self, row: Row) -> Log | None:
+        """The log of a row, unless it has a later row or is no longer shown."""
+        log = self._log(row.id)
+        if log is None or (row.id not in self._table.logs and log.filed_us != row.filed_us):
+            return None
+        return log if lifetime.is_shown(log, self._now) else None
+
+    def stored(self, on_damage: Callable[[str], object]) -> Iterator[Log]:
+        """All transcripts on the disk with their entries, also those that are no longer shown, whoever the viewer is.
+
+        `on_damage` gets the id of each one that cannot be read. The folders are listed, since the index may be damaged too.
+        """
+        for id in dict.fromkeys((*self._table.logs, *self._files.ids_on_disk())):
+            try:
+                if (log := self._log(id)) and not log.is_erased:
+                    yield self._with_parts(log)
+            except Corrupt:
+                on_damage(id)
+
+    def unindexed(self, person: str) -> list[str]:
+        """The person's transcripts that a damaged index lacks, and that an erasure has to be told of. This reads every file."""
+        known, found = {*self._files.index.ids(person_key(person)), *self._table.logs}, []
+        for id in (one for one in self._files.ids_on_disk() if one not in known):
+            with suppress(Corrupt):  # The search for mentions reports it.
+                if (log := self._files.read(id)) and lifetime.is_of_person(log.work, person, None):
+                    found.append(id)
+        return found
+
+    def people_like(self, person: str) -> set[str]:
+        """The ids of the people whose transcripts an erasure of this name in all projects would remove."""
+        works = [log.work for log in self._table.logs.values()]
+        for id in self._files.index.ids(person_key(person)):
+            with suppress(Corrupt):  # A damaged file names no person.
+                if log := self._files.read(id):
+                    works.append(log.work)
+        return {work.person for work in works if lifetime.is_of_person(work, person, None)}
+
+    def knows(self, person: str) -> bool:
+        """Whether the sums of spending have this person, or the index, as after an erasure that was cut off."""
+        return self._table.spending.knows(person, None) or bool(self._files.index.ids(person_key(person)))
+
+    def count_of(self, person: str, tenant: str | None) -> int:
+        """How many transcripts an erasure of this person would remove, with those that are on disk and no longer shown."""
+        logs = self._table.logs
+        at_hand = [id for id, log in logs.items() if lifetime.is_of_person(log.work, person, tenant)]
+        count = 0
+        for id in {*at_hand, *self._files.index.ids(person_key(person))}:
+            try:
+                log = self._log(id)
+            except Corrupt:
+                continue  # An erasure removes it, and does not count it either.
+            count += log is not None and lifetime.is_of_person(log.work, person, tenant)
+        return count
+
+
+def _any(row: Row) -> bool:
+    return True
+
+
+def _cursor(before: str) -> tuple[int, bytes]:
+    if not before:
+        return _NEWEST
+    if not (found := _CURSOR.match(before)):
+        raise UsageError(
+            f"not a place in a list of transcripts: {before[:80]!r}", hint="use `next` of a page"
+        )
+    return int(found[1]), bytes.fromhex(found[2])
+
+
+def _unknown(id: str) -> NotFound:
+    return NotFound(
+        f"there is no transcript {id[:80]!r}",
+        hint="see `aip transcript list`; transcripts expire, and those of other people are not shown",
+    )

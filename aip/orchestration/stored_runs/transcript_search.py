@@ -1,0 +1,93 @@
+"""The texts of a transcript, for previews and searches. Pure.
+
+Neither is stored or indexed: both come from the transcript's own file, so its rights, encryption, expiry and erasure are theirs.
+Instructions and earlier turns are left out, since they would make every turn of a conversation a hit.
+"""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from ...errors import InvalidPayload, UsageError
+from ...runtime import codec
+from ...runtime.transcripts.transcript import Transcript
+from .transcript_view import result_of
+
+PREVIEW_CHARS = 160
+SEARCH_CHARS_MAX = 200
+
+
+def preview(transcript: Transcript) -> str:
+    """The beginning of the prompt, or of the arguments, on one line."""
+    try:
+        given = next(_prompts(transcript), "")
+        text = given if isinstance(given, str) else msgspec.json.encode(codec.as_json(given)).decode()
+    except InvalidPayload:  # Arguments without a form in JSON must not keep their work off the list.
+        return ""
+    line = " ".join(text.split(maxsplit=PREVIEW_CHARS))
+    return line if len(line) <= PREVIEW_CHARS else f"{line[: PREVIEW_CHARS - 1]}…"
+
+
+def words_of(search: str) -> set[str]:
+    if len(search) > SEARCH_CHARS_MAX:
+        raise UsageError(f"search too long: {len(search):,} characters, limit {SEARCH_CHARS_MAX}")
+    return set(_folded(search).split())
+
+
+def has_words(transcript: Transcript, words: set[str]) -> bool:
+    """Whether each word is part of a prompt, an answer, an error's message, or a tool's name, arguments or result."""
+    for value in _said(transcript):
+        text = _folded(" ".join(_texts(value)))
+        if not (words := {word for word in words if word not in text}):
+            return True
+    return False
+
+
+def _prompts(transcript: Transcript) -> Iterator[Any]:
+    encoded = transcript.attempts[0].arguments if transcript.attempts else None
+    given = codec.decode(encoded) if encoded else None
+    if isinstance(given, dict):
+        if given.get("prompt"):
+            yield given["prompt"]
+        given = {name: one for name, one in given.items() if name not in ("history", "continues")}
+    if given:
+        yield given
+        return
+    # A guarded program has no arguments: its prompts are in its requests to models.
+    for step in transcript.steps.values():
+        for raw in reversed(transcript.addition(step).messages if step.begun.kind == "model" else ()):
+            match codec.decode(bytes(raw)):
+                case {"role": "user", "content": str(text) | [{"text": str(text)}, *_]}:
+                    yield text
+
+
+def _said(transcript: Transcript) -> Iterator[Any]:
+    yield from _prompts(transcript)
+    for step in transcript.steps.values():
+        begun, ended = step.begun, step.ended
+        result = result_of(begun, ended) if ended else None
+        if begun.kind != "model":
+            yield [begun.capability or begun.name, transcript.request(step), result]
+        elif isinstance(result, dict):
+            yield [result.get("text"), result.get("tool_calls")]
+        if ended and ended.error:
+            yield ended.error.message
+    if outcome := transcript.outcome:
+        yield [outcome.result and codec.decode(outcome.result), outcome.error and outcome.error.message]
+
+
+def _texts(value: Any) -> Iterator[str]:
+    left = [value]
+    while left:
+        if isinstance(one := left.pop(), dict | list | tuple):
+            left.extend(one.values() if isinstance(one, dict) else one)
+        elif one is not None and not isinstance(one, bytes):
+            yield str(one)
+
+
+def _folded(text: str) -> str:
+    return unicodedata.normalize("NFKC", text).casefold()

@@ -1,0 +1,102 @@
+"""A transcript as a tree, through the agents that it has called.
+
+A step lies within another in two ways. The nodes, tools and sub-agents of a framework are steps of one transcript, and name
+their `parent`. A durable agent that is called has a transcript of its own, whose id follows from the call. Each of these is
+read as the viewer, so a tree shows nothing that its parts would not.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any
+
+from ...errors import Corrupt, InvalidPayload
+from ...runtime.transcripts.step_log import Log
+from ...runtime.transcripts.transcript import StepBegun, Transcript, Work, decode_entry, party, work_id
+from .transcript_reader import TranscriptReader
+from .transcript_view import UNITS, WAIT_CODES
+
+Json = dict[str, Any]
+
+# No further call is followed after so many looks for a transcript, or so many bytes of them.
+LOOKS_MAX = 2_000
+BYTES_MAX = 16 * 2**20
+AGENTS_DEEP_MAX = 32
+
+
+def tree(reader: TranscriptReader, id: str) -> Json:
+    """The view of a transcript, in whose `steps` each one is followed by those within it. Raises `NotFound`."""
+    log = reader.readable(id)
+    found: Json = dict(reader.view(log))
+    walk = _Walk(reader, id)
+    steps = list(walk.steps(log, found, 0, 0))
+    above: list[Json] = []
+    total = dict.fromkeys(UNITS, 0)
+    for step in steps:
+        del above[step["depth"] :]
+        above.append(step)
+        for sums in (total, *(one["total_usage"] for one in above)) if step["usage"] else ():
+            for unit in UNITS:
+                sums[unit] += step["usage"][unit]
+        # A call that was made again after a wait has begun before its last try.
+        for one in above:
+            one["first_at_s"] = min(one["first_at_s"], step["first_at_s"])
+    return {**found, "steps": steps, "total_usage": total, "is_partial": walk.is_partial}
+
+
+class _Walk:
+    def __init__(self, reader: TranscriptReader, id: str) -> None:
+        self.is_partial = False
+        self._reader = reader
+        self._seen = {id}  # A repeated call has one transcript, which counts once.
+        self._looks = self._size_bytes = 0
+
+    def steps(self, log: Log, view: Json, depth: int, agents_deep: int) -> Iterator[Json]:
+        records = Transcript(map(decode_entry, log.entries)).steps
+        within: defaultdict[int | None, list[Json]] = defaultdict(list)
+        for step in reversed(view["steps"]):
+            within[step["parent"]].append(step)
+        left = [(step, depth) for step in within[None]]
+        while left:
+            step, at = left.pop()
+            record = records[step["number"]]
+            called = self._called(log.work, record.begun, agents_deep)
+            waits = (one.at_s for one in record.earlier if one.error and one.error.code in WAIT_CODES)
+            yield {
+                **step,
+                "transcript": log.work.id,
+                "called": called[0].work.id if called else None,
+                "depth": at,
+                "first_at_s": min([step["started_at_s"], *waits]),
+                "total_usage": dict.fromkeys(UNITS, 0),
+            }
+            if called:
+                yield from self.steps(*called, at + 1, agents_deep + 1)
+            left += [(inner, at + 1) for inner in within[step["number"]]]
+
+    def _called(self, work: Work, step: StepBegun, agents_deep: int) -> tuple[Log, Json] | None:
+        if step.kind != "call":
+            return None
+        if self._looks >= LOOKS_MAX or self._size_bytes >= BYTES_MAX or agents_deep >= AGENTS_DEEP_MAX:
+            self.is_partial = True
+            return None
+        self._looks += 1
+        try:
+            for id in _ids_of_call(work, step):
+                if id not in self._seen and (log := self._reader.log(id)):
+                    self._seen.add(id)
+                    self._size_bytes += sum(map(len, log.entries))
+                    return log, dict(self._reader.view(log))
+        except (Corrupt, InvalidPayload):
+            self.is_partial = True
+        return None
+
+
+def _ids_of_call(work: Work, step: StepBegun) -> Iterator[str]:
+    """The ids that `Recorder.open` can give the work for this call: in the caller's run, or else in that of the callee."""
+    item = work.labels.get("attempt", "").rpartition(".")[0]
+    for run in (work.run,) if work.run else ("", step.target.partition("/")[2].partition(".")[0]):
+        yield work_id(
+            work.tenant, work.person, run, item, party(step.target), step.capability, step.key, step.request
+        )

@@ -1,0 +1,253 @@
+"""A transcript as plain JSON, for commands, programs, the gateway and the console (docs/guides/transcripts.md). Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...base.ids import levels_below
+from ...errors import ApprovalDenied, ApprovalNeeded, ErrorRecord, InputNeeded, InvalidPayload, Sleeping
+from ...runtime import codec
+from ...runtime.guard import approval
+from ...runtime.guard.correction import corrections
+from ...runtime.transcripts import lifetime
+from ...runtime.transcripts.index import agent_name
+from ...runtime.transcripts.step_log import Log
+from ...runtime.transcripts.transcript import (
+    EMBED,
+    Attempt,
+    Step,
+    StepBegun,
+    StepEnded,
+    Transcript,
+    decode_entry,
+)
+from ...runtime.transcripts.typed_values import tree_of, without_types
+
+if TYPE_CHECKING:
+    from ...results.transcripts import StepView, TranscriptSummary, TranscriptView
+
+Json = dict[str, Any]
+
+VERSION = 1
+UNITS = ("input_tokens", "output_tokens", "cached_tokens", "cache_write_tokens", "tokens", "usd_micro")
+# Of the whole requests to models in one view: they grow with the square of a loop's length.
+WHOLE_BYTES_MAX = 256 * 2**20
+WAIT_CODES = (ApprovalNeeded.code, InputNeeded.code, Sleeping.code)
+
+
+@dataclass(slots=True)
+class _Try:
+    attempt: int
+    at_s: float
+
+
+def view(log: Log, *, whole: bool = False) -> TranscriptView:
+    """The summary with attempts and steps. A request to a model has what it adds to an earlier one, unless it is `whole`."""
+    transcript, attempt = Transcript(), 0
+    tries: defaultdict[int, list[_Try]] = defaultdict(list)
+    for entry in map(decode_entry, log.entries):
+        transcript.apply(entry)
+        if isinstance(entry, Attempt):
+            attempt += 1
+        elif isinstance(entry, StepBegun):
+            tries[entry.number].append(_Try(attempt, entry.at_s))
+    if whole:
+        _check_whole(log, transcript)
+    outcome, first = transcript.outcome, next(iter(transcript.attempts), None)
+    granted = log.work.labels.get(approval.APPROVED, "")
+    return {
+        "version": VERSION,
+        **summary(log, transcript),
+        "rating": "",
+        "comment": "",
+        "arguments": _value(first.arguments if first else None),
+        "result": _value(outcome.result if outcome else None),
+        "error": _error(outcome.error if outcome else None),
+        "attempts": [_attempt(transcript, index) for index in range(len(transcript.attempts))],
+        "steps": [
+            _step(transcript, step, tries[number], granted, whole)
+            for number, step in sorted(transcript.steps.items())
+        ],
+    }
+
+
+def summary(log: Log, transcript: Transcript | None = None) -> TranscriptSummary:
+    """The row of a list. It has nothing of what was said. The log has all its entries, and no references."""
+    transcript = transcript or Transcript(map(decode_entry, log.entries))
+    work, outcome = log.work, transcript.outcome
+    has_ended = log.state not in ("running", "waiting")
+    targets = {step.begun.target for step in transcript.steps.values()}
+    return {
+        "id": work.id,
+        "agent": agent_name(work.agent),
+        "address": work.agent,
+        "capability": work.capability,
+        "run": work.run,
+        "task": work.labels.get("task", "") if lifetime.is_of_task(work) else "",
+        "project": work.tenant or "default",
+        "person": work.person,
+        "is_private": work.is_private,
+        "state": log.state,
+        "error_code": outcome.error.code if outcome and outcome.error else None,
+        "started_at_s": log.started_s,
+        "updated_at_s": log.touched_s,
+        "kept_until_s": lifetime.shown_until_s(log),
+        "children": sorted(
+            called for called in targets if levels_below(called) is not None and called != work.agent
+        ),
+        "duration_s": max(0.0, log.touched_s - log.started_s) if has_ended else None,
+        "steps_total": len(transcript.steps),
+        "failed_tools": sum(map(_is_failed_tool, transcript.steps.values())),
+        "usage": _sum(filter(None, map(_usage, transcript.steps.values()))),
+        "ungoverned": [msgspec.structs.asdict(one) for one in transcript.ungoverned.values()],
+    }
+
+
+def _is_failed_tool(step: Step) -> bool:
+    """A step within another one does not count: the outer one has failed too, or has handled the error."""
+    is_tool = step.begun.kind != "model" and not (step.begun.lane or "").startswith("#")
+    return bool(is_tool and step.ended and step.ended.error and step.ended.error.code not in WAIT_CODES)
+
+
+def _attempt(transcript: Transcript, index: int) -> Json:
+    attempt, outcome = transcript.attempts[index], transcript.outcomes.get(index)
+    without = "running" if index == len(transcript.attempts) - 1 else "interrupted"
+    return {
+        "number": index + 1,
+        "address": attempt.agent,
+        "message": attempt.message,
+        "name": attempt.name,
+        "is_retry": attempt.is_retry,
+        "has_frameworks": attempt.has_frameworks,
+        "started_at_s": attempt.at_s,
+        "ended_at_s": outcome.at_s if outcome else None,
+        "state": outcome.state if outcome else without,
+        "error": _error(outcome.error if outcome else None),
+        "parted": outcome.parted if outcome else "",
+    }
+
+
+def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: str, whole: bool) -> StepView:
+    begun, ended, continues = step.begun, step.ended, None
+    if begun.kind == "model" and begun.capability != EMBED and not whole:
+        added = transcript.addition(step)
+        request = _value(msgspec.msgpack.encode({"messages": added.messages, **added.fields}))
+        continues = {"step": added.base, "messages": added.kept} if added.base else None
+    else:
+        request = codec.as_json(transcript.request(step))
+    error = ended.error if ended else None
+    waits = error is not None and error.code in WAIT_CODES
+    state = "open" if ended is None else "waiting" if waits else "failed" if error else "succeeded"
+    result = result_of(begun, ended) if ended else None
+    typed = tree_of(result) if begun.kind in ("step", "effect") else None
+    return {
+        "number": begun.number,
+        "parent": int(begun.lane[1:]) if begun.lane and begun.lane.startswith("#") else None,
+        "kind": begun.kind,
+        "name": begun.name,
+        "agent": agent_name(begun.target),
+        "address": begun.target,
+        "capability": begun.capability,
+        "key": begun.key,
+        "attempt": tries[-1].attempt,
+        "tries": len(tries),
+        "started_at_s": tries[-1].at_s,
+        "ended_at_s": ended.at_s if ended else None,
+        "state": "cancelled" if step.cancelled_s is not None and state in ("open", "waiting") else state,
+        "dropped": step.is_dropped,
+        "request": request,
+        "continues": continues,
+        "result": codec.as_json(result if typed is None else without_types(typed)),
+        "typed": codec.as_json(typed) if whole else None,
+        "is_stream": bool(ended and ended.is_stream),
+        "error": _error(error),
+        "usage": _usage(step),
+        "labels": list(ended.labels) if ended else [],
+        "approvals": _approvals(step, granted),
+    }
+
+
+def _outcomes(step: Step) -> list[StepEnded]:
+    return [*step.earlier, step.ended] if step.ended else step.earlier
+
+
+def result_of(begun: StepBegun, ended: StepEnded) -> Any:
+    result = None if ended.result is None else codec.decode(ended.result)
+    return result[-1] if result and ended.is_stream and begun.kind == "model" else result
+
+
+def _usage(step: Step) -> dict[str, int] | None:
+    """What all tries of a model's step have used, also those that failed."""
+    if step.begun.kind != "model":
+        return None
+    return _sum(told["usage"] for one in _outcomes(step) if (told := told_by(step.begun, one)))
+
+
+def told_by(begun: StepBegun, ended: StepEnded) -> Json | None:
+    """A model's answer, or the details of its error, if they have a `usage`."""
+    told = ended.error.details if ended.error else result_of(begun, ended)
+    return told if isinstance(told, dict) and isinstance(told.get("usage"), dict) else None
+
+
+def _sum(usages: Iterable[Mapping[str, Any]]) -> dict[str, int]:
+    total = dict.fromkeys(UNITS, 0)
+    for usage in usages:
+        for unit in UNITS:
+            if isinstance(amount := usage.get(unit), int):
+                total[unit] += amount
+    return total
+
+
+def _approvals(step: Step, granted: str) -> list[Json]:
+    """The approvals that a step has asked for. The outcome after each one says how it was decided."""
+    found: dict[str, Json] = {}
+    waiting: Json | None = None
+    for outcome in _outcomes(step):
+        error = outcome.error
+        told = error.details.get("approval") if error and error.code == ApprovalNeeded.code else None
+        if error and error.code == ApprovalDenied.code and waiting is not None:
+            by = error.details.get("by")
+            waiting["decision"], waiting["by"] = ("denied", [by]) if by else ("expired", [])
+            waiting["comment"] = error.details.get("comment", "")
+        elif waiting is not None and (error is None or told is not None):
+            waiting["decision"] = "approved"  # Unless it is asked for again, below.
+        waiting = None
+        if isinstance(told, dict):
+            digest = str(told.get("digest"))
+            by = list(approval.given(granted, digest))
+            asked = {name: told.get(name) for name in ("question", "approvers")}
+            waiting = found.setdefault(digest, {**codec.as_json(asked), "asked_at_s": outcome.at_s})
+            waiting |= {"decision": "approved" if by else "waiting", "by": by, "comment": ""}
+    for one in corrections(granted):
+        if one.digest in found:
+            decision = "refused" if one.reopened in found else "corrected"
+            found[one.digest] |= {"decision": decision, "by": [one.by], "comment": one.in_words()}
+    return list(found.values())
+
+
+def _check_whole(log: Log, transcript: Transcript) -> None:
+    sizes = {0: 0}
+    for number, step in sorted(transcript.steps.items()):
+        if step.begun.kind == "model":
+            sizes[number] = sizes.get(transcript.addition(step).base, 0) + len(step.begun.request)
+    if sum(sizes.values()) > WHOLE_BYTES_MAX:
+        raise InvalidPayload(
+            f"the whole requests of {log.work.id} have up to {sum(sizes.values())} bytes, the limit is {WHOLE_BYTES_MAX}",
+            hint="read it without `whole`: each request then has what it adds to an earlier one",
+        )
+
+
+def _value(encoded: bytes | None) -> Any:
+    return codec.as_json(codec.decode(encoded)) if encoded else None
+
+
+def _error(error: ErrorRecord | None) -> Json | None:
+    if error is None:
+        return None
+    details = codec.as_json(error.details)
+    return {"code": error.code, "message": error.message, "hint": error.hint, "details": details}

@@ -1,0 +1,62 @@
+"""Transcripts with the earlier turns that they refer to (`aip/models/input/history_refs.py`), read without a platform."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from ...base.ids import key_of
+from ...errors import Corrupt
+from ...models.input.chat_history import History
+from ...runtime.journal.log import open_copy
+from ...runtime.journal.state_journal import replay
+from ...runtime.transcripts.transcript import Work
+from ...storage.settings import Home
+from .transcript_reader import TranscriptReader, Viewer
+
+if TYPE_CHECKING:
+    from ...messaging.chat_log import Chat
+    from ...messaging.chats import Chats
+
+
+def transcript_reader(home: Home, viewer: Viewer | None = None, now: float | None = None) -> TranscriptReader:
+    turns = _StoredTurns(home)
+    return TranscriptReader(home.state, viewer, now, turns.history, turns.rating)
+
+
+class _StoredTurns:
+    """Reads a project's journal once, for any number of its turns."""
+
+    def __init__(self, home: Home) -> None:
+        self._home = home
+        self._chats: dict[str, Chats] = {}
+
+    def history(self, work: Work) -> History | None:
+        from ...messaging import chat_context
+
+        # A retry has the key of the turn whose work it continues, and its history.
+        found = self._find(work, work.idempotency_key) or self._find(work, work.labels.get("message"))
+        return found and chat_context.history(*found)
+
+    def rating(self, work: Work) -> tuple[str, str]:
+        if "conversation" in work.labels and (found := self._find(work, work.labels.get("message"))):
+            turn = found[0].turns[found[1]]
+            return turn.rating, turn.comment
+        return "", ""
+
+    def _find(self, work: Work, id: str | None, tries: int = 3) -> tuple[Chat, int] | None:
+        from ...messaging import messages  # Most transcripts are of no chat.
+
+        sender = f"client/{key_of(work.person)}" if work.person else work.labels.get("sender", "")
+        try:
+            if work.tenant not in self._chats:
+                stored = messages.Messages()
+                replay(open_copy(messages.folder(self._home, work.tenant), messages.FORM), stored)
+                self._chats[work.tenant] = stored.chats
+            chat = self._chats[work.tenant].find(sender, work.labels.get("conversation", ""))
+        except Corrupt:  # A compaction may have replaced a page meanwhile.
+            self._chats.pop(work.tenant, None)
+            if tries == 1:
+                raise
+            return self._find(work, id, tries - 1)
+        ids = [turn.id for turn in chat.turns] if chat else []
+        return (chat, ids.index(id)) if chat and id in ids else None

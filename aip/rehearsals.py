@@ -1,0 +1,5 @@
+"""The public path to the reports of rehearsals, for type checkers. An import of it gives `aip.orchestration.rehearsals` itself."""
+
+from .orchestration.rehearsals import report, violations
+
+__all__ = ["report", "violations"]

@@ -1,0 +1,190 @@
+"""Seals the files of an open home, and opens those of a sealed one.
+
+    seal_home     secrets and keys, before a platform starts
+    seal_rest     the others, which may be many: a running platform does it in the background
+    open_home     all, while no platform runs
+
+Each file is replaced whole, by a copy with the same content. Its folder is `held` meanwhile, since a run may write or remove it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from ...base.system import sync_file
+from ...base.system.private_file import (
+    is_draft,
+    is_exposed,
+    name_of_draft,
+    shred,
+    sync_folder,
+    try_lock,
+    write_private,
+)
+from ...errors import Denied, UsageError
+from ..settings import Home
+from ..settings.secret_names import file_of
+from . import NODES, Sealing, another_key, held, place_of, record_path, seal_of, seal_under, sealing_of
+from .lines import bound_to, has_sealed, line_opener, sealed_lines
+from .places import REST, SEALED, SECRETS, STAMP_KEY, Patterns
+from .sealing import OVERHEAD_BYTES, Seal, is_sealed
+from .settings import key_name
+
+_LOG = ".jsonl"  # Files whose lines are sealed one by one.
+
+
+def seal_home(home: Home) -> int:
+    """Seal the secrets and keys that lie open, if aip.yaml says so. Returns their number.
+
+    From then on, all that is written is sealed. Raises `HomeKeyNeeded` if the home is sealed and its key is missing: no platform
+    starts without it.
+    """
+    name, sealing = key_name(home), sealing_of(home)
+    if not name:
+        if sealing is not None:
+            seal_of(home, sealing)
+        return 0
+    if name != NODES and os.path.lexists(file_of(name, home)):
+        raise Denied(
+            f"the key {name} is a file in the data directory that it is to encrypt: a stolen disk would have both",
+            hint=f"keep its value in the environment or the keyring, then remove {file_of(name, home)}",
+        )
+    seal = seal_under(home, name)
+    wanted = Sealing(name, seal.key_id.hex())
+    if sealing is not None and sealing.key_id != wanted.key_id:
+        raise another_key(sealing, name)
+    with held(home.root, strict=True):  # Before the record: without locks nothing is sealed.
+        if sealing != wanted:
+            _write_record(home, wanted)
+        return _convert(home, SECRETS, seal, to_sealed=True, are_secrets=True)
+
+
+def seal_rest(home: Home) -> int:
+    """Seal the other files that lie open in a sealed home, and return their number. A platform may run.
+
+    Their old bytes are not overwritten, because somebody may be reading them.
+    """
+    sealing = sealing_of(home)
+    if sealing is None or not sealing.seals_new:
+        return 0
+    return _convert(home, REST, seal_of(home, sealing), to_sealed=True)
+
+
+def open_home(home: Home, open_journals: Callable[[Home], int]) -> int:
+    """Write the sealed files open again, and return their number. The setting has to be removed before.
+
+    `open_journals` does so with those of journals, which a higher layer reads (`convert_journals` in
+    `aip/runtime/journal/disk.py`).
+    """
+    if key_name(home):
+        raise UsageError(
+            "aip.yaml has `at_rest.key`, so the next start would encrypt this data directory again",
+            hint="remove `at_rest` from aip.yaml, then repeat this",
+        )
+    return open_files(home, open_journals)
+
+
+def open_files(home: Home, open_journals: Callable[[Home], int]) -> int:
+    """Do the same whatever aip.yaml says: after a recovery, the next start seals the home under a new key."""
+    sealing = sealing_of(home)
+    if sealing is None:
+        return 0
+    seal = seal_of(home, sealing)
+    _write_record(home, replace(sealing, seals_new=False))
+    count = _convert(home, SEALED, seal, to_sealed=False) + open_journals(home)
+    record_path(home).unlink()
+    sync_folder(record_path(home).parent)
+    return count
+
+
+def lying_open(home: Home) -> list[str]:
+    """Files that are not sealed although the home is, such as a secret that was copied there by hand."""
+    found = []
+    for folder, names in _folders(home, SEALED):
+        for path in _files(folder, names):
+            with path.open("rb") as file:
+                if not _is_converted(path, file.read(1), to_sealed=True):
+                    found.append("/".join(place_of(home, path)))
+    return found
+
+
+def _is_converted(path: Path, data: bytes, *, to_sealed: bool) -> bool:
+    if path.suffix == _LOG:
+        return not data.startswith(b"{") if to_sealed else not has_sealed(data)
+    # These random bytes may begin like a sealed file, but are fewer.
+    is_raw = path.name == STAMP_KEY and path.stat().st_size < OVERHEAD_BYTES
+    return (is_sealed(data) and not is_raw) is to_sealed
+
+
+def _convert(
+    home: Home, patterns: Patterns, seal: Seal, *, to_sealed: bool, are_secrets: bool = False
+) -> int:
+    return sum(
+        _convert_folder(home, folder, names, seal, to_sealed=to_sealed, are_secrets=are_secrets)
+        for folder, names in _folders(home, patterns)
+    )
+
+
+def _convert_folder(
+    home: Home, folder: Path, names: re.Pattern[str], seal: Seal, *, to_sealed: bool, are_secrets: bool
+) -> int:
+    count = 0
+    with held(folder, strict=True):
+        for draft in list(folder.iterdir()):
+            if is_draft(draft) and names.match(name_of_draft(draft)):
+                shred(draft)  # Of a killed writer: a living one would hold the folder.
+        for path in _files(folder, names):
+            # A file that its owner cannot write is sealed too, but its old bytes are not overwritten.
+            with path.open("r+b" if os.access(path, os.W_OK) else "rb") as file:
+                if to_sealed and _is_converted(path, file.read(1), to_sealed=True):
+                    continue
+                # Exclude writers of a log until it is closed (`lines.py`). If there is one, the next start seals it.
+                if path.suffix == _LOG and not try_lock(file):
+                    continue
+                file.seek(0)
+                data = file.read()
+                if _is_converted(path, data, to_sealed=to_sealed):
+                    continue
+                # A secret that others can read is refused by its readers, and has to stay so.
+                if to_sealed and are_secrets and is_exposed(file.fileno()):
+                    continue
+                write_private(path, _converted(home, path, data, seal, to_sealed=to_sealed), replace=True)
+                count += 1
+                # Otherwise the disk would keep the old bytes. A backup of hard links still has the file, which stays whole.
+                # Other files than secrets may have a reader.
+                if to_sealed and are_secrets and file.writable() and os.fstat(file.fileno()).st_nlink == 0:
+                    file.seek(0)
+                    file.write(bytes(len(data)))
+                    file.flush()
+                    sync_file(file.fileno())
+    return count
+
+
+def _converted(home: Home, path: Path, data: bytes, seal: Seal, *, to_sealed: bool) -> bytes:
+    if path.suffix != _LOG:
+        cipher = seal.cipher(*place_of(home, path))
+        return cipher.seal(data) if to_sealed else cipher.open(data)
+    if to_sealed:
+        return sealed_lines(seal.cipher(*place_of(home, bound_to(path))), data)
+    return b"".join(map(line_opener(path), data.splitlines(keepends=True)))
+
+
+def _folders(home: Home, patterns: Patterns) -> Iterator[tuple[Path, re.Pattern[str]]]:
+    for pattern, names in patterns.items():
+        yield from ((folder, names) for folder in sorted(home.root.glob(pattern)) if folder.is_dir())
+
+
+def _files(folder: Path, names: re.Pattern[str]) -> Iterator[Path]:
+    for path in sorted(folder.iterdir()):
+        if names.match(path.name) and path.is_file() and not path.is_symlink():
+            yield path
+
+
+def _write_record(home: Home, sealing: Sealing) -> None:
+    record_path(home).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_private(record_path(home), json.dumps(asdict(sealing)) + "\n", replace=True)

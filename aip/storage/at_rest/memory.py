@@ -1,0 +1,47 @@
+"""The key of a home whose nodes hold it, while its platform runs: a private file in shared memory, which is on no disk."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from pathlib import Path
+
+from ...base.system import SHARED_MEMORY
+from ...base.system.private_file import is_own, write_private
+from ...errors import Unavailable
+from ..settings import Home
+
+
+def keep(home: Home, key: str) -> None:
+    """Raises `Unavailable`."""
+    folder = _folder(home)
+    try:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        if not is_own(folder):
+            raise Unavailable(f"{folder} is not this user's alone", hint="remove it")
+        write_private(folder / "key", key, replace=True, sync=False)
+    except OSError as error:
+        raise Unavailable(
+            f"the key of this data directory cannot be kept in memory: {error}",
+            hint=f"mount a tmpfs at {SHARED_MEMORY}",
+        ) from None
+
+
+def read(home: Home) -> str:
+    """Empty without a key."""
+    folder = _folder(home)
+    try:
+        return (folder / "key").read_text() if is_own(folder) else ""
+    except FileNotFoundError:
+        return ""
+
+
+def forget(home: Home) -> None:
+    if (folder := _folder(home)).exists() and is_own(folder):
+        shutil.rmtree(folder)
+
+
+def _folder(home: Home) -> Path:
+    path = os.fsencode(os.path.realpath(home.root))
+    return SHARED_MEMORY / f"aip-{os.geteuid()}-{hashlib.sha256(path).hexdigest()[:32]}"

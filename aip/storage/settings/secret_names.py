@@ -1,0 +1,39 @@
+"""The names of secrets, and their files. `aip/secret.py` reads and writes their values."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from ...base.system import other_spelling
+from ...errors import UsageError
+from .. import stores
+from . import Home
+
+PREFIX = "secret:"
+# The name of an environment variable, and so also of a file.
+NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}\Z")
+
+
+def is_reference(text: str) -> bool:
+    return text.startswith(PREFIX) and NAME.match(text.removeprefix(PREFIX)) is not None
+
+
+def check_name(name: str) -> str:
+    """Return the name, or raise `UsageError`, without quoting a text that may be the secret itself."""
+    if not NAME.match(name):
+        raise UsageError(
+            "this is not the name of a secret", hint="letters, digits and _, not beginning with a digit"
+        )
+    return name
+
+
+def file_of(name: str, home: Home | None = None) -> Path:
+    """Raises `UsageError` if this disk takes the name for that of another secret."""
+    path = stores.SECRETS.at(home or Home.find()) / check_name(name)
+    if other := other_spelling(path):
+        raise UsageError(
+            f"this disk cannot tell the secret {name} from the existing {other}",
+            hint=f"write {other}, or choose a name that differs by more than case",
+        )
+    return path

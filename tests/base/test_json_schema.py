@@ -1,0 +1,187 @@
+"""Schemas and patterns that others wrote: whatever they hold, the loop goes on."""
+
+from __future__ import annotations
+
+import json
+import lzma
+from math import inf, nan
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from aip.base.formats import json_schema
+from aip.base.formats.json_schema import SchemaUnusable, UntrustedSchema
+from aip.base.formats.pattern import STATES_MAX, PatternUnusable, pattern, states
+
+OBJECTS = [{"a": number} for number in range(20_000)]
+NAMES = [f"key-{number}" for number in range(5_000)]
+ROWS = [dict.fromkeys(NAMES, 1)] * 20_000
+BIG = [[[number] for number in range(100)]] * 50
+
+
+TOO_LONG = "takes too long to check"
+
+
+@pytest.mark.parametrize(
+    ("schema", "value", "said"),
+    [
+        ({"uniqueItems": True}, OBJECTS, ""),
+        ({"$schema": "http://json-schema.org/draft-04/schema#", "enum": OBJECTS[:5_000]}, 1, "not one of"),
+        ({"items": {"required": NAMES}}, ROWS, TOO_LONG),
+        ({"allOf": [{"items": {}}] * 5_000}, [0] * 200_000, "75011 bytes"),
+        ({"items": {"enum": [*BIG[:1], *BIG[:1]]}}, BIG[:1] * 200_000, TOO_LONG),
+        ({"anyOf": [{"type": "string"}] * 3_000}, OBJECTS, "not string"),
+        ({"$defs": {"a": {"allOf": [{"$ref": "#/$defs/a"}] * 2}}, "$ref": "#/$defs/a"}, 1, TOO_LONG),
+        ({"pattern": "^(a+)+$"}, "a" * 5_000 + "!", "does not match the pattern"),
+        ({"pattern": "(?:[a-z]{0,90}[ab]){0,90}[^ab]"}, "ab" * 200_000, TOO_LONG),
+        ({"patternProperties": {"^(a+)+$": False}, "additionalProperties": True}, {"a" * 5_000 + "!": 1}, ""),
+        ({"pattern": "(" * 5_000 + ")" * 5_000}, "x", "10000 characters"),
+        (
+            {"$defs": {"a": {"allOf": [True] * 8_000}}, "items": {"$ref": "#/$defs/a"}},
+            [0] * 200_000,
+            TOO_LONG,
+        ),
+        ({"allOf": [{"contains": True}] * 3_000}, [0] * 200_000, TOO_LONG),
+        ({"items": {"properties": {"a": True}}}, ROWS, TOO_LONG),
+        ({"items": {"type": ["string"] * 5_000}}, [0] * 200_000, "not a type of JSON"),
+    ],
+    ids=lambda given: next(iter(given)) if isinstance(given, dict) else "",
+)
+def test_no_schema_holds_the_loop(schema: dict[str, Any], value: Any, said: str) -> None:
+    """Without its bound each of these takes minutes, or for ever."""
+    try:
+        problems = UntrustedSchema(schema, patterns=True).problems(value)
+    except SchemaUnusable as error:
+        problems = [str(error)]
+    assert len(problems) == bool(said)
+    assert said in "".join(problems)
+
+
+def test_a_large_honest_answer_is_checked_to_its_end() -> None:
+    row = {
+        "type": "object",
+        "required": ["id"],
+        "properties": {"id": {"type": "integer"}, "tag": {"enum": ["a", "b"]}},
+    }
+    table = UntrustedSchema({"type": "array", "items": row})
+    rows: list[dict[str, Any]] = [{"id": number, "tag": "a"} for number in range(10_000)]
+    assert table.problems(rows) == []
+    rows[-1]["id"] = "x"
+    assert table.problems(rows) == ["$[9999].id: is a text, not integer"]
+
+
+def test_a_recursive_reference_may_lead_to_a_part_of_the_schema() -> None:
+    part = {"$recursiveAnchor": True, "type": "string"}
+    schema = {"$schema": DRAFTS["draft2019-09"], "$defs": {"a": part}, "$recursiveRef": "#/$defs/a"}
+    assert UntrustedSchema(schema).problems(1) == ["$: is an integer, not string"]
+
+
+@pytest.mark.parametrize(("value", "fits"), [(10**400, True), (0.75, False), (nan, False), (inf, False)])
+def test_any_number_can_be_checked_for_multiples(value: float, fits: bool) -> None:
+    assert (UntrustedSchema({"multipleOf": 0.5}).problems(value) == []) is fits
+
+
+@pytest.mark.parametrize(
+    ("items", "unique"),
+    [
+        ([1, 2, "1", True, [1], {"a": 1}], True),
+        ([1, 1.0], False),
+        ([{"a": 1, "b": [2]}, {"b": [2.0], "a": 1}], False),
+        ([True, 1], True),
+        ([[0], [False]], True),
+    ],
+)
+def test_items_are_equal_as_json_has_it(items: list[Any], unique: bool) -> None:
+    assert (UntrustedSchema({"uniqueItems": True}).problems(items) == []) is unique
+
+
+@pytest.mark.parametrize(
+    ("schema", "value", "fits"),
+    [
+        ({"pattern": r"^\d{4}-\d{2}$"}, "2026-12", True),
+        ({"pattern": r"^\d{4}-\d{2}$"}, "2026-1", False),
+        ({"pattern": "b"}, "abc", True),
+        ({"pattern": "b"}, 7, True),
+        ({"patternProperties": {"^n_": {"type": "integer"}}}, {"n_a": "x", "b": "x"}, False),
+        ({"patternProperties": {"^n_": {}}, "additionalProperties": False}, {"n_a": 1}, True),
+        (
+            {"patternProperties": {"^n_": {}}, "properties": {"b": {}}, "additionalProperties": False},
+            {"b": 1},
+            True,
+        ),
+        ({"patternProperties": {"^n_": {}}, "additionalProperties": False}, {"c": 1}, False),
+        ({"patternProperties": {"^n_": {}}, "additionalProperties": {"type": "null"}}, {"c": None}, True),
+    ],
+)
+def test_patterns_hold_where_they_are_asked_for(schema: dict[str, Any], value: Any, fits: bool) -> None:
+    assert (UntrustedSchema(schema, patterns=True).problems(value) == []) is fits
+    assert UntrustedSchema(schema).problems(value) == []
+
+
+@pytest.mark.parametrize("text", ["(?=a)b", r"(a)\1", "(", "a{1000}{1000}", "x" * 5_000])
+def test_a_pattern_that_cannot_be_checked_is_said_before_anything_is(text: str) -> None:
+    with pytest.raises(PatternUnusable):
+        pattern(text)
+    with pytest.raises(SchemaUnusable, match="pattern"):
+        UntrustedSchema({"properties": {"a": {"pattern": text}}}, patterns=True)
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        ("abc", 3),
+        ("a{3}", 3),
+        ("(ab){2,5}c", 11),
+        ("((a{9}){9}){9}", 729),
+        (r"[\]{9}]{2}\{3", 4),
+        ("a*|b+?", 2),
+    ],
+)
+def test_what_repetitions_make_of_a_pattern_is_counted(text: str, count: int) -> None:
+    assert states(text) == count
+    assert count < STATES_MAX
+
+
+def test_steps_are_those_of_one_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_schema, "STEPS_MAX", 150)
+    schema = UntrustedSchema({"items": {"type": "integer"}})
+    assert [schema.problems([1] * 50) for _ in range(3)] == [[]] * 3
+    assert schema.problems([1] * 100) == ["$: its schema takes too long to check"]
+
+
+SUITE = json.loads(lzma.decompress((Path(__file__).parent / "json_schema_test_suite.json.xz").read_bytes()))
+DRAFTS = {
+    "draft4": "http://json-schema.org/draft-04/schema#",
+    "draft6": "http://json-schema.org/draft-06/schema#",
+    "draft7": "http://json-schema.org/draft-07/schema#",
+    "draft2019-09": "https://json-schema.org/draft/2019-09/schema",
+    "draft2020-12": "https://json-schema.org/draft/2020-12/schema",
+}
+
+
+def refused(schema: dict[str, Any]) -> str:
+    try:
+        UntrustedSchema(schema, patterns=True)
+    except SchemaUnusable as why:
+        return str(why)
+    return ""
+
+
+NEEDS_UNEVALUATED = {"unevaluated property", "referenced subschema doesn't see annotations from properties"}
+
+
+@pytest.mark.parametrize("draft", DRAFTS)
+def test_the_official_test_suite_passes_but_for_other_documents_and_unevaluated_keywords(draft: str) -> None:
+    passed = 0
+    for group, title, schema, tests in SUITE[draft]:
+        whole = schema if isinstance(schema, dict) else {"allOf": [schema]}
+        if "another document" in (refusal := refused({"$schema": DRAFTS[draft], **whole})):
+            continue
+        assert not refusal, (group, title, refusal)
+        checked = UntrustedSchema({"$schema": DRAFTS[draft], **whole}, patterns=True)
+        for name, value, valid in tests:
+            if name not in NEEDS_UNEVALUATED:
+                assert (checked.problems(value) == []) is valid, (group, title, name)
+                passed += 1
+    assert passed > 500
