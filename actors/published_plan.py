@@ -1,8 +1,8 @@
 """`PublishedPlan`: a plan that its owner has published, as an agent. Each call is a run of it.
 
-A published plan is a type of agents like a deployed class (`aip/client/deployment/publish.py` declares it), so every client that can
-call agents can start its runs: as a tool of an MCP client, through `/v1`, from the command line. The plan was checked when it was
-published, and its code packed.
+A published plan is a type of agents like a deployed class (`aip/client/deployment/publish.py` declares it), so every client
+that can call agents can start its runs: as a tool of an MCP client, through `/v1`, from the command line. The plan was checked
+when it was published, and its code packed.
 
     the caller                         the run
     waits                              reports its progress

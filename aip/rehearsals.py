@@ -1,4 +1,4 @@
-"""The public path to the reports of rehearsals, for type checkers. An import of it gives `aip.orchestration.rehearsals` itself."""
+"""The public path to rehearsal reports, for type checkers. An import of it gives `aip.orchestration.rehearsals` itself."""
 
 from .orchestration.rehearsals import report, violations
 

@@ -121,8 +121,8 @@ aip settings show                        # the values in force, and where each c
 ```
 
 A platform does not start with an invalid file. A running one keeps its previous settings and writes `settings.refused` to the
-audit log; an accepted change is `settings.changed`. The other limits in `aip/storage/settings/` depend on each other and cannot be set.
-The [gateway](../operate/gateway.md) and [effects](../guides/effects.md) have files of their own.
+audit log; an accepted change is `settings.changed`. The other limits in `aip/storage/settings/` depend on each other and
+cannot be set. The [gateway](../operate/gateway.md) and [effects](../guides/effects.md) have files of their own.
 
 ## Environment variables
 

@@ -1,4 +1,4 @@
-"""The stored side of workspaces (`aip/compute/workspace`): objects among a person's files, and the steps as notes of their holder.
+"""The stored side of workspaces: objects among a person's files, and the steps as notes of their holder.
 
     the workspace of    is held by            until
     a chat              its conversation      that is deleted or expires

@@ -80,4 +80,4 @@ class HolderClient(Client):
 
     @at_most_once
     async def holder(self, request: Encoded, /) -> Encoded:
-        """The holder's folder (`consensus.folder`) and a request of `aip.identity.threshold.requests`. Only the keeper may send it."""
+        """The holder's folder (`consensus.folder`) and a request of `threshold/requests.py`. Only the keeper may send it."""

@@ -1,4 +1,4 @@
-"""Threshold keys on a platform (`aip/identity/threshold`). No process lives for them, and a home without them imports none of this.
+"""Threshold keys on a platform (`aip/identity/threshold`). They have no process, and only a home with them imports this.
 
 files.py       the public records in a home, and the list of its keys
 holders.py     the holder in a node agent

@@ -5,8 +5,8 @@ It runs between the start of Ray and that of the platform (`step.py`).
 A group begins with one member on the control node, and the orchestrator adds the others (`consensus/group.py`). For a restore,
 the members that the nodes have are started under a key of this process, and elect a leader. So only a majority can restore.
 
-A take-over is for a head that no person watches (`aip/operations/pod`). It restores as soon as a majority has joined. It founds a group only
-when as many nodes as replicas have joined, and none of them has data.
+A take-over is for a head that no person watches (`aip/operations/pod`). It restores as soon as a majority has joined. It
+founds a group only when as many nodes as replicas have joined, and none of them has data.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The pool of AIP's agents with well-known addresses (`aip.base.ids.WELL_KNOWN`). A project has one, from the first message on."""
+"""The pool of AIP's agents with well-known addresses (`WELL_KNOWN`). A project has one, from the first message on."""
 
 from __future__ import annotations
 

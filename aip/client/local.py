@@ -438,7 +438,7 @@ class Platform(PlatformAPI):
 
     @property
     def _run_list(self) -> RunList:
-        """Pages and counts of runs, which do not read them all. Others get it by `aip.orchestration.stored_runs.listing.run_list`."""
+        """Pages and counts of runs, which do not read them all. Others get it by `stored_runs.listing.run_list`."""
         return self._runs._run_list
 
     run = forwarded(PlatformAPI.run, "_runs")

@@ -100,7 +100,7 @@ class Audit(Protocol):
 
 
 class Workspaces(Protocol):
-    """The stored objects and steps of the workspace behind a message (`aip/compute/workspace/steps.py`). Objects go by their SHA-256."""
+    """The stored objects and steps of the workspace behind a message (`workspace/steps.py`). Objects go by their SHA-256."""
 
     async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]:
         """The record of the last step that this work follows, and that of the step with this key; "" for none."""

@@ -1,7 +1,7 @@
 """A platform on a Ray of several hosts (`hosts.py`), and their faults.
 
-Ray is started on each host as `ray up` would, with the settings of `aip/operations/cluster/node.py`; the platform joins it on `head`.
-Whoever asks does so through a client there (`client_on_head.py`), as every client of a cluster does.
+Ray is started on each host as `ray up` would, with the settings of `aip/operations/cluster/node.py`; the platform joins it on
+`head`. Whoever asks does so through a client there (`client_on_head.py`), as every client of a cluster does.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Adds the agent of `workspace: true` to a plan (`aip/compute/workspace`). All agents of the plan that have the setting share it."""
+"""Adds the agent of `workspace: true` to a plan. All agents of the plan that have the setting share it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Certificates for Ray's own traffic: an authority of the cluster, and from it one for each node.
 
-`python -m aip.operations.cluster.certificate FOLDER` makes this node's, for all its addresses, from the authority in FOLDER. The authority's
-key gives access to the cluster, like Ray's token: both are copied together, and only their user can read them.
+`python -m aip.operations.cluster.certificate FOLDER` makes this node's, for all its addresses, from the authority in FOLDER.
+The authority's key gives access to the cluster, like Ray's token: both are copied together, and only their user can read them.
 """
 
 from __future__ import annotations

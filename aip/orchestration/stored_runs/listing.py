@@ -1,7 +1,7 @@
 """Questions about a home's runs that cost the same however many have ended: a page, the counts, the open ones, an id.
 
-The catalog (`aip.orchestration.stored_runs.catalog`) names the runs, and only their views are read. A search by time also counts the runs of
-that time. A search by text reads all runs (`aip.orchestration.stored_runs.index`), since the catalog has no plain text; so does every question
+The catalog (`catalog.py`) names the runs, and only their views are read. A search by time also counts the runs of
+that time. A search by text reads all runs (`index.py`), since the catalog has no plain text; so does every question
 without a catalog.
 """
 

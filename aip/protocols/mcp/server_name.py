@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 
-# Behind `tools.` it is the type of an agent, where eight hexadecimal digits would be the digest of a configuration (`aip.base.ids`).
+# Behind `tools.` it is the type of an agent, where eight hexadecimal digits would be the digest of a configuration.
 NAME = re.compile(r"(?![0-9a-f]{8}\Z)[a-z0-9][a-z0-9_-]{0,39}\Z")
 # Programs that start another one, and the words that may stand before its name.
 _RUNNERS = frozenset({"bun", "bunx", "deno", "npm", "npx", "pipx", "pnpm", "pnpx", "uv", "uvx", "yarn"})

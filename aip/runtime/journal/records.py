@@ -327,7 +327,8 @@ class Form:
 
     A change of what a record or a state means adds a `Lift` at the end; the earlier ones never change, since a journal of version
     1 goes through all of them. A field with a default at the end of a record needs none. A journal is not written anew: it goes
-    on in the new version with its next segment. `tests/storage/journals` holds a journal of each kind and version as it was written then.
+    on in the new version with its next segment. `tests/storage/journals` holds a journal of each kind and version as it was
+    written then.
     """
 
     lifts: tuple[Lift, ...] = ()

@@ -1,4 +1,4 @@
-"""The files of a journal in a sealed home (`aip/storage/at_rest`). Journals and their owners see none of it: `disk.py` reads and writes.
+"""The files of a journal in a sealed home. Journals and their owners see none of it: `disk.py` reads and writes.
 
     file    mark 0xf8 | salt 16s | the first 24 bytes of the open file: format, index, term | frames
     frame   a record (`records.py`) of what one write brought, sealed
