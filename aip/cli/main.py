@@ -160,14 +160,7 @@ SECTIONS = {
             "consensus:consensus",
             "Inspect and change the replicas of the data directory: status, members, transfer.",
         ),
-        "reputation": Listed(
-            "reputation:reputation", "Show how well agents have worked: list, show, rebuild."
-        ),
         "upgrade": Listed("agents:upgrade", "Move agents to new code, with their state."),
-        "release": Listed(
-            "release:release",
-            "Sign releases of code for `aip upgrade --from`: key, make, publish, root.",
-        ),
     },
     "Over the network": {
         "login": Listed("context:login", "Log in to the platform behind a gateway, and use it from now on."),
@@ -176,14 +169,6 @@ SECTIONS = {
         "project": Listed(
             "project:project",
             "Manage the projects (tenants) of this platform: create, list, show, quota, grant, key.",
-        ),
-        "bank": Listed(
-            "bank:bank",
-            "Keep accounts between projects: deposit, withdraw, transfer, credit, statement, doubts, check.",
-        ),
-        "council": Listed(
-            "council:council",
-            "Let projects that do not trust each other decide gates: make, list, show, vote, export, verify.",
         ),
         "mcp": Listed("mcp:mcp", "Connect MCP clients, such as chat applications and editors."),
     },
@@ -204,9 +189,6 @@ SECTIONS = {
             "identity:identity",
             "Issue and verify agent cards and credentials: card, issue, verify, revoke, status.",
         ),
-        "attest": Listed(
-            "attest:attest", "Check which image a confidential virtual machine runs: show, verify."
-        ),
         "secret": Listed(
             "secret:secret",
             "Manage keys for models and tools, which plans refer to as secret:NAME: set, list, rm.",
@@ -220,6 +202,26 @@ SECTIONS = {
             "main:completion", "Print a script that completes commands, runs and tasks in your shell."
         ),
         "version": Listed("main:version", "Print the versions of AIP and its main components."),
+    },
+    "Advanced": {
+        "council": Listed(
+            "council:council",
+            "Let projects that do not trust each other decide gates: make, list, show, vote, export, verify.",
+        ),
+        "bank": Listed(
+            "bank:bank",
+            "Keep accounts between projects: deposit, withdraw, transfer, credit, statement, doubts, check.",
+        ),
+        "reputation": Listed(
+            "reputation:reputation", "Show how well agents have worked: list, show, rebuild."
+        ),
+        "attest": Listed(
+            "attest:attest", "Check which image a confidential virtual machine runs: show, verify."
+        ),
+        "release": Listed(
+            "release:release",
+            "Sign releases of code for `aip upgrade --from`: key, make, publish, root.",
+        ),
     },
 }
 

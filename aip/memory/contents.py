@@ -206,10 +206,6 @@ class Contents:
             raise MemoryFull(f"the memory is full: it has {len(self.items)} items, and none may be forgotten")
         return [ForgottenRecord([item.id for item in gone])]
 
-    def decide_relate(self, relation: Relation) -> tuple[int, list[Record]]:
-        (id,), records = self.decide_relations([relation])
-        return id, records
-
     def decide_relations(self, relations: Sequence[Relation]) -> tuple[list[int], list[Record]]:
         ids = []
         added: dict[tuple[str, str, str], Relation] = {}

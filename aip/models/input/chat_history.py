@@ -91,15 +91,6 @@ def alternating(history: Iterable[Mapping[str, Any]], prompt: str) -> tuple[list
     return whole, _joined([*unanswered, prompt]) if unanswered else prompt
 
 
-def messages_of(earlier: Iterable[Exchange]) -> History:
-    """Pairs as messages, without their extra fields."""
-    return [
-        {"role": role, "content": content}
-        for one in earlier
-        for role, content in (("user", one.prompt), ("assistant", one.answer))
-    ]
-
-
 def model_messages(earlier: Iterable[Exchange]) -> History:
     """Pairs as messages of chat completions, with tool calls, whole results and extra fields."""
     return [

@@ -56,7 +56,7 @@ from aip.orchestration.parse import parse
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.platform_ledger import Account, Change, Forget, Hold, Refused, Settle, Terms, Used
 from aip.orchestration.schedules import Progress, Schedule
-from aip.runtime.guard.approval import DIGEST_CHARS, Asked
+from aip.runtime.guard.approval import DIGEST_CHARS
 from aip.runtime.guard.transitions import Decision
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
@@ -67,6 +67,7 @@ from aip.runtime.spending import Charge
 from aip.runtime.state import checkpoint, sleepers
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.transcripts import step_log
+from aip.runtime.waits import Asked
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parents[1] / "orchestration"))
@@ -298,10 +299,10 @@ def memory(journal: Journal) -> None:
     like = Item(0, "", 1_000.0, "ada", session="friday", run="r-1", labels=("secret",))
     (rome, dog), records = held.decide_remember(["Ada lives in Rome", "Ada has a dog"], like)
     keep(records)
-    keep(held.decide_relate(Relation(0, "Ada", "has", "dog", 1_001.0, dog))[1])
+    keep(held.decide_relations([Relation(0, "Ada", "has", "dog", 1_001.0, dog)])[1])
     journal.snapshot(held.snapshot())
     keep(held.decide_remember(["Ada moved to Oslo"], like, [rome])[1])
-    keep(held.decide_relate(Relation(0, "Ada", "lives in", "Oslo", 1_002.0))[1])
+    keep(held.decide_relations([Relation(0, "Ada", "lives in", "Oslo", 1_002.0)])[1])
     keep(held.decide_forget([dog]))
 
 
