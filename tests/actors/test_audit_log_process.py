@@ -354,7 +354,6 @@ async def test_a_disk_that_refuses_means_that_no_effect_begins(site, start, monk
 
     cell = AuditFeed("cell-9#1", send, lambda: 1.0)
     await cell.record("effect.begun", "a/1", {})
-    monkeypatch.setattr(feed, "RECORD_TIMEOUT_S", 0.2)
     real = os.write
 
     def full(file, data):
@@ -362,10 +361,11 @@ async def test_a_disk_that_refuses_means_that_no_effect_begins(site, start, monk
             raise OSError(errno.ENOSPC, "No space left on device")
         return real(file, data)
 
-    monkeypatch.setattr(os, "write", full)
-    with pytest.raises(PlatformUnavailable):
-        await cell.record("effect.begun", "a/1", {"second": True})
-    monkeypatch.setattr(os, "write", real)
+    with monkeypatch.context() as patch:
+        patch.setattr(feed, "RECORD_TIMEOUT_S", 0.2)
+        patch.setattr(os, "write", full)
+        with pytest.raises(PlatformUnavailable):
+            await cell.record("effect.begun", "a/1", {"second": True})
     await cell.record("effect.begun", "a/1", {"third": True})
     kept = [one["detail"] for one in read(log_path(site.home.audit)) if one["producer"] == "cell-9#1"]
     assert kept == [{}, {"second": True}, {"third": True}]

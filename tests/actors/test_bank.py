@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 from processes_kit import POOL, Log, Processes, Waiter, processes
+from skipped_deadlines import DEADLINE_S, expired
 
 import aip.testing
 from aip import offers
@@ -219,18 +220,22 @@ async def test_a_late_answer_is_paid_for_by_its_seller(client: Client, shop: Cal
         found = {one["account"]: one["usd_micro"] for one in await client.ask("accounts")}
         return [found.get(one, 0) for one in ("project:beta", DEFAULT, "stake:default/slow")]
 
-    slow = Offer("waiter", "wait", 4, stake=90, within_s=0.05)
+    async def late(key: str) -> None:
+        begun = len(Waiter.begun)
+        await expired(shop("slow", key, arguments={"name": "late"}), once=lambda: len(Waiter.begun) > begun)
+
+    slow = Offer("waiter", "wait", 4, stake=90, within_s=DEADLINE_S)
     sell(slow=slow, echo=Offer("echo", "echo", 4, stake=90, within_s=60.0))
     with pytest.raises(OfferClosed):  # Its stake is not there yet.
         await shop("slow", "1", arguments={"name": "late"})
     await client.ask("stake", offer="default/slow", usd_micro=90, by="user:ada")
     for _ in range(2):  # The repeated one is late again, and was compensated.
         with pytest.raises(PromiseBroken) as broken:
-            await shop("slow", "1", arguments={"name": "late"})
+            await late("1")
     assert (broken.value.details["reason"], "late" in Waiter.stopped) == ("late", True)
     assert await balances() == [50, 10, 50]
     with pytest.raises(PromiseBroken) as broken:
-        await shop("slow", "2", arguments={"name": "late"})
+        await late("2")
     assert broken.value.details["usd_micro"] == 40
     with pytest.raises(OfferClosed):
         await shop("slow", "3", arguments={"name": "late"})

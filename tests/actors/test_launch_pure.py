@@ -413,9 +413,18 @@ def test_after_kill_9_of_the_head_an_orphan_without_the_marker_is_known_by_its_s
     assert names(processes.owned_processes(tree.record)) == {"301", "302", "303"}
 
 
-def test_stop_ends_the_tree_and_its_files_and_nobody_else(home: Home, tree: Tree) -> None:
+def test_stop_ends_the_tree_and_its_files_and_nobody_else(
+    home: Home, tree: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # This head does not end its children, so the half of the grace period that it gets for that is skipped.
+    wait, deadlines_s = processes.wait_until_gone, [0.0]
+    monkeypatch.setattr(
+        processes,
+        "wait_until_gone",
+        lambda ours, until_s: wait(ours, deadlines_s.pop() if deadlines_s else until_s),
+    )
     with subprocess.Popen(["sleep", "305"], cwd=tree.record.temp_dir) as bystander:
-        stopped = launcher.stop(home, grace_s=2.0)
+        stopped = launcher.stop(home, grace_s=60.0)
         assert bystander.poll() is None, "a shell that looks at our logs is not ours"
         bystander.kill()
     assert stopped.left == ()
@@ -462,10 +471,13 @@ def test_an_audit_log_that_was_harmed_is_not_signed_and_the_platform_ends_all_th
 def test_a_process_that_ignores_a_polite_end_is_killed_and_named(home: Home) -> None:
     record = a_platform(home)
     head = subprocess.Popen(
-        ["sh", "-c", "trap '' TERM; while :; do sleep 0.05; done"],
+        ["sh", "-c", "trap '' TERM; echo; while :; do sleep 0.05; done"],
         env={**os.environ, MARKER: record.platform_id},
+        stdout=subprocess.PIPE,
         start_new_session=True,
     )
+    with head.stdout:
+        head.stdout.readline()  # The trap is set.
     a_platform(home, pid=head.pid)
     wait_for(lambda: launcher.find(home))
     stopped = launcher.stop(home, grace_s=0.3)

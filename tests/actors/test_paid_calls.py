@@ -168,6 +168,9 @@ async def test_an_answer_that_the_gateway_did_not_send_can_be_fetched(
         assert (await shop.call(payment)).status_code == 200
     assert (await shop.call(payment, n=4)).status_code == 402
     assert (await shop.call(payment)).status_code == 200
+    monkeypatch.setattr(
+        paid_calls, "SENT_WITHIN_S", 60.0
+    )  # This time the gateway reports that it has sent the answer.
     assert (await shop.call(payment)).status_code == 402
     assert shop.moved() == (2_000, 2_000)
 

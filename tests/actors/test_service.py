@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 import msgspec
 import pytest
+from skipped_deadlines import DEADLINE_S, expired
 
 import aip
 from aip.actors.clients.resolver import RegistryResolver
@@ -163,6 +164,7 @@ async def test_who_needs_a_run_that_rests_has_the_root_bring_it_back() -> None:
 
 
 class Clerk(aip.Agent):
+    begun: ClassVar[list[str]] = []
     cancelled: ClassVar[list[str]] = []
 
     @aip.capability
@@ -181,6 +183,7 @@ class Clerk(aip.Agent):
 
     @aip.capability
     async def wait(self) -> None:
+        self.begun.append("wait")
         try:
             await asyncio.sleep(60)
         except asyncio.CancelledError:
@@ -258,8 +261,11 @@ async def test_a_question_reaches_the_caller_and_its_answer_the_agent() -> None:
 
 async def test_a_caller_who_leaves_cancels_the_work() -> None:
     async with served() as (p, run):
+        Clerk.begun.clear()
         with pytest.raises(DeadlineExceeded):
-            await p.call("desk.clerk/ada", "wait", timeout_s=0.2)
+            await expired(
+                p.call("desk.clerk/ada", "wait", timeout_s=DEADLINE_S), once=lambda: Clerk.begun, platform=p
+            )
         while not Clerk.cancelled:
             await asyncio.sleep(0.01)
         assert run.charged == ["clerk"]

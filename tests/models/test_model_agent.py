@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from model_kit import KEY, model
 from scripted_server import Raw, Say, Stall, Status, scripted
+from skipped_deadlines import DEADLINE_S, expired
 
 import aip
 from aip.errors import BudgetExceeded, InvalidPayload, NotFound, from_record, to_record
@@ -80,8 +81,9 @@ async def test_a_call_that_runs_out_of_time_closes_the_connection_behind_it() ->
     with scripted(Say("warm"), Stall()) as server:
         async with platform(model(server)) as p:
             await p.call("models.writer/any", "chat", messages=HELLO)
+            call = p.call("models.writer/any", "chat", timeout_s=DEADLINE_S, messages=HELLO)
             with pytest.raises(aip.AIPError):
-                await p.call("models.writer/any", "chat", timeout_s=1.0, messages=HELLO)
+                await expired(call, once=lambda: len(server.requests) == 2, platform=p)
             assert await asyncio.to_thread(server.closed_early.wait, 60)
 
 

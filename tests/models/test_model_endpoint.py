@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from model_kit import KEY
 from scripted_server import Drop, Half, Raw, Say, Server, Stall, Status, scripted
+from skipped_deadlines import DEADLINE_S, expired, skip
 
 from aip.models.chat import Answer, Request
 from aip.models.config import ModelConfig
@@ -124,18 +125,27 @@ async def test_a_port_where_nobody_listens_is_unreachable_and_costs_nothing() ->
 async def test_a_stalled_endpoint_is_left_and_its_connection_closed() -> None:
     with scripted(Stall()) as server:
         with pytest.raises(CutOff, match="silent"):
-            await sent(server, timeout_s=1.0)
+            await expired(sent(server, timeout_s=DEADLINE_S), once=lambda: server.requests)
         assert await asyncio.to_thread(server.closed_early.wait, 60)
 
 
 async def test_a_stream_that_falls_silent_is_left_after_the_idle_time() -> None:
     with scripted(Stall("a few words")) as server:
         texts = []
-        async with endpoint(server.url, idle_timeout_s=1.0) as one:
-            with pytest.raises(CutOff, match="silent"):
-                async for part in one.stream(ASKED, 60.0):
+
+        async def read() -> None:
+            async with endpoint(server.url, idle_timeout_s=DEADLINE_S) as one:
+                async for part in one.stream(ASKED, 86_400.0):
                     texts.append(part)
-        assert texts == ["a ", "few ", "words"]
+
+        reading = asyncio.ensure_future(read())
+        while not reading.done():
+            if "".join(texts) == "a few words":
+                skip(DEADLINE_S)  # The idle time begins only when the next read does.
+            await asyncio.sleep(0.01)
+        with pytest.raises(CutOff, match="silent"):
+            await reading
+        assert "".join(texts) == "a few words"
         assert await asyncio.to_thread(server.closed_early.wait, 60)
 
 

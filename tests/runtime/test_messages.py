@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import ClassVar
 
 import pytest
+from skipped_deadlines import DEADLINE_S, expired
 
 import aip
 import aip.testing
@@ -48,6 +49,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 class Echo(aip.Agent):
     gate: ClassVar[Gate]
+    sleeps: ClassVar[list[float]] = []
 
     def __init__(self) -> None:
         self.heard: list[int] = []
@@ -91,6 +93,7 @@ class Echo(aip.Agent):
 
     @aip.capability
     async def sleep(self, seconds: float, ctx: aip.Context) -> str:
+        self.sleeps.append(seconds)
         try:
             await asyncio.sleep(seconds)
         except asyncio.CancelledError:
@@ -256,8 +259,10 @@ async def test_a_reader_that_leaves_ends_the_stream_at_its_source(p):
 
 
 async def test_a_call_ends_at_its_deadline_and_the_agent_is_told(p):
+    Echo.sleeps.clear()
+    call = p.call("echo/a", "sleep", seconds=3600, timeout_s=DEADLINE_S)
     with pytest.raises(DeadlineExceeded):
-        await p.call("echo/a", "sleep", seconds=3600, timeout_s=1.0)
+        await expired(call, once=lambda: Echo.sleeps, platform=p)
     assert await p.call("echo/a", "failed") == ["cancelled"]
 
 

@@ -5,7 +5,6 @@ The tests share one platform for each way to a user. An attempt that spoils or e
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import socket
@@ -18,12 +17,14 @@ import psutil
 import pytest
 import pytest_asyncio
 from sandbox_kit import IS_ROOT, TRANSIENT, USERS, has_ended, here, means_of, stranger
+from skipped_deadlines import DEADLINE_S, expired
 
 import aip.testing
 from aip.actors import sandboxed
 from aip.compute.sandbox import SandboxLost, process, seccomp
 from aip.compute.sandbox.limits import UNSENT_BYTES_MAX
 from aip.errors import AgentFailed, DeadlineExceeded, UnknownCapability
+from aip.runtime.envelope import Kind
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -39,6 +40,16 @@ async def agent(request):
             async def call(capability, timeout_s=None, who="a", **arguments):
                 return await platform.call(f"stranger/{who}", capability, timeout_s=timeout_s, **arguments)
 
+            async def call_until_deadline(capability, who):
+                """Let the deadline of a call pass once the sandbox has reported that its turn has begun."""
+                reports = []
+                cell, envelope = platform._envelope(
+                    f"stranger/{who}", capability, {}, Kind.CALL, DEADLINE_S, {}
+                )
+                work = cell.dispatch(envelope, lambda *report: reports.append(report))
+                await expired(work, once=lambda: reports, platform=platform)
+
+            call.until_deadline = call_until_deadline
             yield call
 
 
@@ -220,13 +231,13 @@ async def test_a_memory_bomb_is_its_own_failure(agent):
 
 async def test_a_hang_ends_with_the_deadline_and_takes_only_itself(agent):
     with pytest.raises(DeadlineExceeded):
-        await agent("hang", timeout_s=0.3, who="hanged")
+        await agent.until_deadline("hang", who="hanged")
     assert await agent("echo", text="a new one", who="hanged") == "a new one"
 
 
 async def test_who_ignores_a_cancellation_is_ended(agent):
     with pytest.raises(DeadlineExceeded):
-        await agent("stubborn", timeout_s=0.3, who="stubborn")
+        await agent.until_deadline("stubborn", who="stubborn")
     assert await agent("echo", text="a new one", who="stubborn") == "a new one"
 
 
@@ -242,9 +253,8 @@ async def test_a_death_is_told_with_its_last_words(agent):
 
 async def test_a_flood_of_output_waits_and_holds_nobody_up(agent, monkeypatch):
     monkeypatch.setattr(process, "STOP_S", 0.3)  # It goes on printing, and does not end by itself.
-    flood = asyncio.ensure_future(agent("print_without_end", timeout_s=1.0, who="loud"))
     with pytest.raises(DeadlineExceeded):
-        await flood
+        await agent.until_deadline("print_without_end", who="loud")
     assert await agent("echo", text="on", who="loud") == "on"
 
 

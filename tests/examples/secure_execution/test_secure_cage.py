@@ -10,7 +10,9 @@ import socket
 from pathlib import Path
 
 import pytest
+from sandbox import cage
 from secure_kit import Marked
+from skipped_deadlines import DEADLINE_S, expired
 
 from aip.errors import InvalidPayload
 
@@ -61,16 +63,32 @@ except BlockingIOError:
     assert snippet.processes() == []
 
 
-async def test_a_fork_bomb_that_never_gives_up_ends_with_its_time() -> None:
-    snippet = Marked("import os\nwhile True:\n    try:\n        os.fork()\n    except OSError:\n        pass")
-    done = await attempt(snippet.code, processes_max=2, wall_s=3.0)
+@pytest.fixture
+def has_printed(monkeypatch: pytest.MonkeyPatch):
+    """Return a function that tells whether the running snippet has printed something."""
+    outputs, keep = [], cage._keep
+
+    def spy(process, stream, kept, bytes_max):
+        outputs.append(kept)
+        return keep(process, stream, kept, bytes_max)
+
+    monkeypatch.setattr(cage, "_keep", spy)
+    return lambda: any(outputs)
+
+
+async def test_a_fork_bomb_that_never_gives_up_ends_with_its_time(has_printed) -> None:
+    snippet = Marked(
+        "import os\nsay = b'full'\nwhile True:\n    try:\n        os.fork()\n    except OSError:\n"
+        "        say = say[os.write(1, say):]"
+    )
+    done = await expired(attempt(snippet.code, processes_max=2, wall_s=DEADLINE_S), once=has_printed)
     assert done.ended == "wall_clock"
     assert snippet.processes() == []
 
 
 async def test_threads_count_as_processes() -> None:
     code = "import threading, time\nfor _ in range(9):\n    threading.Thread(target=time.sleep, args=(9,), daemon=True).start()"
-    done = await attempt(code, processes_max=4, wall_s=5)
+    done = await attempt(code, processes_max=4, wall_s=60)
     assert done.exit_code == 1
     assert "can't start new thread" in done.stderr
 
@@ -88,9 +106,9 @@ async def test_an_endless_loop_ends_with_its_processor_time() -> None:
     assert done.ended == "cpu"
 
 
-async def test_a_sleeper_ends_with_the_wall_clock() -> None:
-    snippet = Marked("import time; time.sleep(600)")
-    assert (await attempt(snippet.code, wall_s=3.0)).ended == "wall_clock"
+async def test_a_sleeper_ends_with_the_wall_clock(has_printed) -> None:
+    snippet = Marked("import time; print(flush=True); time.sleep(600)")
+    assert (await expired(attempt(snippet.code, wall_s=DEADLINE_S), once=has_printed)).ended == "wall_clock"
     assert snippet.processes() == []
 
 
@@ -108,7 +126,7 @@ if os.fork() == 0:
 print("away", flush=True)
 """
     snippet = Marked(code)
-    done = await attempt(snippet.code, wall_s=5)
+    done = await attempt(snippet.code, wall_s=60)
     assert (done.ended, done.stdout) == ("finished", "away\n")
     assert snippet.processes() == []
 

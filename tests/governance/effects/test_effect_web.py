@@ -17,6 +17,7 @@ from certificates import make_certificate
 from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import ValidationError
+from skipped_deadlines import DEADLINE_S, skip
 
 from aip.errors import InvalidPayload
 from aip.governance.effects.connector import EffectFailed, NotAllowed
@@ -514,9 +515,10 @@ async def test_a_connection_that_the_server_closed_while_it_idled_puts_nothing_i
 
 async def test_a_connection_is_kept_for_its_time_and_no_longer() -> None:
     async with serving(Staying()) as server:
-        connector = make_connector(server, keep_alive_s=0.05)
+        connector = make_connector(server, keep_alive_s=DEADLINE_S)
         await asked(connector, server, 2)
-        await asyncio.sleep(0.2)
+        skip(DEADLINE_S)
+        await asyncio.sleep(0.001)  # The timer of the idle connection is due before this one.
         await asked(connector, server, 1)
         assert server.connections == 2
 

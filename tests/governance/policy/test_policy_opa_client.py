@@ -14,6 +14,7 @@ import pytest
 from aiohttp import web
 from certificates import make_certificate
 from policies_for_tests import bundle, document
+from skipped_deadlines import DEADLINE_S, expired
 
 from aip.errors import UsageError
 from aip.governance.policy.decision import FAULT, UNDEFINED, PolicyError
@@ -134,9 +135,10 @@ WRONG = {"silence": never, "a failure": fails, "no JSON": babbles, "no object": 
 @pytest.mark.parametrize("answer", WRONG.values(), ids=WRONG)
 async def test_nothing_is_allowed_by(server: Server, answer: Answer) -> None:
     server.answer = answer
-    async with Asked(server, deadline_s=0.05 if answer is never else 5.0) as opa:
+    async with Asked(server, deadline_s=DEADLINE_S) as opa:
+        deciding = opa.decide(document())
         with pytest.raises(OpaUnanswered) as refused:
-            await opa.decide(document())
+            await (expired(deciding, once=lambda: server.asked) if answer is never else deciding)
     assert refused.value.retryable
     assert len(server.asked) == 1  # No second attempt behind our back.
 

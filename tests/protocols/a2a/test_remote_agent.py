@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from sdk_server import Outside, serving
+from skipped_deadlines import DEADLINE_S, expired
 from starlette.responses import RedirectResponse, Response
 
 from aip import testing
@@ -157,9 +158,11 @@ async def test_lost_answers_do_not_begin_a_task_anew() -> None:
 
 @pytest.mark.parametrize("version", ["1.0", "0.3"])
 async def test_a_call_ends_in_time_and_with_it_the_task_outside(version: str) -> None:
-    async with serving(version=version) as outside, platform(outside, timeout_s=0.5) as p:
-        with pytest.raises(DeadlineExceeded, match=r"no answer within 0\.5 s"):
-            await p.call(AGENT, "ask", text="wait")
+    async with serving(version=version) as outside, platform(outside, timeout_s=DEADLINE_S) as p:
+        reports = []
+        call = p.watch(AGENT, "ask", lambda _, text: reports.append(text), text="wait")
+        with pytest.raises(DeadlineExceeded, match="no answer within 25 s"):
+            await expired(call, once=lambda: "reading" in reports)
         async with asyncio.timeout(30):
             while not outside.cancelled:
                 await asyncio.sleep(0.01)

@@ -89,7 +89,8 @@ def call(request: dict) -> None:
     name, given = request["params"]["name"], request["params"].get("arguments") or {}
     match VICE:
         case "never_answers":
-            return
+            for log in sys.argv[2:]:
+                open(log, "a").close()  # The call has arrived.
         case "huge":
             answer(request, text("x" * 20_000_000 if given.get("name") == "huge" else "x" * 2_000))
         case "huge_id_last":

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from forked import forked
+from skipped_deadlines import DEADLINE_S, expired, skip
 
 import aip
 import aip.testing
@@ -28,13 +29,14 @@ both_eras = pytest.mark.parametrize("protocol", ["2025-11-25", "auto"])
 class Writer(aip.Agent):
     """In the place of a plan's model."""
 
-    takes_s = 0.0
-
     @aip.capability
     async def chat(self, messages: list[dict[str, Any]], max_output_tokens: int, ctx: aip.Context) -> Any:
-        await asyncio.sleep(self.takes_s)
+        await self.think()
         await ctx.spend(tokens=max_output_tokens)
         return {"text": f"{messages}", "finish": "length"}
+
+    async def think(self) -> None:
+        """A test may let time pass here."""
 
 
 @asynccontextmanager
@@ -93,12 +95,27 @@ async def test_a_tool_with_effects_may_ask_before_it_acts(protocol: str) -> None
 
 
 async def test_the_time_of_an_answer_is_not_the_tools(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Writer, "takes_s", 0.6)
-    async with asking(protocol="2025-11-25", sampling="writer", timeout_s=0.3) as platform:
+    thinking = []
+
+    async def slowly(writer: Writer) -> None:
+        skip(DEADLINE_S + 1)
+        await asyncio.sleep(0.001)
+
+    async def for_ever(writer: Writer) -> None:
+        thinking.append(asyncio.current_task())
+        await asyncio.Event().wait()
+
+    async with asking(protocol="2025-11-25", sampling="writer", timeout_s=DEADLINE_S) as platform:
+        monkeypatch.setattr(Writer, "think", slowly)
         assert await call(platform, "haiku")
+        monkeypatch.setattr(Writer, "think", for_ever)
         with pytest.raises(DeadlineExceeded):  # The caller's own deadline ends the answer, too.
-            await platform.call("tools.x/any", "haiku", timeout_s=0.3)
-        await asyncio.sleep(0.6)
+            await expired(
+                platform.call("tools.x/any", "haiku", timeout_s=DEADLINE_S),
+                once=lambda: thinking,
+                platform=platform,
+            )
+        await asyncio.wait(thinking)
         assert platform.spent["tokens"] == 50
 
 
@@ -140,6 +157,7 @@ async def test_of_several_calls_each_gets_its_own_question_or_none(monkeypatch: 
     monkeypatch.setattr("aip.protocols.mcp.connection.ALONE_WITHIN_S", 0.2)
     async with asking(protocol="2025-11-25") as platform:
         ends = await asyncio.gather(*(call(platform, "book") for _ in range(2)), return_exceptions=True)
+        # Each fails or asks its own question, depending on whether the two have met.
         assert all(isinstance(end, AIPError) for end in ends)
         with pytest.raises(InputNeeded):  # One alone is asked.
             await call(platform, "book")

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from served import hostile
+from skipped_deadlines import DEADLINE_S, expired
 
 from aip.errors import (
     AgentLost,
@@ -126,10 +127,10 @@ async def test_a_server_that_changes_its_tools_is_listed_again() -> None:
 
 async def test_a_tool_that_never_answers_ends_at_its_time_and_is_told(tmp_path: Path) -> None:
     log = tmp_path / "cancelled"
-    async with hostile("never_answers", str(log), timeout_s=1.0) as x:
-        error = await refused(x.call("greet", name="Ada"))
+    async with hostile("never_answers", str(log), timeout_s=DEADLINE_S) as x:
+        error = await refused(expired(x.call("greet", name="Ada"), once=log.exists))
         assert isinstance(error, DeadlineExceeded)
-        while not log.exists() or not log.read_text().strip():
+        while not log.read_text().strip():
             await asyncio.sleep(0.02)
 
 

@@ -16,6 +16,7 @@ import uvicorn
 from mcp.server import MCPServer
 from mcp.server.mcpserver import Context, Image
 from served import served
+from skipped_deadlines import DEADLINE_S, expired
 
 from aip.errors import AIPError, DeadlineExceeded, InvalidPayload
 from aip.protocols.mcp.connection import ToolServerLost
@@ -172,10 +173,12 @@ async def test_an_edit_of_the_env_file_reaches_the_server(
 async def test_a_slow_tool_reports_progress_and_ends_at_its_time() -> None:
     told: list[tuple[float | None, str]] = []
     app = server().streamable_http_app()
-    async with listening(app) as url, served(url=url, timeout_s=5) as x:
+    async with listening(app) as url, served(url=url, timeout_s=DEADLINE_S) as x:
         listener = lambda fraction, text: told.append((fraction, text))  # noqa: E731
         assert await x.platform.watch("tools.x/any", "slow", listener, seconds=0.1) == {"result": "done"}
-        assert isinstance(await refused(x.call("slow", seconds=30)), DeadlineExceeded)
+        told.clear()
+        call = x.platform.watch("tools.x/any", "slow", listener, seconds=3600)
+        assert isinstance(await refused(expired(call, once=lambda: (0.5, "half") in told)), DeadlineExceeded)
         assert await x.call("add", a=1, b=1) == {"result": 2}
     assert told[-1] == (0.5, "half")
 

@@ -280,12 +280,14 @@ class Hostile(aip.Agent):
         self.kept.clear()
 
     @aip.capability
-    async def hang(self) -> None:
+    async def hang(self, ctx: aip.Context) -> None:
+        await ctx.progress(0, "begun")
         while True:
             pass
 
     @aip.capability
-    async def stubborn(self) -> None:
+    async def stubborn(self, ctx: aip.Context) -> None:
+        await ctx.progress(0, "begun")
         while True:
             try:
                 await asyncio.sleep(3600)
@@ -302,7 +304,8 @@ class Hostile(aip.Agent):
         ctypes.string_at(0)
 
     @aip.capability
-    def print_without_end(self) -> None:
+    def print_without_end(self, ctx: aip.Context) -> None:
+        ctx.progress(0, "begun")
         while True:
             os.write(1, b"x" * 65_536)
 
