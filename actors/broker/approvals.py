@@ -19,13 +19,14 @@ from aip.messaging.states import Progress
 from aip.messaging.wait_index import Audience
 from aip.results.approvals import ApprovalRow, WaitPage
 from aip.results.messages import MessageDecision, MessageView, WaitingMessage
-from aip.runtime.guard.approval import COMMENT_CHARS_MAX, Asked
+from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.guard.approvers import PENDING_HINT, approving_role, may_decide
 from aip.runtime.guard.credential import end_after, person_of
 from aip.runtime.guard.question import decode_answers, encode_answers
 from aip.runtime.guard.restore_note import warned
 from aip.runtime.guard.transitions import Decision
 from aip.runtime.guard.waiting import Reader, WaitQuery, cursor, page
+from aip.runtime.waits import Asked
 
 from ..base.process import Process, only_clients
 from ..clients.broker import BrokerClient

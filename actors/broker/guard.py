@@ -37,7 +37,7 @@ from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, VISITOR
 from aip.runtime.delivery.placement import Membership, Placement
 from aip.runtime.envelope import WAITED_S_MAX, Envelope, Kind
-from aip.runtime.guard.approval import APPROVED, Grant, label
+from aip.runtime.guard.approval import Grant, Grants
 from aip.runtime.guard.checks import Guard
 from aip.runtime.guard.credential import CredentialInvalid, end_after
 from aip.runtime.guard.sessions import PLAN_SETTING
@@ -265,7 +265,7 @@ class BrokerGuard:
         envelope = _envelope(message, judged, credential, now)
         if approved:
             envelope = msgspec.structs.replace(
-                envelope, labels=(*envelope.labels, (APPROVED, label(approved)))
+                envelope, labels=(*envelope.labels, *Grants(approved).as_labels())
             )
         refusal, rules = self._guard.arrives(envelope, now), self.policy.rules
         if refusal is None and rules.applies(envelope) and not described_type(message.recipient):

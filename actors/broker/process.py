@@ -47,7 +47,7 @@ from aip.models.input import history_refs
 from aip.runtime import codec
 from aip.runtime.delivery.calls import RECEIPTS
 from aip.runtime.envelope import WAITED_S_MAX
-from aip.runtime.guard.approval import APPROVED, Grant, digest, label
+from aip.runtime.guard.approval import Grant, Grants, digest
 from aip.runtime.guard.credential import person_of
 from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.runtime.hosting.drain import Step, Work
@@ -252,7 +252,7 @@ class Broker(Process):
                 labels += [(RECEIPTS, "call"), *history_refs.labels(payload)]
                 labels += project.turns.labels(message.id) if is_turn else []
             if approved:
-                labels.append((APPROVED, label(_as_sent_by(cell.address, message, payload, approved))))
+                labels += _as_sent_by(cell.address, message, payload, approved).as_labels()
             updates = project.updates
             fields: dict[str, Any] = {
                 "idempotency_key": message.work or message.id,
@@ -342,13 +342,13 @@ class Broker(Process):
         return codec.encode(answer)
 
 
-def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequence[Grant]) -> list[Grant]:
+def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequence[Grant]) -> Grants:
     """The approvals of a message. One of the message itself also covers the call by which it is delivered."""
     own, call = (
         digest(message.run, sender, message.recipient, message.capability, sent)
         for sender, sent in ((message.sender, message.payload), (client, payload))
     )
-    return [*approved, *(Grant(call, one.by) for one in approved if one.digest == own != call)]
+    return Grants([*approved, *(Grant(call, one.by) for one in approved if one.digest == own != call)])
 
 
 def check_payer(home: Home, message: Message) -> None:

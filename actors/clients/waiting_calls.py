@@ -27,7 +27,7 @@ from aip.errors import (
 )
 from aip.runtime.envelope import Envelope
 from aip.runtime.new_message import NewMessage
-from aip.runtime.waits import doubt_in
+from aip.runtime.waits import approval_in, doubt_in
 
 from .broker import BrokerClient
 
@@ -46,7 +46,7 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     """Hand over a call that has ended in `waits`: the answer, if its message has one. Raises the error that it has otherwise."""
     work = call.idempotency_key or call.id
     waits.details["idempotency_key"] = work
-    if isinstance(waits, ApprovalNeeded) and "approval" not in waits.details:
+    if isinstance(waits, ApprovalNeeded) and approval_in(waits) is None:
         raise waits  # An agent's own error, which names no approver.
     if isinstance(waits, EffectInDoubt) and not doubt_in(waits):
         raise waits

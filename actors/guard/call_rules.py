@@ -36,12 +36,13 @@ from aip.governance.policy.rules import WRITE_RULE, Concern, Rule, RuleBook, Ver
 from aip.runtime import codec
 from aip.runtime.delivery.placement import AgentFacts
 from aip.runtime.envelope import OWN, Envelope, Kind
-from aip.runtime.guard.approval import Asked, claimed, digest_of, given
+from aip.runtime.guard.approval import Grants, digest_of
 from aip.runtime.guard.checks import Callee
 from aip.runtime.guard.correction import STAYS_OPEN
 from aip.runtime.guard.credential import Credentials
 from aip.runtime.guard.sessions import UNTRUSTED, plan_setting, sessions_of
 from aip.runtime.terms import Approval
+from aip.runtime.waits import Asked
 
 from .seen_labels import SeenLabels
 
@@ -360,7 +361,7 @@ class CallRules:
                     exclude_requester=bool(excluded),
                 )
                 callee.demand(needed, duty["rule"])
-            elif not is_met(duty, given(claimed(envelope), digest_of(envelope)), excluded):
+            elif not is_met(duty, Grants.of(envelope).approvers(digest_of(envelope)), excluded):
                 raise policy.unapproved_message(duty, envelope, excluded)
 
     def excluded(self, envelope: Envelope, decision: Decision) -> str:

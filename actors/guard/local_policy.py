@@ -71,7 +71,7 @@ from aip.governance.session_labels import LABELS_MAX, SessionLabels
 from aip.runtime import codec
 from aip.runtime.delivery.placement import NO_FACTS, AgentFacts
 from aip.runtime.envelope import OWN, Envelope
-from aip.runtime.guard.approval import APPROVED, claimed, digest, digest_of, given, used
+from aip.runtime.guard.approval import Grants, digest, digest_of, used
 from aip.runtime.guard.checks import Callee
 from aip.runtime.guard.sessions import sessions_of, state_session
 from aip.runtime.tick import next_tick
@@ -307,8 +307,8 @@ class LocalPolicy:
         rate = (1 if is_counted else self._rates.count(sender, kind, now)) if self._reads_rates else 0
         labels = envelope.labels
         approved: tuple[str, ...] = ()
-        if labels and labels[-1][0] == APPROVED and self._reads_approved:
-            approved = given(labels[-1][1], digest_of(envelope))
+        if labels and self._reads_approved and (grants := Grants.of(envelope)):
+            approved = grants.approvers(digest_of(envelope))
         rights = self._rights_of(envelope, is_person)
         foreign = self._reads_foreign and bool(envelope.tenant) and self._is_foreign(envelope)
         if not self._reads_senders:
@@ -449,7 +449,7 @@ class LocalPolicy:
         subject = agent if self._reads_senders else base_type(agent)
         approved = proposal.approved or ()
         may_ask = self._reads_approved or findings is not NO_FINDINGS
-        if self._approvals and proposal.approved is None and may_ask and claimed(envelope):
+        if self._approvals and proposal.approved is None and may_ask and Grants.of(envelope):
             given_labels = dict(envelope.labels)
             attempt = given_labels.get("attempt") or given_labels.get("message", "")
             approved = tuple(await self._approvals(envelope.run, attempt, _mark_of(proposal)))
@@ -551,7 +551,7 @@ class LocalPolicy:
             what = approval.describe_own_effect(run, sender, envelope.idempotency_key, *what_for)
         else:
             what = approval.describe_message(run, sender, envelope.recipient, *what_for)
-        return self._unapproved(duty, envelope.run, mark, what, given(claimed(envelope), mark), excluded)
+        return self._unapproved(duty, envelope.run, mark, what, Grants.of(envelope).approvers(mark), excluded)
 
     def _unapproved(
         self, duty: Mapping[str, Any], run: str, mark: str, what: str, approved: Sequence[str], excluded: str

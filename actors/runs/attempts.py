@@ -32,7 +32,6 @@ from aip.runtime import codec
 from aip.runtime.delivery.calls import Listener
 from aip.runtime.delivery.router import Overtaken
 from aip.runtime.envelope import WAITED_S_MAX
-from aip.runtime.guard.approval import APPROVED
 from aip.runtime.guard.question import encode_answers, questions_in
 from aip.runtime.guard.sessions import PLAN_SETTING
 from aip.runtime.hosting.cell import Cell
@@ -249,7 +248,7 @@ class RunAttempts:
                 ("task", of_task),
                 ("attempt", attempt),
                 *(((CANCEL, "1"),) if dispatch.cancels else ()),
-                *(((APPROVED, dispatch.approved),) if dispatch.approved else ()),
+                *dispatch.approved.as_labels(),
             ),
             **fields,
         )

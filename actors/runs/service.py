@@ -38,7 +38,7 @@ from aip.runtime import codec
 from aip.runtime.delivery.frame_auth import BROKER
 from aip.runtime.delivery.mailbox import PASSED_ON
 from aip.runtime.envelope import Envelope, Progress
-from aip.runtime.guard.approval import APPROVED, claimed
+from aip.runtime.guard.approval import APPROVED, Grants
 from aip.runtime.guard.sessions import PLAN_SETTING, RELAYED
 from aip.runtime.hosting.cell import Cell
 from aip.runtime.ports import Activated, EffectGrant
@@ -112,8 +112,8 @@ def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) ->
     if not envelope.chain and not envelope.sender.startswith("client/"):
         labels[RELAYED] = "1"
     is_of_broker = envelope.origin.startswith(BROKER) or (envelope.chain and "attempt" not in given)
-    if is_of_broker and "message" in given and (approved := claimed(envelope)):
-        labels |= {"message": given["message"], APPROVED: approved}
+    if is_of_broker and "message" in given and (grants := Grants.of(envelope)):
+        labels |= {"message": given["message"], **dict(grants.as_labels())}
     return tuple(labels.items())
 
 

@@ -18,7 +18,7 @@ from aip.actors.records.run_spec import read_spec
 
 from ..base.ids import type_of
 from ..client.stored_task import stored_task
-from ..errors import ApprovalNeeded
+from ..errors import ErrorRecord
 from ..orchestration.parse import parse
 from ..orchestration.stored_runs.transcript_reader import LISTED_MAX, TranscriptReader, Viewer
 from ..orchestration.stored_runs.transcript_view import view
@@ -27,6 +27,7 @@ from ..results.runs import RunRow
 from ..results.transcripts import StepView, TranscriptView
 from ..runtime import codec
 from ..runtime.transcripts.transcript import EMBED
+from ..runtime.waits import approval_in
 from ..storage.settings import DEFAULT_LIMITS, Home
 
 STEPS_MAX = 100  # The last ones.
@@ -103,16 +104,12 @@ def _works(reader: TranscriptReader, **named: Any) -> Iterator[tuple[str, Transc
 def _waits_for(work: TranscriptView, row: Mapping[str, Any]) -> bool:
     errors = (one["error"] for one in work["steps"] if one["state"] == "waiting" and one["error"])
     for error in errors:
-        asked = error["details"].get("approval") if error["code"] == ApprovalNeeded.code else None
-        if not isinstance(asked, dict):
+        if (asked := approval_in(ErrorRecord(**error))) is None:
             continue
-        if pieces := asked.get("pieces"):
-            if (asked.get("capability"), json.loads("".join(pieces))) == (
-                row["capability"],
-                row["arguments"],
-            ):
+        if asked.pieces:
+            if (asked.capability, asked.arguments) == (row["capability"], row["arguments"]):
                 return True
-        elif str(asked.get("question")) in row["question"]:
+        elif asked.question in row["question"]:
             return True
     return False
 

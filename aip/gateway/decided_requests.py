@@ -21,9 +21,10 @@ from ..orchestration import run_events as ev
 from ..orchestration.stored_journal import events_in
 from ..orchestration.stored_runs.transcript_reader import LISTED_MAX
 from ..orchestration.stored_runs.transcripts import transcript_reader
-from ..runtime.guard.approval import DIGEST_CHARS, Asked
+from ..runtime.guard.approval import DIGEST_CHARS
 from ..runtime.guard.waiting import asked_in
 from ..runtime.transcripts.transcript import Outcome, StepEnded, decode_entry
+from ..runtime.waits import Asked
 from ..storage.settings import Home
 
 

@@ -28,10 +28,10 @@ from ..errors import (
     to_record,
 )
 from ..runtime.guard import approval, transitions
-from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, Asked, in_durable_work
+from ..runtime.guard.approval import COMMENT_CHARS_MAX, CORRECTED, in_durable_work
 from ..runtime.guard.question import decode_answers, encode_answers
 from ..runtime.guard.transitions import TRANSITIONS, Decision, Ending, Next, Verdict
-from ..runtime.waits import doubt_in, event_in, records
+from ..runtime.waits import Asked, approval_in, doubt_in, event_in, records
 from .messages import KEPT_S, RETRY_AFTER_S, Messages, QueueFull, Written
 from .states import Decided, Message, Progress, State, Wait, age_from, unanswered, with_decided
 from .timers import AHEAD_S_MAX, wakes_at
@@ -51,7 +51,7 @@ class TooManyApprovals(QueueFull):
 
 def asked_in(error: ErrorRecord | None) -> Asked | None:
     """The approval that an error asks for; None for any other error."""
-    asked = approval.asked(error) if error else None
+    asked = approval_in(error)
     return asked if asked and asked.approvers else None
 
 

@@ -42,13 +42,13 @@ from ..errors import (
     UsageError,
     to_record,
 )
-from ..runtime.guard.approval import Asked
 from ..runtime.guard.correction import corrections
 from ..runtime.guard.question import decode_answers
 from ..runtime.guard.transitions import check_in_time
 from ..runtime.journal.pages import Pages
 from ..runtime.journal.records import Form, Lift, Record
 from ..runtime.outages import outside_cause
+from ..runtime.waits import approval_in
 from ..storage import stores
 from ..storage.settings import Home
 from . import topics, webhooks
@@ -802,27 +802,25 @@ class Messages:
 
 def _is_of_durable_work(wait: ErrorRecord) -> bool:
     """Whether only durable work waits so, whatever its description says: an upgrade may have changed it."""
-    asked = wait.details.get("approval")
-    if isinstance(asked, dict):
-        return bool(asked.get("goes_on"))
+    if asked := approval_in(wait):
+        return asked.goes_on
     return wait.code == Sleeping.code and "order" not in wait.details
 
 
 def _decisions(turn: Turn, before: Progress, after: Progress) -> Iterator[Decision]:
     """The approvals that a turn no longer waits for."""
     for wait in before.waits:
-        if wait.kind != "approval" or any(one.name == wait.name for one in after.waits):
+        if any(one.name == wait.name for one in after.waits) or (asked := approval_in(wait.error)) is None:
             continue
-        asked, arguments = msgspec.convert(wait.error.details["approval"], Asked), None
+        arguments = None
         with suppress(msgspec.DecodeError):
             arguments = msgspec.json.decode("".join(asked.pieces))
         about = after.at, asked.capability, call_of(asked.capability, arguments, turn.output.events)
         denial = decode_answers(after.answers).get(wait.name)
         if after.error is not None and after.error.code == ApprovalDenied.code:
             denial = {"denied_by": after.error.details.get("by")}
-        if by := next((one.by for one in after.approved if one.digest == wait.name), ""):
-            correction = next(corrections(f"{wait.name}={by}"), None)
-            yield Decision("approved", correction.by if correction else by, *about)
+        if grant := next((one for one in after.approved if one.digest == wait.name), None):
+            yield Decision("approved", next(corrections([grant]), grant).by, *about)
         elif isinstance(denial, dict):
             by = str(denial.get("denied_by") or "")
             yield Decision("denied" if by else "expired", by, *about)

@@ -37,9 +37,10 @@ from ..errors import (
     from_record,
 )
 from ..runtime import codec
-from ..runtime.guard.approval import ARGUMENTS_CHARS_MAX, LOGIN_FIELD, Asked, Grant
+from ..runtime.guard.approval import ARGUMENTS_CHARS_MAX, Grant
 from ..runtime.guard.question import questions_in
 from ..runtime.new_message import Timer
+from ..runtime.waits import LOGIN_FIELD, Asked
 from .addresses import unversioned
 from .event_ids import is_trigger
 

@@ -22,13 +22,13 @@ from ..results.messages import (
 )
 from ..runtime import codec
 from ..runtime.failure_selection import Selection
-from ..runtime.guard.approval import Asked, audit_name
+from ..runtime.guard.approval import audit_name
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.guard.credential import person_of
 from ..runtime.guard.question import questions_in
 from ..runtime.guard.waiting import row_of
 from ..runtime.guard.waiting import shown as shown_of
-from ..runtime.waits import combined
+from ..runtime.waits import Asked, combined
 from .approvals import asked_in, waits_of
 from .failures import FAILED_KEPT_S, STALLED_AFTER_S, is_chosen
 from .messages import KEPT_S, Messages

@@ -21,10 +21,9 @@ from typing import NamedTuple
 
 from ..base.ids import event_queue, plain_type
 from ..base.principals import folded
-from ..runtime.guard.approval import Asked
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.waiting import Reader, WaitQuery, asked_in
-from ..runtime.waits import event_in, records
+from ..runtime.waits import Asked, event_in, records
 from .approvals import waits_of
 from .event_ids import is_trigger
 from .messages import Messages

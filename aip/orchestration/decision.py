@@ -20,11 +20,12 @@ from ..base.formats.json_schema import UntrustedSchema
 from ..errors import AIPError, ErrorRecord, InvalidPayload, Refused, UsageError
 from ..runtime import codec
 from ..runtime.guard import transitions
-from ..runtime.guard.approval import COMMENT_CHARS_MAX, DIGEST_CHARS, Asked, Grant, audit_name
+from ..runtime.guard.approval import COMMENT_CHARS_MAX, DIGEST_CHARS, Grant, audit_name
 from ..runtime.guard.correction import Correction
 from ..runtime.guard.question import with_defaults
 from ..runtime.guard.transitions import Decision, Ending, Sequel, Verdict
 from ..runtime.guard.waiting import asked_in
+from ..runtime.waits import Asked
 from . import run_messages as msg
 from .plan import Role
 from .run_lifecycle import TaskState

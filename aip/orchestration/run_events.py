@@ -31,9 +31,9 @@ from typing import Any
 import msgspec
 
 from ..errors import BudgetExceeded, Corrupt, ErrorRecord, UsageError
-from ..runtime.guard.approval import Asked
 from ..runtime.journal.log import Journal
 from ..runtime.journal.records import Form, Lift, Record
+from ..runtime.waits import Asked
 from .artifact import ArtifactRef
 from .run_lifecycle import RunState, TaskState
 from .vote import Tally

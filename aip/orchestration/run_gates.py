@@ -7,8 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from ..errors import AIPError, ErrorRecord, to_record
-from ..runtime.guard.approval import Asked
-from ..runtime.waits import records
+from ..runtime.waits import Asked, records
 from . import run_events as ev
 from . import run_messages as msg
 from .alarms import wakes_at_s

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from ..errors import ErrorRecord
+from ..runtime.guard.approval import NO_GRANTS, Grants
 from .artifact import ArtifactRef
 from .run_events import AnyEvent, Value
 from .run_lifecycle import RunState
@@ -186,9 +187,7 @@ class Dispatch(msgspec.Struct, frozen=True):
     budget_account: str
     budget: dict[str, int]  # What is left of the task's own reservation.
     labels: Mapping[str, str] = {}  # Of plan and task, for the envelope: policy sees them.
-    approved: str = (
-        ""  # What persons have approved, as the envelope's last label (`runtime/guard/approval.py`).
-    )
+    approved: Grants = NO_GRANTS
     answers: Mapping[str, Any] = {}  # To questions of this attempt's agents (`runtime/guard/question.py`).
     found: str = ""  # The agent that the registry chose before this attempt's work began to wait.
     cancels: tuple[str, str] | None = None  # Of a clean-up: the task and the attempt whose work it cancels.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ..errors import AIPError, BudgetExceeded
-from ..runtime.guard.approval import label
+from ..runtime.guard.approval import Grants
 from . import run_end, vote
 from . import run_events as ev
 from . import run_messages as msg
@@ -166,7 +166,7 @@ def _start_command(
         budget_account=account,
         budget=task.budget_left(),
         labels=labels,
-        approved=label(grants_for(run, task, attempt.unit)) if run.approvals else "",
+        approved=Grants(grants_for(run, task, attempt.unit) if run.approvals else ()),
         answers=answers_for(run, task, attempt.unit) if run.approvals else {},
         found=found,
         cancels=task.cleans and (task.cleans.task, task.cleans.attempt),

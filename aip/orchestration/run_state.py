@@ -30,8 +30,7 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from ..errors import BudgetExceeded, Corrupt, ErrorRecord, Sleeping
-from ..runtime.guard.approval import Asked
-from ..runtime.waits import DIVERGED
+from ..runtime.waits import DIVERGED, Asked
 from . import run_events as ev
 from .added_tasks import added_specs
 from .artifact import ArtifactRef

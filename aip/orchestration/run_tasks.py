@@ -29,7 +29,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from ..errors import ErrorRecord
-from ..runtime.guard.approval import Asked
+from ..runtime.waits import Asked
 from . import run_events as ev
 from .expression import Template
 from .plan import (

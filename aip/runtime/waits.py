@@ -6,6 +6,7 @@ one error of them. It has the class and the details of the first one in `WAITS`,
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
@@ -24,7 +25,6 @@ from ..errors import (
     Sleeping,
     UsageError,
     from_record,
-    plain,
     to_record,
 )
 
@@ -32,6 +32,75 @@ WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
 DOUBT = "e-"  # Begins the id of an effect in doubt.
 DIVERGED = "steps.diverged"  # Work that has failed so waits for other code: a person's retry continues it.
 CANCEL = "aip.cancel"  # The label of an attempt that cancels its work, so that the `finally` blocks run.
+LOGIN_FIELD = "x-aip-login"  # In the schema of a question: the id of the login that answers it.
+
+
+class Asked(msgspec.Struct, frozen=True, kw_only=True):
+    """One wait of a task or a message (`guard/waiting.py`). `scope`: an approval covers this piece of work, or the whole run.
+
+    With a `schema` an agent asks for an answer (`guard/question.py`), and `digest` is its question's id.
+    """
+
+    run: str
+    digest: str
+    question: str
+    approvers: tuple[str, ...]
+    expires_s: float | None = None
+    scope: Literal["once", "run"] = "once"
+    schema: dict[str, Any] | None = None
+    # With `capability` and `pieces`: the call, where a capability demands the approval itself.
+    agent: str = ""
+    capability: str = ""
+    pieces: tuple[str, ...] = ()  # Of the arguments as JSON.
+    goes_on: bool = False
+    rule: str = ""  # The rule that demands it.
+    is_unlabelled: bool = False  # Its work is known to have seen no labelled data.
+    excluded: str = ""  # The requester, if they may not decide.
+    # Where the arguments can be corrected: `call_digest`, the idempotency key, the recipient, and the JSON Schema.
+    call: str = ""
+    key: str = ""
+    address: str = ""
+    takes: Any = None
+    corrected: tuple[str, ...] = ()  # The arguments that another approver has changed.
+    description: str = ""  # Of the capability or tool.
+    condition: str = ""  # The `when` of its own approval.
+    event: str = ""  # The name of an outside event, which ends this wait in place of a person.
+
+    @property
+    def kind(self) -> Literal["approval", "question", "login", "event", "doubt"]:
+        if self.schema is not None:
+            return "login" if LOGIN_FIELD in self.schema else "question"
+        return "event" if self.event else "doubt" if self.is_doubt else "approval"
+
+    @property
+    def size_chars(self) -> int:
+        return sum(map(len, self.pieces))
+
+    @property
+    def is_doubt(self) -> bool:
+        """Whether it asks for the outcome of an effect, whose id is `digest`."""
+        return self.digest.startswith(DOUBT)
+
+    @property
+    def arguments(self) -> Any:
+        """The exact arguments of the call; None if only the question has them."""
+        return json.loads("".join(self.pieces)) if self.pieces else None
+
+
+def approval_needed(asked: Asked, message: str, hint: str = "") -> ApprovalNeeded:
+    """Return the error that carries a request for approval to the run or the broker. `approval_in` reads it."""
+    return ApprovalNeeded(message, hint=hint, approval=msgspec.structs.asdict(asked))
+
+
+def approval_in(error: AIPError | ErrorRecord | None, run: str | None = None) -> Asked | None:
+    """Return the request in an `ApprovalNeeded`; None for any other error, or for a request of another run than `run`."""
+    if error is None or error.code != ApprovalNeeded.code:
+        return None
+    try:
+        asked = msgspec.convert(error.details.get("approval"), Asked)
+    except msgspec.ValidationError:
+        return None  # An agent has raised the error, and not a guard.
+    return asked if run in (None, asked.run) else None
 
 
 def cancelled(agent: str) -> Cancelled:
@@ -133,8 +202,8 @@ def _identity(error: AIPError) -> Any:
     """Errors with the same identity are one wait."""
     if isinstance(error, InputNeeded | Sleeping):
         return event_in(error) or error.code
-    if isinstance(asked := error.details.get("approval"), dict):
-        return error.code, str(asked.get("digest")), str(plain(asked.get("approvers")))
+    if asked := approval_in(error):
+        return asked.digest, asked.approvers
     return doubt_in(error) or msgspec.json.encode(to_record(error))
 
 

@@ -9,12 +9,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from aip.actors.guard.principal import PrincipalCheck
 
 from ..base.ids import project_of
-from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, Cancelled, NotFound, Sleeping, UsageError
+from ..errors import AIPError, ApprovalDenied, Cancelled, NotFound, Sleeping, UsageError
 from ..file import File
 from ..governance.kill import KillOrder, Level, check_target
 from ..models.routing.model_calls import ModelCalls
@@ -24,7 +22,7 @@ from ..runtime import codec
 from ..runtime.delivery.placement import AgentFacts, CellRecord, Membership, Placement
 from ..runtime.envelope import Envelope, Kind
 from ..runtime.executor import executor_of
-from ..runtime.guard.approval import APPROVED, Asked, Grant, denial, label
+from ..runtime.guard.approval import Grant, Grants, denial
 from ..runtime.guard.checks import Check, Guard, Permit
 from ..runtime.guard.correction import correct
 from ..runtime.guard.credential import Credentials, end_after
@@ -37,7 +35,7 @@ from ..runtime.turns.agent_type import AgentType
 from ..runtime.turns.context_propagation import inherit
 from ..runtime.turns.frameworks import watch_imports
 from ..runtime.turns.turn import CURRENT
-from ..runtime.waits import CANCEL, WAITS, each
+from ..runtime.waits import CANCEL, WAITS, Asked, approval_in, each
 from ..storage.settings import Limits
 from .clock import SkippingClock
 from .ports import (
@@ -371,19 +369,16 @@ class Work:
         if self.decided:
             if self.platform.policy:
                 labels.append(("message", fields["idempotency_key"]))
-            labels.append((APPROVED, label(self.grants)))
+            labels += Grants(self.grants).as_labels()
             fields["answers"] = encode_answers(self.platform.answers | self.denials)
         return {**fields, "labels": tuple(labels)}
 
     def _decide(self, error: AIPError) -> bool:
         """Ask the approver; False if there is nothing new to decide. Raises a denial that ends the work."""
         platform, owner = self.platform, self.credentials.owner
-        if platform.approver is None or not (
-            isinstance(error, ApprovalNeeded) and "approval" in error.details
-        ):
+        if platform.approver is None or approval_in(error) is None:
             return False
-        told = [one.details["approval"] for one in each(error) if "approval" in one.details]
-        several = msgspec.convert(told, list[Asked])
+        several = [asked for wait in each(error) if (asked := approval_in(wait))]
         if any(asked.digest in self.decided for asked in several):
             return False
         platform.approvals += several

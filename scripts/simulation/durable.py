@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from aip.agent import Agent, Approval, Context, capability
-from aip.errors import AIPError, ApprovalNeeded, EffectInDoubt, to_record
+from aip.errors import AIPError, ApprovalNeeded, EffectInDoubt
 from aip.models import LLMAgent
 from aip.orchestration.conditions import holds
 from aip.runtime import codec
@@ -38,6 +38,7 @@ from aip.runtime.journal.simulated_disk import SimulatedDisk
 from aip.runtime.ports import EffectGrant
 from aip.runtime.transcripts import step_log
 from aip.runtime.transcripts.transcript import State, Work
+from aip.runtime.waits import approval_in
 
 from .agents import WORLD
 from .clock import NoThreads, VirtualLoop
@@ -278,7 +279,7 @@ class DurableWorld(World):
             self.checker.event("attempt", name, code)
             self.checker.outcomes[code] += 1
             if isinstance(error, ApprovalNeeded):
-                asked = approval.asked(to_record(error), "")
+                asked = approval_in(error, "")
                 assert asked is not None
                 is_first = case.has_lost_power or not case.decisions
                 check("W7", is_first, f"{name} asks again, for {asked.arguments}")

@@ -17,7 +17,8 @@ from aip.errors import ApprovalNeeded, to_record
 from aip.governance.policy import rollout
 from aip.governance.policy.enforcement import PolicyDenied
 from aip.runtime.delivery.placement import AgentFacts
-from aip.runtime.guard.approval import APPROVED, Grant, asked, label
+from aip.runtime.guard.approval import APPROVED, Grant, label
+from aip.runtime.waits import approval_in
 from aip.storage.settings import Home
 from aip.testing import TestPlatform
 
@@ -158,7 +159,7 @@ async def test_a_person_approves_of_one_effect_and_no_other_key(tmp_path: Path) 
     async with governed(tmp_path, granting(LAPTOP, approvals=[demand])) as p:
         with pytest.raises(ApprovalNeeded, match="approval of user:ada") as needed:
             await p.call("diarist/a", "write", line="x", key="k1")
-        question = asked(to_record(needed.value), "r-test")
+        question = approval_in(to_record(needed.value), "r-test")
         assert question is not None
         assert 'wants to do diary.append (key k1) itself, asked with {"line": "x"' in question.question
         yes = {"labels": ((APPROVED, label([Grant(question.digest, "user:ada")])),)}

@@ -16,7 +16,8 @@ from scripted_server import scripted
 
 import aip
 from aip.errors import ApprovalNeeded, EffectInDoubt, to_record
-from aip.runtime.guard.approval import APPROVED, Grant, asked, label
+from aip.runtime.guard.approval import APPROVED, Grant, label
+from aip.runtime.waits import approval_in
 from aip.testing import RUN, TestPlatform, configured, platform
 
 SAMPLE = 7  # Of the writes, every seventh; all with `scripts/test --random`.
@@ -68,7 +69,7 @@ async def settle(p: TestPlatform, crash: Crash, approved: list[str]) -> Any:
         except EffectInDoubt as doubt:
             return doubt
         except ApprovalNeeded as needed:
-            question = asked(to_record(needed), RUN)
+            question = approval_in(to_record(needed), RUN)
         assert question is not None
         assert not approved, "the person is asked once"
         approved.append(question.arguments["why"])

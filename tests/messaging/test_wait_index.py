@@ -13,10 +13,10 @@ from aip.errors import ApprovalNeeded, InputNeeded, Sleeping, UsageError, to_rec
 from aip.messaging import Message, Messages, approvals, timers, views
 from aip.messaging import messages as module
 from aip.messaging.wait_index import Audience, WaitIndex
-from aip.runtime.guard.approval import Asked
 from aip.runtime.guard.conversations import conversation_key, is_of, is_of_another
 from aip.runtime.guard.waiting import KINDS, Reader, WaitQuery, agent_of, cursor, kind_of, place_of
 from aip.runtime.journal.records import Record
+from aip.runtime.waits import Asked
 
 PEOPLE = ("user:ada", "user:bob", "user:eve")
 ROLES = {"user:ada": "role:operator", "user:bob": "role:finance", "user:eve": ""}

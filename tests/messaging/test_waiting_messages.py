@@ -14,12 +14,11 @@ import pytest
 from aip.errors import AgentFailed, AIPError, ApprovalNeeded, EffectInDoubt, InputNeeded, Sleeping, UsageError
 from aip.messaging import Delivery, Message, Messages, State, approvals, timers, views
 from aip.messaging.messages import KEPT_S
-from aip.runtime.guard.approval import Asked
 from aip.runtime.guard.question import decode_answers, encode_answers
 from aip.runtime.guard.transitions import Decision
 from aip.runtime.journal.records import Record
 from aip.runtime.new_message import Timer
-from aip.runtime.waits import combined
+from aip.runtime.waits import Asked, combined
 
 AGENT, DAY_S = "clerk@000000000000/ada", 86_400.0
 

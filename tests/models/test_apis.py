@@ -17,7 +17,8 @@ import aip
 from aip import models
 from aip.errors import ApprovalNeeded, to_record
 from aip.models import LLMAgent
-from aip.runtime.guard.approval import APPROVED, Grant, asked, label
+from aip.runtime.guard.approval import APPROVED, Grant, label
+from aip.runtime.waits import approval_in
 from aip.testing import RUN, configured, platform
 
 HELLO = [{"role": "user", "content": "hello"}]
@@ -126,7 +127,7 @@ async def test_a_recorded_step_keeps_its_reasoning_over_an_approval(api: str) ->
         async with platform(Cashier, model(server, api=api)) as p:
             with pytest.raises(ApprovalNeeded) as needed:
                 await p.call("cashier/a", "ask", prompt="refund", fields=fields)
-            question = asked(to_record(needed.value), RUN)
+            question = approval_in(to_record(needed.value), RUN)
             fields["labels"] = ((APPROVED, label([Grant(question.digest, "role:editor")])),)
             assert await p.call("cashier/a", "ask", prompt="refund", fields=fields) == "done"
     assert (fake.refused, len(server.requests)) == ([], 2)

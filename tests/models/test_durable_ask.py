@@ -12,8 +12,9 @@ from scripted_server import Raw, Say, scripted
 import aip
 from aip.errors import ApprovalNeeded, InputNeeded, to_record
 from aip.models import Garbage, LLMAgent
-from aip.runtime.guard.approval import APPROVED, Grant, asked, denial, label
+from aip.runtime.guard.approval import APPROVED, Grant, denial, label
 from aip.runtime.transcripts.transcript import Transcript, decode_entry
+from aip.runtime.waits import approval_in
 from aip.testing import RUN, configured, platform
 
 KEY = {"idempotency_key": "work"}
@@ -59,7 +60,7 @@ def fresh() -> None:
 async def approval_of(p, prompt: str):
     with pytest.raises(ApprovalNeeded) as raised:
         await p.call("support/a", "ask", prompt=prompt, fields=KEY)
-    return asked(to_record(raised.value), RUN)
+    return approval_in(to_record(raised.value), RUN)
 
 
 async def test_after_an_approval_the_call_that_was_shown_is_made_and_no_step_is_paid_again() -> None:

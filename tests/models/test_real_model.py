@@ -26,8 +26,9 @@ from aip.errors import ApprovalNeeded, BudgetExceeded, to_record
 from aip.models import ModelAgent
 from aip.models.chat import Request
 from aip.models.meter import bound
-from aip.runtime.guard.approval import APPROVED, Grant, asked, label
+from aip.runtime.guard.approval import APPROVED, Grant, label
 from aip.runtime.turns.agent_type import AgentType
+from aip.runtime.waits import approval_in
 from aip.testing import RUN, configured, platform
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
@@ -107,7 +108,7 @@ async def test_a_loop_goes_on_in_another_cell_after_its_approval_and_pays_each_a
         async with platform(Support, model(counter, timeout_s=CALL_S), budget={"tokens": 10**6}) as p:
             with pytest.raises(ApprovalNeeded) as needed:
                 await p.call("support/a", "ask", **given)
-            question = asked(to_record(needed.value), RUN)
+            question = approval_in(to_record(needed.value), RUN)
             assert question is not None
             assert made == [("order", "A17")]
 
@@ -134,7 +135,7 @@ async def test_the_support_example_refunds_through_each_api(
         async with platform(support, counted, budget={"tokens": 10**6}) as p:
             with pytest.raises(ApprovalNeeded) as needed:
                 await p.call("support/a", "ask", **given)
-            question = asked(to_record(needed.value), RUN)
+            question = approval_in(to_record(needed.value), RUN)
             assert question is not None
             fields["labels"] = ((APPROVED, label([Grant(question.digest, "role:editor")])),)
             assert await p.call("support/a", "ask", **given)

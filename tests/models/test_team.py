@@ -28,7 +28,8 @@ from aip.errors import (
 )
 from aip.models import LLMAgent
 from aip.models.team import LOST_MAX, PartSpent
-from aip.runtime.guard.approval import APPROVED, Grant, asked, denial, label
+from aip.runtime.guard.approval import APPROVED, Grant, denial, label
+from aip.runtime.waits import approval_in
 from aip.testing import RUN, configured, platform
 
 words = itertools.count()
@@ -180,7 +181,7 @@ async def test_the_approval_of_a_grandchild_reaches_the_person_and_the_team_goes
     async with team(budget={"tokens": 10**5}) as p:
         with pytest.raises(ApprovalNeeded) as raised:
             await ask(p, "worker worker+meet refund")
-        question = asked(to_record(raised.value), RUN)
+        question = approval_in(to_record(raised.value), RUN)
         assert question is not None
         assert question.capability == "refund"
         grants = [Grant(question.digest, "role:editor")] if is_granted else []

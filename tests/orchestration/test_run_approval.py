@@ -16,8 +16,8 @@ from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as inp
 from aip.orchestration.plan import Tolerance
 from aip.orchestration.run_view import view
-from aip.runtime.guard.approval import DIGEST_CHARS, Asked
-from aip.runtime.waits import combined
+from aip.runtime.guard.approval import DIGEST_CHARS, label
+from aip.runtime.waits import Asked, combined
 from aip.telemetry.trace import trace_of
 
 DIGEST = "a" * DIGEST_CHARS
@@ -49,7 +49,7 @@ def test_the_run_asks_and_the_attempt_goes_on_under_its_own_key() -> None:
     assert (again.attempt, again.idempotency_key, again.replica, again.arguments) == (
         first.attempt, first.idempotency_key, first.replica, first.arguments
     )  # fmt: skip
-    assert (first.approved, again.approved) == ("", f"{DIGEST}=user:ada")
+    assert (label(first.approved), label(again.approved)) == ("", f"{DIGEST}=user:ada")
     world.succeed("send")
     world.succeed("after")
     assert world.state == "succeeded"
@@ -59,7 +59,7 @@ def test_the_attempt_tells_in_which_role_somebody_approved() -> None:
     world = World(plan(task("send")))
     world.fail("send", wanted(approvers=("role:editor",)))
     world.tell(inp.Decide("send.approval-1", "approve", "user:eve", roles=frozenset({"editor"})))
-    assert world.asked("send").approved == f"{DIGEST}=user:eve {DIGEST}=role:editor"
+    assert label(world.asked("send").approved) == f"{DIGEST}=user:eve {DIGEST}=role:editor"
 
 
 def test_only_those_whom_the_policy_names_may_say_yes() -> None:
@@ -99,9 +99,9 @@ def test_once_is_for_the_work_that_asked_and_run_is_for_all_of_the_run() -> None
     decide(world, "one.approval-1")
     world.fail("one", wanted(other, scope="run"))
     decide(world, "one.approval-2")
-    assert world.asked("one").approved == f"{DIGEST}=user:ada {other}=user:ada"
+    assert label(world.asked("one").approved) == f"{DIGEST}=user:ada {other}=user:ada"
     world.succeed("one")
-    assert world.asked("two").approved == f"{other}=user:ada"
+    assert label(world.asked("two").approved) == f"{other}=user:ada"
 
 
 @pytest.mark.parametrize("decided", [False, True])
@@ -117,7 +117,7 @@ def test_a_crash_at_any_event_comes_to_the_same_end(decided: bool) -> None:
         while world.state != "succeeded":
             if world.open:
                 name = next(iter(world.open.values())).task
-                needs = name == "send" and not world.asked(name).approved
+                needs = name == "send" and not label(world.asked(name).approved)
                 world.fail(name, wanted()) if needs else world.succeed(name)
             else:
                 decide(world, view(world.machine)["gates"][0]["task"])
@@ -150,7 +150,7 @@ def test_a_retry_by_a_person_asks_anew() -> None:
     decide(world, "send.approval-1")
     world.fail("send", ErrorRecord("payload.invalid", "bad"))
     world.tell(inp.RetryFrom("send", "ada"))
-    assert world.asked("send").approved == ""
+    assert label(world.asked("send").approved) == ""
     world.fail("send", wanted())
     decide(world, "send.approval-2")
     world.succeed("send")
@@ -233,7 +233,7 @@ def test_gates_of_one_attempt_open_together_and_are_decided_in_any_order(seed: i
         waits = [
             from_record(several(one))
             for one in "abc"
-            if f"{one}=" not in sent.approved and one not in sent.answers
+            if f"{one}=" not in label(sent.approved) and one not in sent.answers
         ]
         waits += [
             InputNeeded("?", questions=[{"id": one, "schema": {"type": "string"}}])
@@ -288,9 +288,9 @@ def test_a_retry_that_keeps_the_records_has_their_key_and_approval() -> None:
     world.fail("send", PERMANENT)
     world.tell(inp.RetryFrom("send", "user:ada", keep=True))
     world.crash()
-    assert (world.asked("send").idempotency_key, world.asked("send").approved) == (
+    assert (world.asked("send").idempotency_key, label(world.asked("send").approved)) == (
         first.idempotency_key,
-        first.approved,
+        label(first.approved),
     )
     world.run_through()
     assert world.state == "succeeded"
@@ -310,7 +310,7 @@ def test_a_retry_that_keeps_the_records_asks_again_for_an_approval_that_was_not_
     world.fail("send", wanted())
     (gate,) = view(world.machine)["gates"]
     decide(world, gate["task"])
-    assert world.asked("send").approved
+    assert label(world.asked("send").approved)
     world.run_through()
     assert world.state == "succeeded"
     assert world.replayed().run.snapshot() == world.machine.run.snapshot()

@@ -18,6 +18,7 @@ from aip.orchestration import run_messages as msg
 from aip.orchestration.drawing import drawing
 from aip.orchestration.plan import Plan
 from aip.orchestration.run_view import view
+from aip.runtime.guard.approval import label
 
 ENDS = ErrorRecord(Cancelled.code, "cancelled")
 CANCEL = msg.Cancel("user:ada")
@@ -39,7 +40,7 @@ def same(one: msg.Dispatch) -> tuple[Any, ...]:
         one.capability,
         one.arguments,
         one.idempotency_key,
-        one.approved,
+        label(one.approved),
         one.answers,
     )
 
@@ -118,7 +119,7 @@ def test_a_clean_up_may_sleep_ask_be_lost_and_be_held_and_the_run_says_so() -> N
     world.tell(CANCEL)
     assert not world.refusals
     decide(world, shown["gates"][0]["task"])
-    assert "c" * 8 in world.asked("book.clean-up").approved
+    assert "c" * 8 in label(world.asked("book.clean-up").approved)
     for error in (ErrorRecord(AgentLost.code, "gone", True), *[ErrorRecord(Killed.code, "a drill")] * 9):
         world.fail("book.clean-up", error)
         world.wait(3_600)

@@ -14,6 +14,7 @@ from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as inp
 from aip.orchestration.plan import Tolerance
 from aip.orchestration.run_view import view
+from aip.runtime.guard.approval import label
 from aip.runtime.guard.question import Question
 
 TABLE = {"type": "integer"}
@@ -42,7 +43,7 @@ def test_the_run_asks_and_the_attempt_goes_on_with_the_answer() -> None:
     say(world, "order.question-1", 12)
     again = world.asked("order")
     assert (again.attempt, again.idempotency_key) == (first.attempt, first.idempotency_key)
-    assert (first.answers, again.answers, again.approved) == ({}, {"q-1": 12}, "")
+    assert (first.answers, again.answers, label(again.approved)) == ({}, {"q-1": 12}, "")
     world.fail("order", asking("q-2"))
     say(world, "order.question-2", 13)
     assert world.asked("order").answers == {"q-1": 12, "q-2": 13}

@@ -19,8 +19,9 @@ from aip.orchestration.expression import Template
 from aip.orchestration.plan import Gate
 from aip.orchestration.run_view import short_view, view
 from aip.orchestration.task_detail import task_detail
-from aip.runtime.guard.approval import DIGEST_CHARS, Asked
+from aip.runtime.guard.approval import DIGEST_CHARS, label
 from aip.runtime.state.trial import Tally
+from aip.runtime.waits import Asked
 
 REFUND = {"order_id": "${{ A17 }} <b>", "usd": 80.5}
 DAY_S = 86_400.0
@@ -95,7 +96,7 @@ def test_durable_work_goes_on_with_a_denial_and_with_an_expiry(crashes: bool) ->
     if crashes:
         world.crash()
     again = world.asked("ask")
-    assert (again.approved, again.number) == ("", 1)
+    assert (label(again.approved), again.number) == ("", 1)
     assert again.answers == {
         "a" * DIGEST_CHARS: {"denied_by": "user:eve", "comment": "too much"},
         "b" * DIGEST_CHARS: {"denied_by": "", "comment": ""},
@@ -124,7 +125,7 @@ def test_a_decision_that_is_late_repeated_or_by_the_wrong_person_changes_nothing
     world.wait(61.0)
     written = len(world.journal)
     decide(world, "ask.approval-1")
-    assert (len(world.journal), len(world.refusals), world.asked("ask").approved) == (written, 2, "")
+    assert (len(world.journal), len(world.refusals), label(world.asked("ask").approved)) == (written, 2, "")
 
 
 def test_each_item_has_its_own_decision() -> None:
@@ -134,8 +135,8 @@ def test_each_item_has_its_own_decision() -> None:
     decide(world, "ask.approval-1")
     decide(world, "ask.approval-2", "deny")
     approved, denied = world.asked("ask", 0), world.asked("ask", 1)
-    assert (bool(approved.approved), approved.answers) == (True, {})
-    assert (denied.approved, list(denied.answers)) == ("", ["a" * DIGEST_CHARS])
+    assert (bool(label(approved.approved)), approved.answers) == (True, {})
+    assert (label(denied.approved), list(denied.answers)) == ("", ["a" * DIGEST_CHARS])
 
 
 def open_gates(world: World) -> list[str]:
@@ -150,7 +151,7 @@ def test_a_batch_gets_more_than_256_approvals() -> None:
     assert world.machine.run.reason.endswith("and 280 more")
     for gate in gates:
         decide(world, gate)
-        world.run_through(lambda one: None if one.approved.count("=user:eve") == 1 else refund())
+        world.run_through(lambda one: None if label(one.approved).count("=user:eve") == 1 else refund())
     assert world.state == "succeeded"
 
 
@@ -162,7 +163,9 @@ def test_a_batch_starts_no_new_item_while_many_wait(
 ) -> None:
     monkeypatch.setattr(unit_queue, name, most)
     world, seen = World(plan(task("pay", for_each=list(range(10))), concurrency=1)), []
-    while world.run_through(lambda one: None if one.approved else refund()) or world.state != "succeeded":
+    while (
+        world.run_through(lambda one: None if label(one.approved) else refund()) or world.state != "succeeded"
+    ):
         world.crash()
         seen.append(len(gates := open_gates(world)))
         decide(world, gates[-1])
@@ -337,7 +340,7 @@ def test_a_task_waits_for_any_number_of_events_which_no_person_decides() -> None
             assert "neither approved nor denied" in world.refusals[0].error.message
             assert not world.open
         world.tell(msg.Resolved(f"w{number}"))
-        assert (world.asked("collect").approved, world.asked("collect").answers) == ("", {})
+        assert (label(world.asked("collect").approved), world.asked("collect").answers) == ("", {})
     world.fail("collect", for_event("last"))
     world.wait(DAY_S)
     world.succeed("collect")

@@ -16,12 +16,13 @@ from aip.messaging import Message, Messages, State, approvals, timers, views
 from aip.messaging.messages import KEPT_S
 from aip.messaging.wait_index import asks, open_waits
 from aip.orchestration import run_messages as msg
-from aip.runtime.guard.approval import DIGEST_CHARS, LOGIN_FIELD, Asked, given, label
+from aip.runtime.guard.approval import DIGEST_CHARS, Grants
 from aip.runtime.guard.approvers import may_decide
 from aip.runtime.guard.correction import corrections
 from aip.runtime.guard.question import Question, decode_answers, encode_answers, input_needed
 from aip.runtime.guard.transitions import TRANSITIONS, Decision
 from aip.runtime.journal.records import Record
+from aip.runtime.waits import LOGIN_FIELD, Asked
 
 START_S, EXPIRES_S = 100.0, 60.0
 DIGEST, DOUBT = "a" * DIGEST_CHARS, "e-1"
@@ -62,12 +63,12 @@ WAITS = {
 }
 
 
-def carried(approved: str, answers: Mapping[str, Any]) -> dict[str, Any]:
+def carried(approved: Grants, answers: Mapping[str, Any]) -> dict[str, Any]:
     """The parts of a repeated attempt that the ending has given it."""
     found = {
-        "granted": given(approved, DIGEST),
+        "granted": approved.approvers(DIGEST),
         "corrected": [
-            (one.changes, given(approved, one.mark(one.approvers, ADA))) for one in corrections(approved)
+            (one.changes, approved.approvers(one.mark(one.approvers, ADA))) for one in corrections(approved)
         ],
         "answers": {id: one for id, one in answers.items() if id != DOUBT},
     }
@@ -169,7 +170,7 @@ class InMessage:
 
     def work(self) -> Any:
         if self.progress.state is State.ACCEPTED:
-            return carried(label(self.progress.approved), decode_answers(self.progress.answers))
+            return carried(Grants(self.progress.approved), decode_answers(self.progress.answers))
         return "ended" if self.progress.state in (State.REFUSED, State.EXPIRED) else "waits"
 
     def code(self) -> str:

@@ -10,7 +10,8 @@ import pytest
 import aip
 from aip.agent import manifest
 from aip.errors import ApprovalDenied, ApprovalNeeded, InvalidPayload, Sleeping, UsageError, to_record
-from aip.runtime.guard.approval import APPROVED, Asked, Grant, asked, denial, label
+from aip.runtime.guard.approval import APPROVED, Grant, denial, label
+from aip.runtime.waits import Asked, approval_in
 from aip.testing import RUN, platform
 
 made: list[object] = []
@@ -58,7 +59,7 @@ def granted(*grants: tuple[Asked, str]) -> dict:
 async def needed(p, capability: str, fields: dict | None = None, **arguments) -> Asked:
     with pytest.raises(ApprovalNeeded) as raised:
         await p.call("shop/a", capability, fields=fields or granted(), **arguments)
-    return asked(to_record(raised.value), RUN)
+    return approval_in(to_record(raised.value), RUN)
 
 
 @pytest.mark.parametrize("usd", [50, 12.5, "50"])

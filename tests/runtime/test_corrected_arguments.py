@@ -13,6 +13,7 @@ import aip
 from aip.errors import ApprovalDenied, InvalidPayload, UsageError
 from aip.runtime.guard import approval
 from aip.runtime.guard.correction import correct, corrections
+from aip.runtime.waits import Asked
 from aip.testing import CREDENTIALS, ScriptedModel, platform, tool_call
 
 RULES = """
@@ -121,7 +122,7 @@ async def test_the_model_reads_which_of_its_calls_was_corrected(deciding):
     assert [one["content"] for one in model.requests[-1]["messages"][-2:]] == ["paid", f"paid\n{note}"]
 
 
-ASKED = approval.Asked(
+ASKED = Asked(
     run="",
     digest="d" * 40,
     question="",
@@ -138,10 +139,11 @@ ASKED = approval.Asked(
 )
 def test_any_correction_survives_the_label_and_approves_only_itself(arguments, comment):
     label = approval.label(correct(ASKED, arguments, True, "user:ada", comment).grants("user:ada"))
-    (read,) = corrections(label)
+    grants = approval.Grants.in_labels({approval.APPROVED: label})
+    (read,) = corrections(grants)
     assert read.applied(ASKED.arguments) == arguments
-    assert approval.given(label, read.mark(ASKED.approvers, "")) == ("user:ada",)
-    assert approval.given(label, ASKED.digest) == approval.given(label, read.reopened) == ()
+    assert grants.approvers(read.mark(ASKED.approvers, "")) == ("user:ada",)
+    assert grants.approvers(ASKED.digest) == grants.approvers(read.reopened) == ()
 
 
 @pytest.mark.parametrize(("asked", "approves"), [(ASKED, False), (None, True)])

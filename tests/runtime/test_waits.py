@@ -10,11 +10,13 @@ from aip.errors import (
     to_record,
 )
 from aip.runtime.guard.approval import denial, in_durable_work
-from aip.runtime.waits import combined, each
+from aip.runtime.waits import Asked, approval_in, approval_needed, combined, each
 
 
 def approval(digest: str) -> ApprovalNeeded:
-    return ApprovalNeeded(digest, approval={"digest": digest})
+    return approval_needed(
+        Asked(run="", digest=digest, question="May it?", approvers=("role:editor",)), digest
+    )
 
 
 def test_a_single_wait_stays_as_it_is() -> None:
@@ -29,7 +31,8 @@ def test_nested_waits_cross_the_wire_each_once() -> None:
     whole = combined([inner, *more, InputNeeded("r", questions=[{"id": "1"}, {"id": "2"}])])
     whole = from_record(to_record(whole))
     assert isinstance(whole, ApprovalNeeded)
-    assert whole.details["approval"] == {"digest": "a"}
+    assert approval_in(whole) == approval_in(approval("a"))
+    assert whole.details["approval"]["digest"] == "a"
     assert [one.message for one in each(whole)] == ["a", "b", "q", "d", "soon"]
     assert each(whole)[2].details["questions"] == [{"id": "1"}, {"id": "2"}]
 

@@ -18,7 +18,7 @@ from aip.orchestration.rehearsals.recorded_turn import (
     Verdict,
     verdict_of,
 )
-from aip.runtime import codec
+from aip.runtime import codec, waits
 from aip.runtime.durable.blocked_io import FLAG
 from aip.runtime.durable.playback import NotReplayed, Player
 from aip.runtime.durable.recorder import ENDS_THE_ATTEMPT, Asked
@@ -241,9 +241,8 @@ class RehearsalPlayer(Player):
             ):
                 policy.rules.label(envelope)
             if needs:
-                return refusal or ApprovalNeeded(
-                    "a rule demands an approval", approval={"rule": needs[0][1]}
-                ), recall
+                request = waits.Asked(run="", digest="", question="", approvers=(), rule=needs[0][1])
+                return refusal or waits.approval_needed(request, "a rule demands an approval"), recall
             if terms.approval:
                 approval.demand(terms.approval, envelope, arguments, turn.cell.services.holds)
         except AIPError as error:

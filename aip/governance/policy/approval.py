@@ -18,9 +18,9 @@ from msgspec import Meta
 
 from ...base.ids import base_type, name_of
 from ...errors import AIPError, ApprovalNeeded, plain, to_record
-from ...runtime import codec
-from ...runtime.guard.approval import QUESTION_CHARS_MAX, Asked
-from ...runtime.guard.approval import asked as asked_of
+from ...runtime import codec, waits
+from ...runtime.guard.approval import QUESTION_CHARS_MAX
+from ...runtime.waits import Asked
 from .decision import PolicyError
 
 KIND = "approval"
@@ -83,12 +83,12 @@ def approval_needed(
         rule=read.rule,
         excluded=excluded,
     )
-    return ApprovalNeeded(
+    return waits.approval_needed(
+        asked,
         f"policy: this needs the approval of {who}",
         hint=f"the run asks for it: `aip approve {run}`"
         if run
         else "`aip approve` lists your pending approvals",
-        approval=msgspec.to_builtins(asked),
     )
 
 
@@ -99,7 +99,7 @@ def refuse_unanswerable(
 
     `owner_stands_in` counts for the approval that a capability demands itself, and not for the policy's.
     """
-    asked = asked_of(to_record(error), run)
+    asked = waits.approval_in(to_record(error), run)
     if asked is None or (asked.agent and owner_stands_in):
         return error
     if any(not one.startswith(ROLE) or has_anybody(one.removeprefix(ROLE)) for one in asked.approvers):

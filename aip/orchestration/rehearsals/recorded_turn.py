@@ -19,6 +19,7 @@ from ...runtime.guard.credential import CredentialInvalid
 from ...runtime.transcripts.index import agent_name
 from ...runtime.transcripts.step_log import Log
 from ...runtime.transcripts.transcript import Step, Transcript, decode_entry
+from ...runtime.waits import approval_in
 from ..stored_runs.transcript_view import result_of
 from .call_arguments import facts_in, words_in
 
@@ -74,8 +75,8 @@ def verdict_of(errors: Iterable[ErrorRecord]) -> Verdict:
     for error in errors:
         details = error.details
         if error.code == ApprovalNeeded.code and found.name == "allowed":
-            asked = details.get("approval", {})
-            found = Verdict("approval", asked.get("rule", ""), asked.get("capability", ""))
+            asked = approval_in(error)
+            found = Verdict("approval", asked.rule, asked.capability) if asked else Verdict("approval")
         elif error.code != ApprovalDenied.code and error.code.startswith(DENIALS):
             rule = next((one["rule"] for one in details.get("reasons", ()) if isinstance(one, dict)), "")
             found = Verdict("refused", rule, details.get("input", {}).get("capability", ""))

@@ -12,7 +12,7 @@ import msgspec
 from ...base.ids import levels_below
 from ...errors import ApprovalDenied, ApprovalNeeded, ErrorRecord, InputNeeded, InvalidPayload, Sleeping
 from ...runtime import codec
-from ...runtime.guard import approval
+from ...runtime.guard.approval import Grants
 from ...runtime.guard.correction import corrections
 from ...runtime.transcripts import lifetime
 from ...runtime.transcripts.index import agent_name
@@ -27,6 +27,7 @@ from ...runtime.transcripts.transcript import (
     decode_entry,
 )
 from ...runtime.transcripts.typed_values import tree_of, without_types
+from ...runtime.waits import approval_in
 
 if TYPE_CHECKING:
     from ...results.transcripts import StepView, TranscriptSummary, TranscriptView
@@ -59,7 +60,7 @@ def view(log: Log, *, whole: bool = False) -> TranscriptView:
     if whole:
         _check_whole(log, transcript)
     outcome, first = transcript.outcome, next(iter(transcript.attempts), None)
-    granted = log.work.labels.get(approval.APPROVED, "")
+    granted = Grants.in_labels(log.work.labels)
     return {
         "version": VERSION,
         **summary(log, transcript),
@@ -132,7 +133,7 @@ def _attempt(transcript: Transcript, index: int) -> Json:
     }
 
 
-def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: str, whole: bool) -> StepView:
+def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: Grants, whole: bool) -> StepView:
     begun, ended, continues = step.begun, step.ended, None
     if begun.kind == "model" and begun.capability != EMBED and not whole:
         added = transcript.addition(step)
@@ -203,25 +204,28 @@ def _sum(usages: Iterable[Mapping[str, Any]]) -> dict[str, int]:
     return total
 
 
-def _approvals(step: Step, granted: str) -> list[Json]:
+def _approvals(step: Step, granted: Grants) -> list[Json]:
     """The approvals that a step has asked for. The outcome after each one says how it was decided."""
     found: dict[str, Json] = {}
     waiting: Json | None = None
     for outcome in _outcomes(step):
         error = outcome.error
-        told = error.details.get("approval") if error and error.code == ApprovalNeeded.code else None
+        asked = approval_in(error)
         if error and error.code == ApprovalDenied.code and waiting is not None:
             by = error.details.get("by")
             waiting["decision"], waiting["by"] = ("denied", [by]) if by else ("expired", [])
             waiting["comment"] = error.details.get("comment", "")
-        elif waiting is not None and (error is None or told is not None):
+        elif waiting is not None and (error is None or asked is not None):
             waiting["decision"] = "approved"  # Unless it is asked for again, below.
         waiting = None
-        if isinstance(told, dict):
-            digest = str(told.get("digest"))
-            by = list(approval.given(granted, digest))
-            asked = {name: told.get(name) for name in ("question", "approvers")}
-            waiting = found.setdefault(digest, {**codec.as_json(asked), "asked_at_s": outcome.at_s})
+        if asked is not None:
+            by = list(granted.approvers(asked.digest))
+            shown = {
+                "question": asked.question,
+                "approvers": list(asked.approvers),
+                "asked_at_s": outcome.at_s,
+            }
+            waiting = found.setdefault(asked.digest, shown)
             waiting |= {"decision": "approved" if by else "waiting", "by": by, "comment": ""}
     for one in corrections(granted):
         if one.digest in found:

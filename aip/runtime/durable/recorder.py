@@ -77,6 +77,7 @@ from ..transcripts.transcript import ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT
 from ..transcripts.transcript import StepsDiverged as StepsDiverged
 from ..transcripts.transcript import TooManySteps as TooManySteps
 from ..waits import WAITS as WAITS
+from ..waits import approval_in
 from .asked import MODEL_CAPABILITIES as MODEL_CAPABILITIES
 from .asked import NODE, identity_of
 from .asked import Asked as Asked
@@ -858,8 +859,8 @@ def _has_unwound(error: Exception, record: Step | None) -> bool:
     """Whether the receiver of a call has ended its work as cancelled, or has never been let in."""
     before = record and record.ended and record.ended.error
     if isinstance(error, ApprovalNeeded) and before and before.code == error.code:
-        then, now = (one.get("approval", {}).get("digest") for one in (before.details, error.details))
-        return bool(then == now)
+        then, now = approval_in(before), approval_in(error)
+        return (then and then.digest) == (now and now.digest)
     return isinstance(error, Cancelled)
 
 

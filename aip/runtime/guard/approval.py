@@ -1,8 +1,11 @@
-"""A person's approval of one message: requested by an error, granted in a label of the message that is sent again.
+"""A person's approval of one message. The request is an `Asked`, and the decision returns as `Grants`.
 
-    a guard     refuses with `ApprovalNeeded`, whose details have an `Asked`: the question and its approvers
-    the run     opens a gate and lets the attempt wait, and sends it again when the gate is granted
-    a guard     finds the digest of the message in the label `approved`, and gives its policy the names of the approvers
+    a guard     refuses the message with `approval_needed(asked)`: the question and its approvers
+    the run     reads it with `approval_in`, lets the attempt wait, and sends it again with the grants of the approver
+    a guard     finds the digest of the message in `Grants.of(envelope)`, and gives its policy the names of the approvers
+
+Between processes and in journals, the request is encoded in the error's details and the grants in the label `approved`. Code
+reads and writes both only through these types. docs/internals/chat-turn.md follows one approval through all processes.
 
 The digest covers run, sender, recipient, capability and payload, byte for byte: another recipient or another amount needs another
 approval. Sender and recipient are agents of the plan, in any replica or incarnation; an agent that they spawned counts as them.
@@ -19,15 +22,15 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ...base.ids import name_in_plan, name_of, plain_type
-from ...errors import AIPError, ApprovalDenied, ApprovalNeeded, ErrorRecord, InvalidPayload
+from ...errors import AIPError, ApprovalDenied, ApprovalNeeded, InvalidPayload
 from .. import codec
 from ..envelope import OWN, Envelope
-from ..waits import DOUBT, combined, each
+from ..waits import Asked, approval_in, approval_needed, combined, each
 
 if TYPE_CHECKING:
     from ..terms import Approval
@@ -41,66 +44,51 @@ ARGUMENTS_CHARS_MAX = 128 * 2**10  # Of a call that a person is asked to approve
 PIECE_CHARS = 4_000  # Errors cut longer texts.
 COMMENT_CHARS_MAX = 500
 DESCRIPTION_CHARS_MAX = 1_000
-LOGIN_FIELD = "x-aip-login"  # In the schema of a question: the id of the login that answers it.
 
 _encode = msgspec.msgpack.Encoder().encode
-
-
-class Asked(msgspec.Struct, frozen=True, kw_only=True):
-    """One wait of a task or a message (`waiting.py`). `scope`: an approval covers this piece of work, or the whole run.
-
-    With a `schema` an agent asks for an answer (`question.py`), and `digest` is its question's id.
-    """
-
-    run: str
-    digest: str
-    question: str
-    approvers: tuple[str, ...]
-    expires_s: float | None = None
-    scope: Literal["once", "run"] = "once"
-    schema: dict[str, Any] | None = None
-    # With `capability` and `pieces`: the call, where a capability demands the approval itself.
-    agent: str = ""
-    capability: str = ""
-    pieces: tuple[str, ...] = ()  # Of the arguments as JSON.
-    goes_on: bool = False
-    rule: str = ""  # The rule that demands it.
-    is_unlabelled: bool = False  # Its work is known to have seen no labelled data.
-    excluded: str = ""  # The requester, if they may not decide.
-    # Where the arguments can be corrected: `call_digest`, the idempotency key, the recipient, and the JSON Schema.
-    call: str = ""
-    key: str = ""
-    address: str = ""
-    takes: Any = None
-    corrected: tuple[str, ...] = ()  # The arguments that another approver has changed.
-    description: str = ""  # Of the capability or tool.
-    condition: str = ""  # The `when` of its own approval.
-    event: str = ""  # The name of an outside event, which ends this wait in place of a person.
-
-    @property
-    def kind(self) -> Literal["approval", "question", "login", "event", "doubt"]:
-        if self.schema is not None:
-            return "login" if LOGIN_FIELD in self.schema else "question"
-        return "event" if self.event else "doubt" if self.is_doubt else "approval"
-
-    @property
-    def size_chars(self) -> int:
-        return sum(map(len, self.pieces))
-
-    @property
-    def is_doubt(self) -> bool:
-        """Whether it asks for the outcome of an effect, whose id is `digest`."""
-        return self.digest.startswith(DOUBT)
-
-    @property
-    def arguments(self) -> Any:
-        """The exact arguments of the call; None if only the question has them."""
-        return json.loads("".join(self.pieces)) if self.pieces else None
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True):
     digest: str
     by: str
+
+
+class Grants(tuple[Grant, ...]):
+    """The approvals that a message carries, the oldest first."""
+
+    __slots__ = ()
+
+    @staticmethod
+    def of(envelope: Envelope) -> Grants:
+        """Return the grants that a guard may rely on. Only the last label counts; nearly every message has none."""
+        labels = envelope.labels
+        return Grants._parse(labels[-1][1]) if labels and labels[-1][0] == APPROVED else NO_GRANTS
+
+    @staticmethod
+    def in_labels(labels: Mapping[str, str]) -> Grants:
+        """Return the grants among the labels of admitted work, as its context or its transcript has them."""
+        return Grants._parse(labels.get(APPROVED, ""))
+
+    @staticmethod
+    def _parse(text: str) -> Grants:
+        return Grants(Grant(digest, by) for digest, _, by in (word.partition("=") for word in text.split()))
+
+    def as_labels(self) -> tuple[tuple[str, str], ...]:
+        """Return the label that ends an envelope with these grants; no label if there are none."""
+        return ((APPROVED, label(self)),) if self else ()
+
+    def approvers(self, digest: str) -> tuple[str, ...]:
+        """Return the persons and roles that have approved this digest."""
+        names = {grant.by for grant in self if grant.digest == digest}
+        return tuple(sorted(name for name in names if name and not name.startswith(CORRECTED)))
+
+
+NO_GRANTS = Grants()
+
+
+def label(grants: Iterable[Grant]) -> str:
+    """The value of the label `approved`. Neither a digest nor a person has a space."""
+    return " ".join(f"{grant.digest}={grant.by}" for grant in grants)
 
 
 def digest(run: str, sender: str, recipient: str, capability: str, payload: bytes) -> str:
@@ -125,23 +113,6 @@ def party(address: str, run: str) -> str:
     return f"{kind}{slash}{name_of(key, run) or key}"
 
 
-def label(grants: Iterable[Grant]) -> str:
-    """The value of the label `approved`. Neither a digest nor a person has a space."""
-    return " ".join(f"{grant.digest}={grant.by}" for grant in grants)
-
-
-def claimed(envelope: Envelope) -> str:
-    """The value of `approved`; "" for nearly every message."""
-    labels = envelope.labels
-    return labels[-1][1] if labels and labels[-1][0] == APPROVED else ""
-
-
-def given(value: str, digest: str) -> tuple[str, ...]:
-    """The persons that have approved this digest, by a value of `approved`."""
-    found = {word[DIGEST_CHARS + 1 :] for word in value.split() if word.startswith(f"{digest}=")}
-    return tuple(sorted(one for one in found if not one.startswith(CORRECTED)))
-
-
 def audit_name(work: str, digest: str) -> str:
     """The name of an approval of a message or of a task's item. The audit log salts its 24 digits (`envelope.masked`)."""
     return f"{work} {digest[:24]}"
@@ -150,7 +121,8 @@ def audit_name(work: str, digest: str) -> str:
 def used(labels: Iterable[tuple[str, str]], *digests: str) -> dict[str, Any]:
     """The details of an audit entry that tie an action to its approvals."""
     known = dict(labels)
-    found = [one for one in dict.fromkeys(digests) if f"{one}=" in known.get(APPROVED, "")]
+    granted = {grant.digest for grant in Grants.in_labels(known)}
+    found = [one for one in dict.fromkeys(digests) if one in granted]
     return {"approvals": [audit_name(work_of(known.items()), one) for one in found]} if found else {}
 
 
@@ -158,17 +130,6 @@ def work_of(labels: Iterable[tuple[str, str]]) -> str:
     """The message, or the item of a task, whose attempts carry the same approvals."""
     known = dict(labels)
     return known.get("attempt", "").rpartition(".")[0] or known.get("message", "")
-
-
-def asked(error: ErrorRecord, run: str | None = None) -> Asked | None:
-    """The question for a person, where an attempt (of this run, if one is named) ended for lack of an approval."""
-    if error.code != ApprovalNeeded.code:
-        return None
-    try:
-        found = msgspec.convert(error.details.get("approval"), Asked)
-    except msgspec.ValidationError:
-        return None  # The error is not from a guard.
-    return found if run in (None, found.run) else None
 
 
 def _callee(envelope: Envelope) -> str:
@@ -194,11 +155,13 @@ def demand(
     note: str = "",
     show: Callable[[], Any] | None = None,
     repeat: str = "",
+    complete: Callable[[Asked], Asked] | None = None,
 ) -> str:
     """The digest under which this call is approved; "" if it needs no approval. Raises `ApprovalNeeded`.
 
     A corrected call brings its digest as `mark`, and a `note` for the approver. `show` gives their form of the arguments.
-    `repeat` names a further try of an effect that has raised, which no earlier approval covers.
+    `repeat` names a further try of an effect that has raised, which no earlier approval covers. `complete` adds what only the
+    caller knows to the request.
     """
     if approval.when and holds is not None:
         from .arguments import plain_values  # As JSON, a decimal would be a text.
@@ -216,7 +179,7 @@ def demand(
     if repeat:
         mark = hashlib.sha256(_encode((mark, repeat))).hexdigest()[:DIGEST_CHARS]
         note += " (An earlier try raised an exception, and may have had its effect: check that first)"
-    if not set(given(claimed(envelope), mark)).isdisjoint(approval.approvers):
+    if not set(Grants.of(envelope).approvers(mark)).isdisjoint(approval.approvers):
         return mark
     if show is not None:
         text = json.dumps(codec.as_json(show()), ensure_ascii=False)
@@ -239,9 +202,9 @@ def demand(
         capability=capability,
         pieces=tuple(text[start : start + PIECE_CHARS] for start in range(0, len(text), PIECE_CHARS)),
     )
-    raise ApprovalNeeded(
+    raise approval_needed(
+        complete(needed) if complete else needed,
         f"{agent}.{capability} needs the approval of {', '.join(approval.approvers)}",
-        approval=msgspec.to_builtins(needed),
     )
 
 
@@ -255,12 +218,12 @@ def in_durable_work(needed: ApprovalNeeded, answers: Mapping[str, Any]) -> AIPEr
     if len(several := each(needed)) > 1:
         found = [in_durable_work(one, answers) if isinstance(one, ApprovalNeeded) else one for one in several]
         return next((one for one in found if isinstance(one, ApprovalDenied)), None) or combined(found)
-    told = needed.details.get("approval")
-    if not isinstance(told, dict):
+    if (asked := approval_in(needed)) is None:
         return needed
-    answer = answers.get(str(told.get("digest")))
+    answer = answers.get(asked.digest)
     if not isinstance(answer, dict) or "denied_by" not in answer:
-        told["goes_on"] = True
+        # The error keeps its identity, since callers may raise the one that they have caught.
+        needed.details |= approval_needed(msgspec.structs.replace(asked, goes_on=True), "").details
         return needed
     return denied(str(answer["denied_by"]), str(answer.get("comment", ""))[:COMMENT_CHARS_MAX])
 

@@ -2,7 +2,7 @@
 
     the run or broker   checks it against the call's schema, and journals it as the decision
     the caller          repeats its original call, so its records and idempotency keys stay valid
-    the recipient       finds the correction in the label `approved`, and validates and judges the corrected call
+    the recipient       finds the correction among the grants, and validates and judges the corrected call
 
 The digest that was asked for gets no approver, only the correction, so the original arguments stay unapproved. The corrected call
 has digests of its own: whoever approved an earlier version is asked again. If the recipient refuses a correction, it asks again
@@ -14,7 +14,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -22,7 +22,8 @@ import msgspec
 
 from ...errors import AIPError, InvalidPayload, UsageError
 from .. import codec
-from .approval import APPROVED, COMMENT_CHARS_MAX, CORRECTED, DIGEST_CHARS, Asked, Grant, given
+from ..waits import Asked
+from .approval import COMMENT_CHARS_MAX, CORRECTED, DIGEST_CHARS, Grant, Grants
 
 CHANGES_BYTES_MAX = 16 * 2**10  # Every message of the work carries them.
 STAYS_OPEN = "the approval is still open: correct it differently, approve it or deny it"
@@ -144,19 +145,19 @@ def check_schema(schema: Any, before: Any, after: Any) -> None:
         raise InvalidPayload(f"the corrected arguments are invalid: {'; '.join(problems)}", hint=STAYS_OPEN)
 
 
-def corrections(label: str) -> Iterator[Correction]:
-    """All corrections in a value of the label `approved`, the oldest first."""
-    for word in label.split():
-        if word.startswith(CORRECTED, DIGEST_CHARS + 1):
+def corrections(grants: Iterable[Grant]) -> Iterator[Correction]:
+    """All corrections among the grants, the oldest first."""
+    for grant in grants:
+        if grant.by.startswith(CORRECTED):
             with suppress(ValueError, msgspec.DecodeError):  # It then approves nothing.
-                yield msgspec.json.decode(base64.b64decode(word.partition(CORRECTED)[2]), type=Correction)
+                yield msgspec.json.decode(base64.b64decode(grant.by.removeprefix(CORRECTED)), type=Correction)
 
 
 def in_force(labels: Mapping[str, str]) -> list[Correction]:
     """The last correction of each call, unless it was refused and the original call approved instead."""
-    label = labels.get(APPROVED, "")
-    last = {one.call: one for one in corrections(label)}
-    return [one for one in last.values() if not given(label, one.reopened)]
+    grants = Grants.in_labels(labels)
+    last = {one.call: one for one in corrections(grants)}
+    return [one for one in last.values() if not grants.approvers(one.reopened)]
 
 
 def note_for_model(labels: Mapping[str, str], key: str, result: str = "") -> str:

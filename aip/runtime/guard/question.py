@@ -32,7 +32,7 @@ from ...base.ids import base_type, name_of
 from ...errors import AIPError, InputNeeded, InvalidPayload, UsageError
 from .. import codec
 from ..envelope import Envelope
-from .approval import LOGIN_FIELD as LOGIN_FIELD
+from ..waits import LOGIN_FIELD as LOGIN_FIELD
 
 TEXT_CHARS_MAX = 8_000  # Of a question, or of a prompt for a model. Errors carry no longer texts.
 SCHEMA_BYTES_MAX = 16 * 2**10  # A person fills it in.

@@ -30,8 +30,8 @@ from typing import Any
 
 from ...base.ids import council_of
 from ...errors import Denied, UsageError
-from ..waits import not_a_decision
-from .approval import Asked, Grant, denial
+from ..waits import Asked, not_a_decision
+from .approval import Grant, denial
 from .approvers import PENDING_HINT, approving_role, check_not_excluded
 from .correction import Correction, correct, not_correctable
 

@@ -32,8 +32,7 @@ from ...base.ids import name_in_plan, plain_type
 from ...base.principals import is_same
 from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
 from ..failure_selection import failure_id
-from ..waits import doubt_in, event_in, records
-from .approval import Asked, asked
+from ..waits import Asked, approval_in, doubt_in, event_in, records
 from .question import LOGIN_FIELD, questions_in
 from .transitions import TRANSITIONS
 
@@ -157,7 +156,7 @@ def asked_in(error: ErrorRecord, run: str | None = None) -> Iterator[Asked]:
                 goes_on=True,
                 event=event.name,
             )
-        elif found := asked(one, run):
+        elif found := approval_in(one, run):
             yield found
         elif one.code == InputNeeded.code:
             for put in questions_in(from_record(one)):

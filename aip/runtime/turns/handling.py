@@ -87,7 +87,7 @@ async def _answer(turn: CellTurn) -> bytes:
         return await _cancel(turn, instance, spec, terms)
     if instance.keeps_conversation:
         cell.services.restore_labels(turn.as_call(turn.agent, ""))
-    if terms.approval is None and not turn.has_rules() and not approval.claimed(envelope):
+    if terms.approval is None and not turn.has_rules() and not approval.Grants.of(envelope):
         return await _begin(turn, instance, spec, terms, envelope.payload)
     return await Review(turn, spec, terms).run(lambda: _begin(turn, instance, spec, terms, envelope.payload))
 

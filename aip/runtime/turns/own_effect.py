@@ -28,7 +28,7 @@ from ...errors import AIPError, BudgetExceeded, EffectFailed, EffectInDoubt, Fen
 from .. import codec
 from ..agent_error import agent_error
 from ..envelope import OWN, Envelope, Kind
-from ..guard.approval import claimed, digest_of, used
+from ..guard.approval import Grants, digest_of, used
 from ..guard.checks import RULED
 from ..guard.credential import person_of
 from ..state.doubt import SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, WHY_CHARS_MAX, Doubt, doubt_id, report
@@ -127,7 +127,7 @@ async def _perform(
     caller = asyncio.current_task()
     about = {"effect": name, "key": key, "run": turn.run, **person_detail(turn.envelope)}
     decided: dict[str, Any] = {"policy": ruled, "decision": message.id} if ruled else {}
-    if claimed(message):
+    if Grants.of(message):
         decided |= used(message.labels, digest_of(message))
     if approvers := _approvers(turn):
         decided["approvers"] = list(approvers)

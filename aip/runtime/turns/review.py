@@ -31,7 +31,7 @@ from ..guard.correction import Correction, check_schema, corrections
 from ..guard.question import SCHEMA_BYTES_MAX
 from ..terms import Approval, Function, Terms
 from ..unknown_outcome import was_never_sent
-from ..waits import WAITS
+from ..waits import WAITS, Asked
 from .rules import acts_once, judge_call, recall_call
 from .tries import Tries
 from .turn import CellTurn, NoteRaised, PartTurn
@@ -50,12 +50,12 @@ class Review:
     ) -> None:
         self._turn, self._spec, self._terms, self._function = turn, spec, terms, function
         self._sent = turn.envelope
-        self._label = approval.claimed(self._sent)
+        self._grants = approval.Grants.of(self._sent)
         self._correction: Correction | None = None
         self._recall: Recall | None = None
         self._refusal = ""  # Of the correction.
-        by_policy = self._label and approval.digest_of(self._sent)
-        self._by_policy = [by_policy] if approval.given(self._label, by_policy) else []
+        by_policy = approval.digest_of(self._sent) if self._grants else ""
+        self._by_policy = [by_policy] if self._grants.approvers(by_policy) else []
         self._used = [*self._by_policy]
         self._tries: Tries | None = None  # Those of the effect or the tool that this review admits.
         self._raised_keys: set[str] = set()  # The effects within this call that have raised in this attempt.
@@ -65,7 +65,7 @@ class Review:
     async def run(self, handle: Callable[[], Awaitable[bytes]]) -> bytes:
         """Handle the call if it may start. The turn's envelope then has the arguments that were approved."""
         turn, judge = self._turn, self._turn.cell.guard.judge
-        may_be_approved = bool(self._label or self._terms.approval)
+        may_be_approved = bool(self._grants or self._terms.approval)
         may_be_counted = judge is not None and judge.remembers()
         if (self._terms.effect and (may_be_approved or may_be_counted)) or (
             self._is_tool and may_be_approved
@@ -100,8 +100,8 @@ class Review:
 
         `perform` gets the function by which it reports that its action has raised.
         """
-        of_effect = approval.digest_of(effect) if self._label else ""
-        by_policy = [*self._by_policy, *([of_effect] if approval.given(self._label, of_effect) else [])]
+        of_effect = approval.digest_of(effect) if self._grants else ""
+        by_policy = [*self._by_policy, *([of_effect] if self._grants.approvers(of_effect) else [])]
         if not (by_policy or self._is_guarded):
             return await perform(None)
         # A further try of the whole call was admitted anew, and so begins a new count for the effects within it.
@@ -199,7 +199,7 @@ class Review:
     async def _admit(self, recalls: bool = True) -> None:
         """Raise what keeps the call from starting. Without `recalls`, rules use the verdicts that this review has."""
         turn, function = self._turn, self._function
-        found = [one for one in corrections(self._label) if one.call == self._call]
+        found = [one for one in corrections(self._grants) if one.call == self._call]
         if found:
             correction = self._correction = found[-1]
             try:
@@ -220,7 +220,7 @@ class Review:
 
     def _apply(self, correction: Correction) -> None:
         function, given = self._function, codec.decode(self._sent.payload)
-        if approval.given(self._label, correction.reopened) or not self._can_correct:
+        if self._grants.approvers(correction.reopened) or not self._can_correct:
             raise InvalidPayload("the original call was approved")
         if function and (function.problem or function.correction != correction.digest):
             raise InvalidPayload(function.problem or "this tool cannot take it")
@@ -253,7 +253,7 @@ class Review:
             self._demand(self._terms.approval)
         for digest, repeat in self._tries.policy_repeats().items() if self._tries else ():
             # The policy has accepted its earlier approval, so the same persons are asked here.
-            approvers = approval.given(self._label, digest)
+            approvers = self._grants.approvers(digest)
             for approver in [name for name in approvers if name.startswith("user:")] or approvers:
                 self._demand(Approval(approver), repeat=repeat)
         if (last := self._correction) and not self._refusal:  # Its new values may need no approval.
@@ -273,18 +273,22 @@ class Review:
         note = note or (f" (Corrected by {last.by})" if last else "")
         arguments = self._validated(codec.decode(envelope.payload))
         show = None if self._spec else lambda: bytes_as_links(arguments)[0]
-        try:
-            if used := approval.demand(
-                needed, envelope, arguments, services.holds, excluded, mark, note, show, repeat
-            ):
-                self._used.append(used)
-        except ApprovalNeeded as error:
+
+        def complete(asked: Asked) -> Asked:
             labels = self._turn.seen_labels(()) or services.seen_labels(envelope, ())
-            doc = sendable((self._spec or self._terms).doc[: approval.DESCRIPTION_CHARS_MAX])
-            error.details["approval"] |= {"rule": rule, "is_unlabelled": not labels, "description": doc}
-            error.details["approval"] |= {"condition": needed.when or self._own_condition(needed, arguments)}
-            error.details["approval"] |= self._offer() if self._can_correct and not repeat else {}
-            raise
+            asked = msgspec.structs.replace(
+                asked,
+                rule=rule,
+                is_unlabelled=not labels,
+                description=sendable((self._spec or self._terms).doc[: approval.DESCRIPTION_CHARS_MAX]),
+                condition=needed.when or self._own_condition(needed, arguments),
+            )
+            return self._correctable(asked) if self._can_correct and not repeat else asked
+
+        if used := approval.demand(
+            needed, envelope, arguments, services.holds, excluded, mark, note, show, repeat, complete
+        ):
+            self._used.append(used)
 
     def _own_condition(self, needed: Approval, arguments: Any) -> str:
         """The condition of the capability's own approval, if it holds and the decision on a rule's demand meets it too."""
@@ -297,16 +301,17 @@ class Review:
                 return ""
         return own.when
 
-    def _offer(self) -> dict[str, Any]:
-        """The fields of `Asked` that a correction needs."""
+    def _correctable(self, asked: Asked) -> Asked:
+        """Add to a request the fields that a correction of its arguments needs."""
         schema = self._spec.input_schema() if self._spec else self._terms.schema
-        return {
-            "call": self._call,
-            "key": self._sent.idempotency_key,
-            "address": self._sent.recipient,
-            "takes": schema if len(json.dumps(schema, default=repr)) <= SCHEMA_BYTES_MAX else None,
-            "corrected": self._correction.names if self._correction and not self._refusal else (),
-        }
+        return msgspec.structs.replace(
+            asked,
+            call=self._call,
+            key=self._sent.idempotency_key,
+            address=self._sent.recipient,
+            takes=schema if len(json.dumps(schema, default=repr)) <= SCHEMA_BYTES_MAX else None,
+            corrected=self._correction.names if self._correction and not self._refusal else (),
+        )
 
     @cached_property
     def _call(self) -> str:
