@@ -65,6 +65,6 @@ def __getattr__(name: str) -> Any:
         globals()[name] = found
         return found
     # Programs may name these modules after `import aip` alone.
-    if name in ("agent", "errors", "former_names", "ids", "settings", "stores"):
+    if name in ("agent", "errors") or f"{__name__}.{name}" in former_names.MODULES:
         return import_module(f".{name}", __name__)
     raise AttributeError(f"module 'aip' has no attribute {name!r}")

@@ -1,6 +1,6 @@
 """The results of the platform's methods and routes. Each is a `TypedDict`: a plain dict whose keys an editor knows.
 
-Each topic has a module. Begin with `runs.py`.
+Each topic has a module. Begin with `runs.py`, the results about runs.
 """
 
 from __future__ import annotations

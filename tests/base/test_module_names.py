@@ -99,3 +99,38 @@ def test_every_former_name_leads_to_a_module_or_a_class_of_today():
                 moved = getattr(importlib.import_module(other), renamed or name)
                 assert getattr(importlib.import_module(module), name) is moved
         assert not hasattr(importlib.import_module(module), "missing")
+
+
+def test_a_package_that_has_moved_gives_the_same_modules_at_every_depth(tmp_path):
+    code = (
+        "import aip; limits = aip.settings.Limits; from aip import stores; from aip.stores import formats;"
+        "import aip.deployment.releases.source, aip.client.deployment.releases.source, aip.settings.file;"
+        "assert aip.deployment.releases.source is aip.client.deployment.releases.source;"
+        "assert aip.settings is aip.storage.settings and formats is aip.storage.stores.formats;"
+        "from aip.rehearsals import report; assert report.__module__.startswith('aip.orchestration.')"
+    )
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
+
+
+def test_a_module_that_has_moved_runs_under_its_former_name(tmp_path):
+    """Files for `ray up` that an earlier release has written have this command."""
+    former, today = (
+        subprocess.run(
+            [sys.executable, "-m", name, "missing"], cwd=tmp_path, capture_output=True, text=True, check=False
+        )
+        for name in ("aip.cluster.certificate", "aip.operations.cluster.certificate")
+    )
+    assert (former.returncode, former.stderr.splitlines()[-1]) == (
+        today.returncode,
+        today.stderr.splitlines()[-1],
+    )
+    assert "missing" in former.stderr
+
+
+def test_importing_the_models_defines_their_errors_and_no_agent(tmp_path):
+    code = (
+        "import sys, aip.models; from aip.errors import ErrorRecord, from_record; assert 'aip.agent' not in sys.modules;"
+        "error = from_record(ErrorRecord('llm.looped', '')); assert type(error) is aip.models.Looped;"
+        "assert aip.models.llm_agent.LLMAgent is aip.models.LLMAgent"
+    )
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)

@@ -10,7 +10,7 @@ from typing import Any
 
 def entry_hash(entry: Mapping[str, Any]) -> str:
     """The hash of an audit entry."""
-    canonical = import_module("aip.formats.canonical_json").canonical
+    canonical = import_module("aip.base.formats.canonical_json").canonical
     return hashlib.sha256(canonical({key: entry[key] for key in entry if key != "hash"})).hexdigest()
 
 
@@ -22,4 +22,4 @@ def cosign(note: str, signer: Any, at_s: int) -> str:
 
 def stored_runs(home: Any, only: Callable[[str], bool] = lambda run: True) -> Any:
     """The rows of a home's runs, newest first."""
-    return import_module("aip.stored_runs.index").RunIndex(home).rows(only)
+    return import_module("aip.orchestration.stored_runs.index").RunIndex(home).rows(only)

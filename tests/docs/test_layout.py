@@ -1,0 +1,48 @@
+"""The source has the layout that the manual describes, and a text that names a module names one that exists."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+from aip.base.former_names import current
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = sorted(path.parent.name for path in ROOT.glob("aip/*/__init__.py"))
+LAYERS_OF_THE_GUIDE = {"governance", "orchestration", "protocols", "memory", "identity", "compute", "economy"}
+HOPS = re.findall(r"(?m)^\| `([\w.]+)` \| `(\S+\.py)` \|", (ROOT / "docs/internals/chat-turn.md").read_text())
+
+
+def test_there_are_at_most_24_packages_and_each_layer_of_the_guide_is_one() -> None:
+    assert len(PACKAGES) <= 24
+    assert set(PACKAGES) >= LAYERS_OF_THE_GUIDE
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_a_package_is_in_the_manual_and_says_where_to_begin(package: str) -> None:
+    assert f"`{package}`" in (ROOT / "docs/internals/architecture.md").read_text()
+    docstring = ast.get_docstring(ast.parse((ROOT / "aip" / package / "__init__.py").read_text()))
+    (first,) = re.findall(r"Begin with `(\S+)`", docstring)
+    assert (ROOT / "aip" / package / first).exists()
+
+
+def test_each_hop_of_a_chat_turn_is_in_its_file() -> None:
+    assert len(HOPS) > 30
+    for name, file in HOPS:
+        scope = ast.parse((ROOT / file).read_text())
+        for part in name.split("."):
+            scope = next((node for node in scope.body if getattr(node, "name", "") == part), None)
+            assert scope is not None, f"{file} has no {name}"
+
+
+def test_no_text_in_the_source_names_a_module_that_has_moved() -> None:
+    """Some checks compare the name of a module as text. After a move they would be false, without any error."""
+    exempt = {ROOT / "aip/base/former_names/__init__.py", ROOT / "aip/public_api.py"}
+    stale = [
+        f"{path.relative_to(ROOT)}: {name}"
+        for path in {*ROOT.glob("aip/**/*.py"), *ROOT.glob("actors/**/*.py")} - exempt
+        for name in re.findall(r'"(aip(?:\.\w+)+)[.:"]', path.read_text())
+        if current(name) != name
+    ]
+    assert stale == []
