@@ -11,8 +11,8 @@ Tests marked `hosts` change this machine's network and install packages, so they
 import gc
 import os
 
-import load_sensitive
 import pytest
+import quiet_machine
 from click.testing import CliRunner
 from hypothesis import settings
 
@@ -31,7 +31,7 @@ gc.disable()
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
-    pluginmanager.register(load_sensitive)
+    pluginmanager.register(quiet_machine)
 
 
 def pytest_collection_finish() -> None:

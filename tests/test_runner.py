@@ -1,123 +1,142 @@
-"""`scripts/test` repeats only tests that are marked as sensitive to load, and its last lines hide no failure."""
+"""`scripts/test` runs every test once, in balanced parts, and its last lines hide no failure."""
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
-import load_sensitive
 import pytest
+import quiet_machine
+import test_main as runner
+import test_parts as parts
+from hypothesis import given
+from hypothesis import strategies as st
 
 HERE = Path(__file__).parent
-sys.path.append(str(HERE.parent / "scripts"))
-import test_main as runner  # noqa: E402
-
 TESTS = """
 import os
-from pathlib import Path
 
 import pytest
-
-def is_first(name):
-    with open(name, "a") as runs:
-        runs.write("x")
-    return Path(name).read_text() == "x"
 
 @pytest.fixture
 def untidy():
     yield
     raise OSError("left behind")
 
-def test_good(): pass
+def note(name):
+    with open("order", "a") as order:
+        order.write(name + " ")
+
+def test_good(): note("good")
 def test_skipped(): pytest.skip()
-def test_race(): assert not is_first("race")
 def test_untidy(untidy): pass
 def test_crash(): os._exit(1)
 
-@pytest.mark.load_sensitive
-@pytest.mark.parametrize("name", ["a b", "c::d"])
-def test_late(name): assert not is_first(name)
-
-@pytest.mark.load_sensitive
-def test_broken(): assert is_first("broken") is None
-
-@pytest.mark.load_sensitive
-def test_evasive():
-    assert not is_first("evasive")
-    pytest.skip()
+@pytest.mark.quiet
+def test_late(): assert note("late")
 """
-REPEATED = "test: repeated, since it is sensitive to load: test_it.py::"
 
 
-@pytest.fixture(autouse=True)
-def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -q --strict-markers\n")
     (tmp_path / "test_it.py").write_text(TESTS)
-    shutil.copy(load_sensitive.__file__, tmp_path / "conftest.py")
+    shutil.copy(quiet_machine.__file__, tmp_path / "conftest.py")
     monkeypatch.setattr(runner, "ROOT", tmp_path)
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    return tmp_path
 
 
-def run(*names: str) -> int:
-    return runner.run([runner.Part("some", [f"test_it.py::test_{name}" for name in names])])
+def part(*names: str, kind: str = parts.PLAIN) -> parts.Part:
+    return parts.Part("some", kind, [f"test_it.py::test_{name}" for name in names])
 
 
-def test_a_marked_test_that_passes_alone_is_named_and_counts_once(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run("good", "skipped", "late") == 0
+def test_a_quiet_test_runs_last_and_once_and_its_failure_counts(project: Path, capsys) -> None:
+    assert runner.run([part("late", kind=parts.QUIET), part("good", "skipped", "untidy")]) == 1
     assert capsys.readouterr().out.splitlines()[-3:] == [
-        f"{REPEATED}test_late[a b]: failed, then passed alone",
-        f"{REPEATED}test_late[c::d]: failed, then passed alone",
-        "test: 3 passed, 0 failed, 1 skipped",
-    ]
-
-
-def test_an_unmarked_test_is_not_repeated_and_fails_the_run(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert run("race", "untidy", "late") == 1
-    assert capsys.readouterr().out.splitlines()[-3:] == [
-        "test: failed: test_it.py::test_race",
+        "test: failed: test_it.py::test_late",
         "test: failed: test_it.py::test_untidy",
-        "test: 2 passed, 2 failed, 0 skipped",
+        "test: 1 passed, 2 failed, 1 skipped",
     ]
-    assert (tmp_path / "race").read_text() == "x"
+    assert (project / "order").read_text() == "good late "
 
 
-def test_a_marked_test_has_to_pass_at_its_second_run(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert run("broken", "evasive") == 1
-    assert capsys.readouterr().out.splitlines()[-5:] == [
-        f"{REPEATED}test_broken: failed, then failed alone",
-        f"{REPEATED}test_evasive: failed, then failed alone",
-        "test: failed: test_it.py::test_broken",
-        "test: failed: test_it.py::test_evasive",
-        "test: 0 passed, 2 failed, 0 skipped",
-    ]
-    assert (tmp_path / "broken").read_text() == "xx"
-
-
-def test_a_crash_of_pytest_is_a_failure_that_no_repetition_clears(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run("good", "late", "crash", "race") == 1
+def test_a_crash_of_pytest_is_a_failure(project: Path, capsys) -> None:
+    assert runner.run([part("good", "crash", "skipped")]) == 1
     assert capsys.readouterr().out.splitlines()[-2:] == [
         "test: failed: the part 'some' ended with 1",
-        "test: 3 passed, 1 failed, 0 skipped",
+        "test: 1 passed, 1 failed, 0 skipped",
     ]
+
+
+def test_the_last_lines_name_a_check_that_was_skipped(project: Path, capsys) -> None:
+    (project / "scripts").mkdir()
+    (check := project / "scripts" / "check").write_text("#!/bin/sh\necho 'check: skipped the console' >&2\n")
+    check.chmod(0o755)
+    assert runner.run([parts.Part("checks", parts.CHECKS)]) == 0
+    assert capsys.readouterr().out.splitlines()[-2] == "check: skipped the console"
+    assert parts.all_parts()[0].arguments == ["--all"], "CI skips none"
 
 
 def test_the_last_lines_name_the_slowest_first() -> None:
-    part = runner.Part("some")
-    part.durations_s |= {"a.py::one": 2.0, "b.py::two": 3.0, "a.py::three": 4.0}
-    assert [line.split()[2:] for line in runner.slowest([part])] == [
+    run = runner.PartRun(part(), durations_s={"a.py::one": 2.0, "b.py::two": 3.0, "a.py::three": 4.0})
+    assert [line.split()[2:] for line in runner.slowest([run])] == [
         ["files:", "6", "s", "a.py"],
         ["files:", "3", "s", "b.py"],
         ["tests:", "4", "s", "a.py::three"],
         ["tests:", "3", "s", "b.py::two"],
         ["tests:", "2", "s", "a.py::one"],
     ]
+
+
+@given(st.lists(st.integers(0, 300), min_size=1, max_size=40), st.integers(1, 8))
+def test_parts_are_balanced_and_a_new_file_moves_no_other(seconds: list[int], count: int) -> None:
+    durations_s = {f"{number:02}": took_s for number, took_s in enumerate(seconds)}
+    lists = parts.cut([*durations_s], durations_s, count)
+    assert [file for files in lists for file in files] == [*durations_s]
+    assert len(lists) <= count
+    assert max(sum(map(durations_s.get, files)) for files in lists) <= sum(seconds) / count + max(seconds)
+    with_new = parts.cut(sorted([*durations_s, "00-new"]), durations_s, count)
+    assert [[file for file in files if file != "00-new"] for files in with_new] == lists
+
+
+def files_of(chosen: list[parts.Part], kind: str) -> list[str]:
+    return sorted(
+        word for one in chosen if one.kind == kind for word in one.arguments if word.endswith(".py")
+    )
+
+
+def test_ci_gives_each_file_to_one_part_of_each_kind_that_it_can_have() -> None:
+    files = sorted(str(path.relative_to(HERE.parent)) for path in HERE.rglob("test_*.py"))
+    for kind in parts.KINDS:
+        expected = [file for file in files if file.startswith("tests/ray/") != (kind == parts.PLAIN)]
+        assert files_of(parts.all_parts(), kind) == expected
+
+
+def test_each_combination_of_marks_is_of_exactly_one_kind() -> None:
+    for bits in range(8):
+        marks = {name: bool(bits >> place & 1) for place, name in enumerate(("apart", "slow", "quiet"))}
+        assert sum(eval(expression, marks) for expression, _ in parts.KINDS.values() if expression) == 1, (
+            marks
+        )
+
+
+def test_the_quick_run_touches_every_package() -> None:
+    quick = files_of(parts.quick_parts(), parts.PLAIN)
+    packages = {path.parent.name for path in HERE.parent.glob("aip/*/__init__.py")}
+    # The types of `results` are compared with the released ones in tests/surface.
+    assert packages - {Path(file).parts[1] for file in quick} == {"results"}
+    assert any(file.startswith("tests/surface") for file in quick)
+
+
+def test_each_recorded_duration_is_of_a_file_that_exists() -> None:
+    recorded = json.loads(parts.DURATIONS.read_text())
+    assert recorded.keys() == parts.KINDS.keys()
+    assert [file for files in recorded.values() for file in files if not (HERE.parent / file).exists()] == []
 
 
 @pytest.mark.parametrize(
@@ -127,12 +146,16 @@ def test_an_option_takes_a_file(option: str, outcome: str, tmp_path: Path) -> No
     (file := tmp_path / "test_two.py").write_text(
         "import pytest\ndef test_usual(): pass\n@pytest.mark.nightly\ndef test_long(): pass\n"
     )
-    for name in ("conftest.py", "load_sensitive.py"):
+    for name in ("conftest.py", "quiet_machine.py"):
         shutil.copy(HERE / name, tmp_path)
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = nightly\n")
     done = subprocess.run(
         [sys.executable, runner.__file__, option, file],
-        env={**os.environ, "PYTEST_PLUGINS": "pytest_timeout,_hypothesis_pytestplugin"},
+        env={
+            **os.environ,
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            "PYTEST_PLUGINS": "pytest_timeout,_hypothesis_pytestplugin",
+        },
         cwd=tmp_path,
         capture_output=True,
         text=True,
@@ -142,12 +165,13 @@ def test_an_option_takes_a_file(option: str, outcome: str, tmp_path: Path) -> No
 
 
 def test_each_part_names_paths_that_exist() -> None:
-    words = [word for part in (*runner.QUICK, *runner.ALL, *runner.NIGHTLY) for word in part.tests]
+    words = [word for one in (*parts.quick_parts(), *parts.nightly_parts()) for word in one.arguments]
     assert [word for word in words if word.startswith("tests") and not (HERE.parent / word).exists()] == []
 
 
-@pytest.mark.parametrize("listed", load_sensitive.LISTED)
-def test_a_test_that_is_listed_as_sensitive_to_load_exists(listed: str) -> None:
+@pytest.mark.parametrize("listed", quiet_machine.LISTED)
+def test_a_test_that_needs_a_quiet_machine_exists_and_is_on_ray(listed: str) -> None:
+    assert listed.startswith("ray/"), "the clock of any other test can be moved"
     file, _, name = listed.partition("::")
     assert (f"def {name}(" if name else "def test_") in (HERE / file).read_text(encoding="utf-8")
 

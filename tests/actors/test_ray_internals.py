@@ -146,7 +146,7 @@ OF_KUBERAY = {
 
 @cache
 def sources() -> list[str]:
-    folders = (Path(peers.__file__).parents[1], Path(kuberay.__file__).parents[1])
+    folders = (Path(peers.__file__).parents[1], Path(kuberay.__file__).parents[2])
     return [path.read_text() for folder in folders for path in folder.rglob("*.py")]
 
 

@@ -1,4 +1,4 @@
-"""`scripts/check-console` finds faults in a new module, and never passes without having looked."""
+"""`scripts/check-console` finds faults in a new module, and never passes in silence without having looked."""
 
 from __future__ import annotations
 
@@ -31,17 +31,22 @@ def test_a_new_module_is_linted_and_its_types_are_checked(tmp_path: Path, source
     assert (done.returncode, told in done.stderr) == (int(bool(told)), True), done.stderr
 
 
-def test_without_node_the_check_fails_and_says_what_to_install(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("options", "code", "says"), [([], 1, "was not checked"), (["--optional"], 0, "check: skipped")]
+)
+def test_without_node_the_check_says_what_to_install(
+    options: list[str], code: int, says: str, tmp_path: Path
+) -> None:
     for name in ("bash", "dirname"):
         (tmp_path / name).symlink_to(shutil.which(name) or name)
     done = subprocess.run(
-        [ROOT / "scripts/check-console"],
+        [ROOT / "scripts/check-console", *options],
         env={"PATH": str(tmp_path)},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode == 1
+    assert (done.returncode, says in done.stderr) == (code, True)
     assert "install Node.js" in done.stderr
 
 

@@ -96,7 +96,7 @@ def test_a_seed_does_not_depend_on_the_order_of_sets() -> None:
     program = "from simulation.simulate import simulate; print([simulate(s).digest for s in range(6)])"
 
     def digests(hash_seed: str) -> str:
-        environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)}
+        environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": f"{ROOT}:{ROOT}/scripts"}
         command = [sys.executable, "-c", program]
         return subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
 
