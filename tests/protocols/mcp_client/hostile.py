@@ -178,6 +178,8 @@ def main() -> None:
     if VICE == "mute":
         time.sleep(600)
     if VICE == "dies_at_start":
+        if "when_asked" in sys.argv:
+            sys.stdin.readline()
         print("no licence key", file=sys.stderr, flush=True)
         sys.exit(2)
     for line in sys.stdin:

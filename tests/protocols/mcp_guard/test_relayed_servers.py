@@ -149,7 +149,8 @@ def test_a_server_that_dies_is_an_answer_and_an_exit_code() -> None:
 
 
 def test_a_server_that_does_not_start_says_why() -> None:
-    with StdioClient(relayed(hostile("dies_at_start"))) as client:
+    """A request that the relay reads only after the server's end gets no answer, so this server waits for it."""
+    with StdioClient(relayed(hostile("dies_at_start", "when_asked"))) as client:
         assert "exit code 2" in client.request("tools/list")["error"]["message"]
         assert client.receive() is None
         code, said = client.end()
