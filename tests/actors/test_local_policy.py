@@ -32,8 +32,8 @@ from aip.runtime import codec
 from aip.runtime.delivery.placement import Membership, Placement
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard.approval import APPROVED, Grant, label
-from aip.runtime.guard.approval import asked as to_ask
 from aip.runtime.guard.credential import Claims, attributes_of
+from aip.runtime.waits import approval_in
 from aip.storage.settings import Home
 
 CALL = Envelope(
@@ -594,7 +594,7 @@ async def test_what_needs_a_person_is_refused_with_what_a_run_has_to_ask(
 ) -> None:
     await asking(policy, home)
     refusal = refusal_of(policy)
-    told = to_ask(to_record(refusal), "r-1")
+    told = approval_in(to_record(refusal), "r-1")
     assert told is not None
     assert told.question == 'May it? asker asks bank for pay with {"amount": 5}'
     assert (told.approvers, told.expires_s, told.scope) == (

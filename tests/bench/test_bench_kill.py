@@ -58,7 +58,10 @@ def test_the_floor_posts_what_the_connector_would(tmp_path: Path) -> None:
     with kill._sink(tmp_path / "page") as (port, words):
         found = bare_http.post(port, 0.1)
         assert found.per_s > 0
-        assert words[0] >= bare_http.CONNECTIONS
+        while (
+            words[0] < bare_http.CONNECTIONS
+        ):  # Each connection has sent a request, which the sink may read later.
+            time.sleep(0.01)
 
 
 def test_what_came_after_a_moment_is_found_from_the_newest_back(tmp_path: Path) -> None:
