@@ -39,7 +39,7 @@ class Till(aip.Agent):
     @aip.capability(effect=True)
     async def fail(self, text: str, ctx: aip.Context) -> str:
         ctx.log.warning(text)
-        raise ValueError(text)
+        raise TypeError(text)  # A bug is tried twice, and any other error five times.
 
     @aip.capability
     async def inquire(self, text: str, ctx: aip.Context) -> str:
