@@ -84,6 +84,9 @@ def test_a_planted_fault_is_found_and_shrunk(fault: str, monkeypatch: pytest.Mon
         ("careless", 5003261),
         ("state", 5008057),
         ("events", 5002822),
+        ("careless", 6000133),
+        ("careless", 6003669),
+        ("branches", 6002784),
     ],
 )
 def test_programs_that_once_went_wrong(family: str, seed: int) -> None:

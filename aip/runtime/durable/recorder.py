@@ -50,6 +50,7 @@ from ..transcripts.transcript import (
     ACTS,
     CANCELLED,
     EMBED,
+    PARTED,
     Attempt,
     Origin,
     Outcome,
@@ -728,6 +729,8 @@ class Recorder:
         if slot.record and slot.record.may_have_acted and identity.is_loose and not asked.has_code:
             # A message or a request that may have left is repeated as it was: with a fresh id it would be another.
             asked.payload, values = slot.record.begun.request, slot.record.begun.values
+        elif values is not None and asked.diverged:
+            values = msgspec.structs.replace(values, live=PARTED)
         elif values is not None and slot.lane.records.unreached() is not None:
             values = msgspec.structs.replace(values, live=b"")  # No later attempt may pass that act by it.
         if identity.family.startswith(f"step {NODE}"):

@@ -28,6 +28,7 @@ from dataclasses import dataclass, field
 from ...errors import ErrorRecord
 from ..transcripts.transcript import (
     ACTS,
+    PARTED,
     VALUE_BYTES,
     Origin,
     StateRecords,
@@ -198,6 +199,8 @@ class Records:
 
     def owed(self, before: Step | None = None) -> Step | None:
         """An unused act that began `before` this step, unless its branch has gone on to a later record without it."""
+        if before is not None and before.begun.values is not None and before.begun.values.live == PARTED:
+            before = None  # It is judged as a new step, or a crash during it would let it act after all.
         is_repeat = before is not None and before.may_have_acted and before not in self._lent.values()
         for step in (*self._acts.values(), *self._unsure):
             if (

@@ -108,6 +108,9 @@ _Path = Annotated[tuple[int, ...], msgspec.Meta(max_length=BRANCH_DEPTH_MAX)]
 _Digest = Annotated[bytes, msgspec.Meta(max_length=16)]
 
 
+PARTED = b"\0"  # Marks a call that was sent with the label `aip.diverged`, and so cannot have had an effect.
+
+
 class Values(msgspec.Struct, frozen=True, array_like=True):
     """The line of the author's that asks for a step, and digests of what it depends on (`durable/values.py`)."""
 
@@ -119,7 +122,7 @@ class Values(msgspec.Struct, frozen=True, array_like=True):
         b""  # One for each of its variables.
     )
     stable: _Digest = b""  # These without the clock and fresh ids, if it has some.
-    live: _Digest = b""  # The variables that the code reads after the step.
+    live: _Digest = b""  # The variables that the code reads after the step; or `PARTED`.
     items: _Digest = b""  # The variables of the loops around it.
     is_in_loop: bool = False
     is_fresh_used: bool = False  # Other lines use its time or its fresh id too.
@@ -472,13 +475,27 @@ class Transcript:
         step.has_notes = bool(self.attempts) and self.attempts[-1].has_notes
 
     def _forget(self, places: set[float]) -> None:
-        for place in places:
-            self.timers.pop(place, None)
-        for step in self.steps.values() if places else ():
-            if step.place in places:
+        """Have the next attempt make anew what happened at these places."""
+        if not places:
+            return
+        first, lanes = min(places), set[str]()
+        for number, step in self.steps.items():  # A step stands before those of its function.
+            if step.place in places or step.begun.lane in lanes:
+                has_failed, was_replayed = bool(step.ended and step.ended.error), step.is_replayed
                 # An answer that came too late for the code is still good.
-                step.is_replayed &= step.cancelled_s is not None and not (step.ended and step.ended.error)
+                step.is_replayed &= (
+                    step.cancelled_s is not None and not has_failed and step.begun.lane not in lanes
+                )
                 step.place, step.cancelled_s = 0, None
+                # Its function may now get other values, for which the records of its own steps do not hold.
+                follows_another = first < step.begun_place or (was_replayed and not has_failed)
+                if follows_another and not step.is_replayed and not step.may_have_acted:
+                    lanes.add(f"#{number}")
+        self.timers = {
+            place: timer
+            for place, timer in self.timers.items()
+            if place not in places and timer.lane not in lanes
+        }
 
     def _end_older_attempt(self) -> None:
         """Have the steps made again whose errors have ended an attempt that did not name them itself."""
