@@ -21,6 +21,7 @@ from vendor_kit import running, vendors
 import aip
 from aip.adapters import current_context
 from aip.errors import AgentFailed, EffectInDoubt
+from aip.runtime.durable import sequencer
 from aip.runtime.durable.recorder import StepsDiverged
 from aip.runtime.waits import each
 from aip.testing import ScriptedModel, TestPlatform, platform
@@ -39,6 +40,12 @@ def vendor(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     with vendors(monkeypatch) as server:
         yield
         assert server.requests == []
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An own loop that is stopped counts as a busy branch, so each stop waits for the whole of `PATIENCE_S`."""
+    monkeypatch.setattr(sequencer, "PATIENCE_S", 1.0)
 
 
 def shop(program: Any, **options: Any) -> Any:
@@ -112,12 +119,14 @@ async def test_a_tool_that_a_crash_cuts_off_waits_for_a_person(kind: str, prompt
     assert seen == {"happened": 1}
 
 
+@pytest.mark.usefixtures("impatient")
 async def test_a_node_that_carries_out_a_call_does_so_once() -> None:
     seen = await outcomes(lambda _: KINDS["by-hand"](ONE, Basket()), ONE, repeat_framework_tools=[])
     assert seen["happened"] == seen["stopped"] == 1
     assert seen["did not happen"]
 
 
+@pytest.mark.usefixtures("impatient")
 async def test_an_own_loop_repeats_no_call() -> None:
     seen = await outcomes(lambda _: own_loop(ONE), ONE, repeat_framework_tools=[])
     assert seen["stopped"] > seen["happened"] > 0
@@ -126,6 +135,7 @@ async def test_an_own_loop_repeats_no_call() -> None:
 SUM = "rules: [{capability: pay, total: {by: project}, when: total > 1, then: deny}]"
 
 
+@pytest.mark.usefixtures("impatient")
 async def test_a_call_that_a_rule_counts_is_not_repeated_by_an_own_loop(tmp_path: Path) -> None:
     (tmp_path / "rules.yaml").write_text(SUM)
     seen = await outcomes(lambda _: own_loop(ONE), ONE, policy=tmp_path, repeat_framework_tools=["pay"])
@@ -176,6 +186,7 @@ async def beside_a_task(ctx: aip.Context, order: str) -> str:
 
 
 @pytest.mark.parametrize("carry_out", [only_the_second_in_a_step, before_another_step, beside_a_task])
+@pytest.mark.usefixtures("impatient")
 async def test_other_steps_do_not_hide_a_call_that_has_none(carry_out: Any) -> None:
     stopped = 0
     for writes in range(1_000):
