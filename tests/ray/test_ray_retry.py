@@ -100,6 +100,13 @@ class Till:
     def failed(self, plan: str) -> str:
         run = self.platform.submit(self._plans / f"{plan}.yaml", {"folder": str(self._data)})
         until(lambda: self.platform.run(run)["state"] == "failed")
+
+        def states() -> set[str]:
+            return {effect["state"] for effect in self.platform.retry_effects(run, "pay")["effects"]}
+
+        until(
+            lambda: "unknown" not in states()
+        )  # The end of an effect reaches the audit log with the next batch.
         return run
 
     def mend(self) -> None:
