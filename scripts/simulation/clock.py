@@ -10,6 +10,7 @@ so that whatever may happen while a real thread works can happen here too.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Callable
 from concurrent.futures import Executor
@@ -64,6 +65,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def pass_time(self, seconds: float) -> None:
         self._now_s += max(0.0, seconds)
+        # After 194 days, adding a nanosecond no longer changes the float, and a timer that is due would never ring.
+        self._clock_resolution = max(RESOLUTION_S, math.ulp(self._now_s))
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., T], *args: Any

@@ -22,6 +22,11 @@ def test_an_hour_passes_without_anybody_sleeping(loop: VirtualLoop) -> None:
     assert loop.time() == pytest.approx(3600)
 
 
+def test_a_timer_rings_after_a_year(loop: VirtualLoop) -> None:
+    loop.run_until_complete(asyncio.sleep(365 * 86_400))
+    assert loop.time() == pytest.approx(365 * 86_400)
+
+
 def test_timers_ring_in_order_of_their_time(loop: VirtualLoop) -> None:
     heard: list[int] = []
 
