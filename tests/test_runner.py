@@ -106,7 +106,7 @@ def test_parts_are_balanced_and_a_new_file_moves_no_other(seconds: list[int], co
 
 def files_of(chosen: list[parts.Part], kind: str) -> list[str]:
     return sorted(
-        word for one in chosen if one.kind == kind for word in one.arguments if word.endswith(".py")
+        word for part in chosen if part.kind == kind for word in part.arguments if word.endswith(".py")
     )
 
 
@@ -165,7 +165,7 @@ def test_an_option_takes_a_file(option: str, outcome: str, tmp_path: Path) -> No
 
 
 def test_each_part_names_paths_that_exist() -> None:
-    words = [word for one in (*parts.quick_parts(), *parts.nightly_parts()) for word in one.arguments]
+    words = [word for part in (*parts.quick_parts(), *parts.nightly_parts()) for word in part.arguments]
     assert [word for word in words if word.startswith("tests") and not (HERE.parent / word).exists()] == []
 
 

@@ -539,7 +539,7 @@ def _check_repeated(project: ProjectMessages, turn: Turn, answer: Answer) -> Non
     progress = project.messages.get(turn.id)[1] if turn.id in project.messages else Progress(State.DONE, 0.0)
     known = decode_answers(progress.answers)
     if any(grant.digest == name for grant in progress.approved):
-        made = next((one for one in corrections(progress.approved) if one.digest == name), None)
+        made = next((given for given in corrections(progress.approved) if given.digest == name), None)
         is_same = approves and answer.arguments == (made and made.applied(answer.arguments or {}))
     elif name in known:
         is_denial = isinstance(known[name], dict) and "denied_by" in known[name]

@@ -348,7 +348,7 @@ def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequenc
         digest(message.run, sender, message.recipient, message.capability, sent)
         for sender, sent in ((message.sender, message.payload), (client, payload))
     )
-    return Grants([*approved, *(Grant(call, one.by) for one in approved if one.digest == own != call)])
+    return Grants([*approved, *(Grant(call, grant.by) for grant in approved if grant.digest == own != call)])
 
 
 def check_payer(home: Home, message: Message) -> None:

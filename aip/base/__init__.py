@@ -1,4 +1,4 @@
-"""What every other package may use. It knows nothing of agents or platforms. Begin with `ids.py`.
+"""Ids, formats and system calls for all other packages. It imports none of them. Begin with `ids.py`.
 
 ids.py           addresses of agents, names of capabilities, ids of messages and runs
 principals.py    ids of the people and programs on whose behalf work is done

@@ -810,7 +810,7 @@ def _is_of_durable_work(wait: ErrorRecord) -> bool:
 def _decisions(turn: Turn, before: Progress, after: Progress) -> Iterator[Decision]:
     """The approvals that a turn no longer waits for."""
     for wait in before.waits:
-        if any(one.name == wait.name for one in after.waits) or (asked := approval_in(wait.error)) is None:
+        if any(left.name == wait.name for left in after.waits) or (asked := approval_in(wait.error)) is None:
             continue
         arguments = None
         with suppress(msgspec.DecodeError):
@@ -819,7 +819,7 @@ def _decisions(turn: Turn, before: Progress, after: Progress) -> Iterator[Decisi
         denial = decode_answers(after.answers).get(wait.name)
         if after.error is not None and after.error.code == ApprovalDenied.code:
             denial = {"denied_by": after.error.details.get("by")}
-        if grant := next((one for one in after.approved if one.digest == wait.name), None):
+        if grant := next((given for given in after.approved if given.digest == wait.name), None):
             yield Decision("approved", next(corrections([grant]), grant).by, *about)
         elif isinstance(denial, dict):
             by = str(denial.get("denied_by") or "")

@@ -1,4 +1,4 @@
-"""What operators do with a whole platform. Each folder stands behind one command. Begin with `backup`.
+"""Backups and cluster deployments of a whole platform. Each folder serves one command. Begin with `backup`.
 
 backup     `aip backup` and `aip restore`
 cluster    `aip cluster`: the files that `ray up`, KubeRay and Kubernetes read

@@ -51,7 +51,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     # With `capability` and `pieces`: the call, where a capability demands the approval itself.
     agent: str = ""
     capability: str = ""
-    pieces: tuple[str, ...] = ()  # Of the arguments as JSON.
+    pieces: tuple[str, ...] = ()  # The arguments as JSON, in pieces that an error does not cut.
     goes_on: bool = False
     rule: str = ""  # The rule that demands it.
     is_unlabelled: bool = False  # Its work is known to have seen no labelled data.
@@ -62,7 +62,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     address: str = ""
     takes: Any = None
     corrected: tuple[str, ...] = ()  # The arguments that another approver has changed.
-    description: str = ""  # Of the capability or tool.
+    description: str = ""  # The docstring of the capability or tool.
     condition: str = ""  # The `when` of its own approval.
     event: str = ""  # The name of an outside event, which ends this wait in place of a person.
 

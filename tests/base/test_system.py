@@ -1,4 +1,4 @@
-"""What differs between Linux and macOS stays in `aip/base/system/__init__.py`, and both of its ways give the same answers."""
+"""Only `aip/base/system` has code that differs between Linux and macOS, and both variants give the same answers."""
 
 from __future__ import annotations
 

@@ -122,7 +122,7 @@ def used(labels: Iterable[tuple[str, str]], *digests: str) -> dict[str, Any]:
     """The details of an audit entry that tie an action to its approvals."""
     known = dict(labels)
     granted = {grant.digest for grant in Grants.in_labels(known)}
-    found = [one for one in dict.fromkeys(digests) if one in granted]
+    found = [digest for digest in dict.fromkeys(digests) if digest in granted]
     return {"approvals": [audit_name(work_of(known.items()), one) for one in found]} if found else {}
 
 

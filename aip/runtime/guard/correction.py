@@ -156,8 +156,8 @@ def corrections(grants: Iterable[Grant]) -> Iterator[Correction]:
 def in_force(labels: Mapping[str, str]) -> list[Correction]:
     """The last correction of each call, unless it was refused and the original call approved instead."""
     grants = Grants.in_labels(labels)
-    last = {one.call: one for one in corrections(grants)}
-    return [one for one in last.values() if not grants.approvers(one.reopened)]
+    last = {correction.call: correction for correction in corrections(grants)}
+    return [correction for correction in last.values() if not grants.approvers(correction.reopened)]
 
 
 def note_for_model(labels: Mapping[str, str], key: str, result: str = "") -> str:

@@ -199,7 +199,7 @@ class Review:
     async def _admit(self, recalls: bool = True) -> None:
         """Raise what keeps the call from starting. Without `recalls`, rules use the verdicts that this review has."""
         turn, function = self._turn, self._function
-        found = [one for one in corrections(self._grants) if one.call == self._call]
+        found = [correction for correction in corrections(self._grants) if correction.call == self._call]
         if found:
             correction = self._correction = found[-1]
             try:

@@ -96,7 +96,7 @@ def of(kind: str) -> list[Any]:
 
 @pytest.mark.parametrize("kind", FORMS)
 def test_each_kind_has_a_journal_of_each_version(kind: str) -> None:
-    """Whoever changes a form: `python tests/storage/journals/write.py` writes the new one, to be kept."""
+    """A changed format needs a new sample, which `python tests/storage/journals/write.py` writes."""
     assert FORMS[kind].version == STORES[kind].version, "raise the version in aip/storage/stores too"
     for version in range(1, FORMS[kind].version + 1):
         assert (HERE / f"{kind}-{version}").is_dir()
