@@ -15,6 +15,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+from ..base.former_names import current
 from ..base.ids import WORKSPACE_CLASS
 from ..errors import NotFound, UsageError
 from ..governance.projects import Project
@@ -67,7 +68,7 @@ def missing_secrets(plan: Plan, home: Home) -> Iterator[Problem]:
 
 def _refused(agent: AgentSpec, project: Project, has_code: bool) -> Iterator[tuple[str, str]]:
     name = agent.name
-    if agent.use == WORKSPACE_CLASS:
+    if current(agent.use) == WORKSPACE_CLASS:
         if not project.allows("workspace"):
             yield "a workspace would start programs on the platform", _grant(project, "workspace")
         return

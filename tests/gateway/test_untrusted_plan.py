@@ -176,3 +176,11 @@ def test_a_workspace_needs_its_grant(tmp_path):
         prepared()
     assert "aip project grant acme workspace" in str(refused.value.details)
     assert "aip-workspace" in prepared("workspace").types
+
+
+@pytest.mark.parametrize("module", ["aip.workspace.agent", "aip.compute.workspace.agent"])
+def test_the_class_of_a_workspace_needs_the_grant_under_each_of_its_names(module: str) -> None:
+    named = plan(f"agents: {{one: {{use: '{module}:Workspace'}}}}")
+    (problem,) = violations(named, Project("acme"), has_code=False)
+    assert "a workspace would start programs" in problem.message
+    assert violations(named, Project("acme", uses=("workspace",)), has_code=False) == []
