@@ -35,7 +35,7 @@ from typing import Any, ClassVar, Literal
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveFloat, field_validator
 
-from aip.agent import Agent, Context
+from aip.agent import Agent, Context, turn_of
 from aip.compute.sandbox import (
     Demand,
     HostFeatures,
@@ -48,7 +48,7 @@ from aip.compute.sandbox import (
 )
 from aip.compute.working_copy import working_copy
 from aip.errors import DeadlineExceeded, Unavailable, UnknownCapability
-from aip.runtime.terms import PLAIN, Approval, Terms
+from aip.runtime.terms import API_VERSIONS, PLAIN, STATED_VERSION, V2, Approval, Terms
 
 from .records.pool import SANDBOXED, SANDBOXED_REENTRANT
 
@@ -154,6 +154,8 @@ class Sandboxed(Agent):
     async def on_start(self, ctx: Context) -> None:
         self._known = KnownManifest.model_validate(self.config.manifest)
         vars(self)["keeps_conversation"] = self.config.manifest.get("keeps_conversation") is True
+        if (stated := self.config.manifest.get("api_version")) in API_VERSIONS:
+            vars(self)[STATED_VERSION], turn_of(ctx).keys.is_explicit = stated, stated == V2
         self._losses = LossCounter()
         self._starting = asyncio.Lock()
         self._saved: Any = ctx.restored

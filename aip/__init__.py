@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from .message import Message
     from .models import LLMAgent
     from .orchestrator import Orchestrator
+    from .runtime.durable.declarations import Kept, Service
     from .runtime.terms import Approval
 
 __version__ = VERSION
@@ -32,12 +33,14 @@ __all__ = [
     "EffectFailed",
     "EffectInDoubt",
     "File",
+    "Kept",
     "LLMAgent",
     "Message",
     "Orchestrator",
     "Platform",
     "Principal",
     "Reservation",
+    "Service",
     "agent_of",
     "capability",
     "connect",
@@ -51,10 +54,12 @@ _MODULES = {
     "EffectFailed": "errors",
     "EffectInDoubt": "errors",
     "File": "file",
+    "Kept": "runtime.durable.declarations",
     "LLMAgent": "models",
     "Message": "message",
     "Orchestrator": "orchestrator",
     "Platform": "client",
+    "Service": "runtime.durable.declarations",
     "connect": "client",
 }
 

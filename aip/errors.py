@@ -30,6 +30,8 @@ import msgspec
 
 # An error is for a person and a log line; a payload in an error text would be a leak and a flood.
 TEXT_CHARS_MAX = 8_000
+# This detail says that an effect or a tool has raised under `aip/v2`, and is not to be tried again.
+MAY_HAVE_ACTED = "may_have_acted"
 
 
 class ErrorRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -287,8 +289,8 @@ class Sleeping(AIPError):
 class EffectFailed(AIPError):
     """An effect has failed and changed nothing, so it may be tried again under the same key.
 
-    Raise it in an effect that has not acted. After any other exception, the effect stays in the sums of rules, and has used its
-    approval.
+    Raise it in an effect that has not acted. After any other exception, the effect stays in the sums of rules, has used its
+    approval, and under `aip/v2` runs again only if a person says that it has not happened.
     """
 
     code = "effect.failed"
@@ -340,6 +342,8 @@ def from_record(record: ErrorRecord) -> AIPError:
         # Keep what its own class defined, for receivers that know that class.
         vars(error).update(code=record.code, retryable=record.retryable)
         error.details.setdefault("code", record.code)
+    if record.details.get(MAY_HAVE_ACTED):
+        vars(error)["retryable"] = False
     return error
 
 

@@ -298,6 +298,7 @@ class CellProcess(Process):
                 data_dir=data_dir,
                 refuses_ungoverned=bool(self.pool.refuses_ungoverned),
                 repeated_tools=self.pool.tools_to_repeat,
+                is_explicit=bool(self.pool.is_explicit),
             )
         return made
 

@@ -206,4 +206,5 @@ def _schedules_above_20(kind: int, payload: bytes) -> tuple[int, bytes]:
 
 # Version 3 takes snapshots. An earlier AIP cannot read them, and must not take the records after one for the whole state.
 # Version 4 lacks the idempotency keys of ended runs: an earlier AIP would run their submissions again.
-FORM = Form((Lift(record=_schedules_above_20), Lift(), Lift()))
+# Version 5 has pools with the rules of `aip/v2`, whose agents an earlier AIP would run under those of `aip/v1`.
+FORM = Form((Lift(record=_schedules_above_20), Lift(), Lift(), Lift()))

@@ -90,6 +90,7 @@ class PoolSpec(msgspec.Struct, frozen=True):
     repeated_tools: tuple[str, ...] | msgspec.UnsetType = (
         msgspec.UNSET
     )  # Its plan's `repeat_framework_tools`.
+    is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # Its plan has `apiVersion: aip/v2`.
 
     @property
     def tools_to_repeat(self) -> tuple[str, ...] | None:

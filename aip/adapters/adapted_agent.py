@@ -20,7 +20,7 @@ import inspect
 import re
 import sys
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal, TypeVar
@@ -39,15 +39,19 @@ from ..models.input.model_tools import Found, offered, references
 from ..models.input.tool_list import ToolList
 from ..models.input.workspace_tools import attach, without_undone
 from ..runtime import codec
+from ..runtime.durable.declarations import KEPT, declared
+from ..runtime.durable.state_marks import marked
 from ..runtime.guard.conversations import conversation_owner
 from .errors import Table, Unpriced, translated
-from .kept_context import KEY, KeptContext
 from .request_view import Room
 from .turn_limits import APPROVAL, TurnLimits
 
 STEPS_MAX = 2_000  # Whatever a plan configures.
 STEPS = 12  # The default, for plan and `agent_of`.
 STATE = "aip_state"  # In the `extra` of an answer, for a caller that keeps the history itself.
+# The checkpoint of a conversation's agent has under this key what its context keeps. A history is no place for that: its caller
+# can write it, and a context often says who the person is.
+KEPT_KEY = "context"
 
 Kind = TypeVar("Kind", bound="AdaptedAgent")
 
@@ -150,7 +154,8 @@ class AdaptedAgent(Agent):
             for spec in kind.capabilities.values()
             if spec.is_function
         ]
-        self._room, self._kept = Room(), KeptContext(ctx.restored)
+        self._room = Room()
+        self._kept: dict[str, Any] = ctx.restored.get(KEPT_KEY, {}) if isinstance(ctx.restored, dict) else {}
         self._steps_max = config.steps_max or kind.steps_max
 
     @capability(durable=True)
@@ -185,8 +190,11 @@ class AdaptedAgent(Agent):
                 turn.go_on_from(without_undone(earlier, turn.tools))
             keep = None
             if has_log and history is not None and turn.context is not ctx:
-                keep = self._kept.resume(
-                    turn.context, ctx.idempotency_key, lambda: self.save(ctx, self.state())
+                keep = await self._resume(ctx, turn)
+            elif history and declared(type(turn.context), KEPT) and turn.keys.is_explicit:
+                raise UsageError(
+                    f"{type(turn.context).__name__} has fields that are `aip.Kept`, and the caller keeps this history",
+                    hint="talk to the agent in a conversation that AIP keeps, or load those fields from a database",
                 )
             told = 0  # Requests to the model.
             async with aclosing(_completed(self.parts(prompt, turn, report), turn)) as parts:
@@ -204,6 +212,26 @@ class AdaptedAgent(Agent):
         if history is not None and report.tokens is not None and self.own_model and not self._model:
             yield {"spent": self.own_model.usage(*report.tokens)}
 
+    async def _resume(self, ctx: Context, turn: TurnLimits) -> Callable[[], Awaitable[None]]:
+        """Give the context what the earlier turns have kept, and return the function that keeps what this one changes."""
+        state = dict(self._kept)
+
+        async def save() -> None:
+            if state != self._kept:
+                self._kept = dict(state)
+                await self.save(ctx, self.state())
+
+        try:
+            update = turn.contexts.resume(turn.context, state, ctx.idempotency_key)
+        finally:
+            await save()
+
+        async def keep() -> None:
+            update()
+            await save()
+
+        return keep
+
     @abstractmethod
     async def answer(self, prompt: str, turn: TurnLimits, report: Report) -> Any:
         """Ask the framework's agent."""
@@ -217,7 +245,10 @@ class AdaptedAgent(Agent):
         return {}
 
     async def save(self, ctx: Context, state: dict[str, Any]) -> None:
-        await ctx.checkpoint({**state, KEY: self._kept.state} if self._kept.state else state)
+        whole = {**state, KEPT_KEY: self._kept} if self._kept else state
+        turn = turn_of(ctx)
+        # Under `aip/v2` an author's subclass may not call `ctx.checkpoint` in durable code.
+        await (turn.checkpoint(marked(self, whole)) if turn.keys.is_explicit else ctx.checkpoint(whole))
 
     def failures(self) -> Table:
         """The framework's exceptions that have an error class of their own here."""
@@ -315,6 +346,7 @@ def call_part(id: str, name: str, arguments: Any) -> dict[str, Any]:
 def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, **options: Any) -> type[Kind]:
     """The class of one adapted agent. Called by each `agent_of`, whose caller is the author."""
     _check(options)
+    api_version = options.pop("api_version")
     frame = sys._getframe(2)
     words = re.findall(r"[A-Za-z0-9]+", name) or [base.framework]
     body = {
@@ -324,7 +356,9 @@ def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, *
         "made_at": f"{frame.f_code.co_filename}:{frame.f_lineno}",
         **options,
     }
-    kind: type[Kind] = type("".join(word[:1].upper() + word[1:] for word in words), (base,), body)
+    kind: type[Kind] = type(
+        "".join(word[:1].upper() + word[1:] for word in words), (base,), body, api_version=api_version
+    )
     add_functions(kind, kind.tools)
     references(kind.tools)
     # Its answers cannot be recorded, so those of its tools would match no later attempt.

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
+from ..runtime.turns.held_code import FRAMEWORKS
 from .langchain_hooks import BLOCKS, ToolCall
 from .recorded_call import OF_AN_AGENT
-from .shared_values import FRAMEWORKS
 from .turn_limits import TurnLimits, governed_turn
 from .ungoverned import ungoverned
 

@@ -19,12 +19,12 @@ from typing import Any
 
 from ..errors import ApprovalDenied, Denied
 from ..runtime.durable.playback import NotReplayed
+from ..runtime.durable.rules import CodeOf
 from ..runtime.terms import Function
 from ..runtime.transcripts.transcript import REHEARSAL
 from ..runtime.turns.ungoverned import UNSERVED
 from .model_choice import gives_way, plan_model_for
 from .recorded_call import AGAIN, OF_AN_AGENT, OF_WORKSPACE, TYPED
-from .shared_values import closure_of
 from .turn_limits import NotRun, TurnLimits, governed_turn
 from .ungoverned import ungoverned
 
@@ -254,7 +254,7 @@ class ToolCall:
                 raise
 
         tool = self._tool
-        shared = closure_of(tool)
+        shared = [CodeOf(tool)]
         try:
             result = await self._turn.own_tool(
                 tool.name,

@@ -341,6 +341,7 @@ def agent_of(
     name: str = "",
     approval: Approval = APPROVAL,
     workspace: bool = False,
+    api_version: str | None = None,
 ) -> type[LangGraphAgent]:
     """The class of AIP agents that run a graph; a plan names it as `use: "module:name"`.
 
@@ -356,6 +357,7 @@ def agent_of(
         approval: The people who decide what the framework wants approved; by default `role:operator`.
         workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`. A compiled graph takes no tools,
             and must bring its own way there, such as `aip.adapters.deepagents.WorkspaceBackend`.
+        api_version: `aip/v2` or `aip/v1`, in place of the `apiVersion` of the plan.
     """
     try:
         from langgraph.pregel import Pregel
@@ -377,6 +379,7 @@ def agent_of(
         own_model=own_model,
         approval=approval,
         workspace=workspace,
+        api_version=api_version,
     )
 
 
@@ -391,8 +394,8 @@ def _expect_workspace_use(graph: Any) -> None:
     """Refuse a compiled graph that shows no way to its workspace: it cannot be given the tools."""
     from langgraph.pregel import Pregel
 
+    from ..runtime.turns.reach import is_tool, reach_of
     from .langchain_hooks import is_of_workspace
-    from .reach import is_tool, reach_of
 
     if not isinstance(graph, Pregel):
         return

@@ -30,12 +30,12 @@ from typing import Any
 from ..models.input.model_tools import digest
 from ..runtime.durable.asked import NODE, READ_IN_STEPS
 from ..runtime.durable.recorder import StepsDiverged
+from ..runtime.durable.rules import CodeOf
+from ..runtime.turns.object_forms import is_authors
 from . import langgraph_by_hand as by_hand
-from .context_snapshots import is_authors
 from .langgraph_rewind import FRESH, rewound
 from .langgraph_run import GRAPH, GraphRun, graph_run
 from .recorded_call import SEND
-from .shared_values import closure_of
 from .turn_limits import TurnLimits, governed_turn, timeless_digest
 from .turn_loop import CutOff
 
@@ -195,7 +195,7 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
     turn = graph.run.turn
     where = {"step": task.config["metadata"].get("langgraph_step"), "path": repr(task.path)}
     name, scope = (f"{task.name[:60]}.{digest(one, where)[:12]}" for one in (graph.key, graph.place))
-    shared = closure_of(task.proc)
+    shared = [CodeOf(task.proc)]
     with graph.run.entered():
         if not graph.is_checked:
             graph.is_checked = True

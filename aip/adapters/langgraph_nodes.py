@@ -25,7 +25,7 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from langgraph.pregel._messages import StreamMessagesHandler
 from langgraph.types import Command, interrupt
 
-from .context_changes import is_recordable
+from ..runtime.turns.object_forms import is_recordable
 from .langgraph_interrupts import is_answered_here
 from .recorded_call import AGAIN, TYPED
 

@@ -10,9 +10,9 @@ import functools
 from types import ModuleType
 from typing import Any
 
+from ..runtime.turns.reach import reach_of
 from .langchain_hooks import ToolCall
 from .langgraph_by_hand import within_reach
-from .reach import reach_of
 from .recorded_call import OF_AN_AGENT
 from .turn_limits import TurnLimits, governed_turn
 

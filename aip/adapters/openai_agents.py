@@ -150,6 +150,7 @@ def agent_of(
     own_model: OwnModel | None = None,
     approval: Approval = APPROVAL,
     workspace: bool = False,
+    api_version: str | None = None,
 ) -> type[OpenAIAgentsAgent]:
     """The class of AIP agents that answer with an `agents.Agent`; a plan names it as `use: "module:name"`.
 
@@ -161,6 +162,7 @@ def agent_of(
         own_model: With `model=None`, the most that one run may use, and the prices.
         approval: The people who decide what the framework wants approved; by default `role:operator`.
         workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`.
+        api_version: `aip/v2` or `aip/v1`, in place of the `apiVersion` of the plan.
     """
     expected(agent, sdk().Agent, "an agents.Agent")
     return adapted_class(
@@ -175,6 +177,7 @@ def agent_of(
         own_model=own_model,
         approval=approval,
         workspace=workspace,
+        api_version=api_version,
     )
 
 

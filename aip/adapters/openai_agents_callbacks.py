@@ -11,10 +11,9 @@ from types import ModuleType
 from typing import Any
 
 from ..models.input.model_tools import digest
-from .context_changes import is_recordable
-from .context_snapshots import RECORDED
+from ..runtime.durable.rules import CodeOf
+from ..runtime.turns.object_forms import RECORDED, is_recordable
 from .recorded_call import AGAIN, TYPED
-from .shared_values import closure_of
 from .turn_limits import TurnLimits, governed_turn, timeless_digest
 
 HOOKS = (
@@ -71,7 +70,7 @@ def _recorded_guardrail(original: Any) -> Any:
                 f"guardrail {self.get_name()}",
                 check,
                 lambda verdict: TYPED if is_recordable(verdict) else AGAIN,
-                closure_of(function),
+                [CodeOf(function)],
             )
 
         made = copy.copy(self)
@@ -113,7 +112,7 @@ def _recorded_hook(hooks: Any, name: str, method: Any) -> Any:
             return await call()
         step = f"{type(hooks).__name__}.{name}"
         about = _about([*given, *options.values()])
-        await turn.once(f"{step}.{about}", step, call, lambda _: True, [hooks, *closure_of(method)])
+        await turn.once(f"{step}.{about}", step, call, lambda _: True, [hooks, CodeOf(method)])
         return None
 
     setattr(hook, RECORDED, True)

@@ -26,17 +26,17 @@ from typing import Any
 
 from ..agent import turn_of
 from ..models.input.model_tools import digest
+from ..runtime.durable.rules import CodeOf
 from ..runtime.terms import Function
+from ..runtime.turns.object_forms import is_recordable
 from . import openai_agents_callbacks as callbacks
 from .chat_completions import openai_client
-from .context_changes import is_recordable
 from .errors import aip_error_in, not_a_function
 from .hosted_search import CALL, search_call_of, search_options
 from .model_choice import gives_way, plan_model_for
 from .openai_agents_sdk import sdk
 from .own_client import own_answer, own_stream
 from .recorded_call import AGAIN, TYPED
-from .shared_values import closure_of
 from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn
 from .ungoverned import ungoverned
 
@@ -384,7 +384,7 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
     is_handled = hasattr(made.on_invoke_tool, "_invoke_tool_impl")
     holder, name = (made.on_invoke_tool, "_invoke_tool_impl") if is_handled else (made, "on_invoke_tool")
     invoke = getattr(holder, name)
-    shared = closure_of(getattr(tool, "__wrapped__", invoke))
+    shared = [CodeOf(getattr(tool, "__wrapped__", invoke))]
     if waits:
         made.needs_approval = False  # The SDK would end its run; `use` waits instead.
 
@@ -512,7 +512,7 @@ async def _handed_over(turn: TurnLimits, handoff: Any, call: Any, context: Any) 
         {"arguments": call.arguments} if given is None else given,
         lambda: handoff.on_invoke_handoff(context, call.arguments),
         as_read,
-        roots=closure_of(handoff.on_invoke_handoff),
+        roots=[CodeOf(handoff.on_invoke_handoff)],
     )
     return known if isinstance(target, str) else target
 

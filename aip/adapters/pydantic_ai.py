@@ -122,6 +122,7 @@ def agent_of(
     own_model: OwnModel | None = None,
     approval: Approval = APPROVAL,
     workspace: bool = False,
+    api_version: str | None = None,
 ) -> type[PydanticAIAgent]:
     """The class of AIP agents that answer with a `pydantic_ai.Agent`; a plan names it as `use: "module:name"`.
 
@@ -130,10 +131,11 @@ def agent_of(
         model: The name of one of the plan's `models`. None lets the code use models of its own, which needs `own_model`.
         tools: More tools: functions, capabilities such as `library.book.find`, or MCP servers such as `tools.git`.
         deps: A function that makes the dependencies of a run from the turn's `aip.Context`.
-        context: In place of `deps`: the same, but changes of the dependencies last through the turns of a chat.
+        context: In place of `deps`: the same, but fields that are `aip.Kept` last through the turns of a chat.
         own_model: With `model=None`, the most that one run may use, and the prices.
         approval: The people who decide what the framework wants approved; by default `role:operator`.
         workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`.
+        api_version: `aip/v2` or `aip/v1`, in place of the `apiVersion` of the plan.
     """
     try:
         from pydantic_ai.agent import AbstractAgent
@@ -155,6 +157,7 @@ def agent_of(
         "approval": approval,
         "context": context,
         "workspace": workspace,
+        "api_version": api_version,
     }
     # As a static method: a function in a class body would become a method.
     bound = {"deps": None if deps is None else staticmethod(deps)}

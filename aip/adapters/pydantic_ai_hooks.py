@@ -16,16 +16,16 @@ from dataclasses import dataclass, field, replace
 from types import ModuleType
 from typing import Any
 
+from ..runtime.durable.rules import CodeOf
 from ..runtime.guard.question import TEXT_CHARS_MAX
 from ..runtime.terms import Function
+from ..runtime.turns.object_forms import is_recordable
 from .chat_completions import BASE_URL, openai_client
-from .context_changes import is_recordable
 from .errors import aip_error_in
 from .hosted_search import not_given, search_options
 from .model_choice import gives_way, plan_model_for
 from .own_client import own_answer
 from .recorded_call import AGAIN, TYPED
-from .shared_values import closure_of
 from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn, timeless_digest
 from .ungoverned import ungoverned
 
@@ -93,7 +93,7 @@ def install_validators(module: ModuleType) -> None:
             f"the output validator {name}",
             lambda: original(self, result, run_context),
             lambda valid: TYPED if is_recordable(valid) else AGAIN,
-            [run_context.deps, *closure_of(self.function)],
+            [run_context.deps, CodeOf(self.function)],
         )
 
     module.OutputValidator.validate = validate
@@ -338,7 +338,7 @@ def guard_class() -> Any:
                     f"the output function {output_context.function_name}",
                     lambda: handler(output),
                     lambda result: TYPED if is_recordable(result) else AGAIN,
-                    closure_of(self.output) + closure_of(ctx.agent._output_validators),
+                    [CodeOf(self.output), CodeOf(ctx.agent._output_validators)],
                 )
 
         async def wrap_tool_execute(
@@ -380,7 +380,7 @@ def _shared(ctx: Any, name: str) -> list[Any]:
     while hasattr(tool, "source_tool"):  # That of a combined toolset.
         tool = tool.source_tool
     call = getattr(tool, "call_func", None)
-    return closure_of(getattr(getattr(call, "__self__", None), "function", None))
+    return [CodeOf(getattr(getattr(call, "__self__", None), "function", None))]
 
 
 async def _validated(ctx: Any, name: str, arguments: dict[str, Any]) -> tuple[Any, str]:

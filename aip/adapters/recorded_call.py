@@ -2,9 +2,10 @@
 
     [READ]                a result in the form that its model reads
     [READ, MORE]          the same with any of: `value` (the result with its types), `raised` (an exception), `lost` (why the
-                          result has no record), `context` (`context_changes.py`), `used` (tokens and money), `sent` (what
-                          a tool has written to the state of its graph, beside its result), `globals` (`global_variables.py`),
-                          `json` (a small `value` of the author's classes as plain values, for rules)
+                          result has no record), `used` (tokens and money), `sent` (what a tool has written to the state of its
+                          graph, beside its result), `json` (a small `value` of the author's classes as plain values, for
+                          rules), `is_in_transaction` (`open_transactions.py`), `raised_within` (`raised_tools.py`), and its
+                          changes: `fields` under `aip/v2` (`declared_context.py`), `context` and `globals` under `aip/v1`
     None                  the call runs again in a replay, and the calls within it are replayed
 
 An exception is the error of the step, and has MORE as an attribute.
@@ -18,16 +19,16 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
-from ..agent import Context, turn_of
-from ..errors import AIPError, InvalidPayload
+from ..errors import MAY_HAVE_ACTED, AIPError, InvalidPayload
 from ..runtime import codec
+from ..runtime.agent_error import mark_acted, may_have_acted
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT
+from ..runtime.durable.rules import CallChanges, ContextRules
 from ..runtime.transcripts import typed_values
 from ..runtime.transcripts.transcript import StepsDiverged
+from ..runtime.turns.object_forms import tree_of, value_of
 from ..runtime.turns.turn import CURRENT
-from .context_changes import Call, ContextChanges, tree_of, value_of
-from .global_variables import WatchedVariables, check_replayed, record_of
-from .shared_values import GlobalsOf
+from .open_transactions import Transaction
 
 ATTRIBUTE = "aip_record"
 SHOWN_CHARS_MAX = 500  # Of a result that is recorded with its types, for people.
@@ -42,10 +43,10 @@ OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to
 OF_WORKSPACE = "aip_workspace"  # Likewise, if that agent is the workspace.
 
 
-def running_call(changes: ContextChanges) -> RecordedCall | None:
+def running_call(contexts: ContextRules) -> RecordedCall | None:
     """The call of this turn within which the calling code runs."""
     call = _RUNNING.get()
-    return call if call is not None and call.changes is changes else None
+    return call if call is not None and call.contexts is contexts else None
 
 
 class RecordedCall:
@@ -53,29 +54,26 @@ class RecordedCall:
 
     def __init__(
         self,
-        ctx: Context,
         name: str,
         what: str,
-        changes: ContextChanges,
+        contexts: ContextRules,
+        transaction: Transaction,
         roots: Sequence[Any],
         run: Callable[[], Awaitable[Any]],
         as_read: Callable[[Any], Any],
         is_recorded: bool,
         is_tool: bool,
     ) -> None:
-        self.changes, self.parent = changes, running_call(changes)
+        self.contexts, self.parent = contexts, running_call(contexts)
+        self.changes: CallChanges = contexts.of_call(name, what, roots, self.parent and self.parent.changes)
         self.used: Counter[str] = Counter()
         self.sent: list[Any] = []
+        self.raised: dict[str, Any] = {}  # These calls within it have raised (`raised_tools.py`).
         self.results: list[Any] = []  # Its result, if it has run in this attempt.
         self.failure: Exception | None = None
         self.is_tool = is_tool
-        self._ctx, self._name, self.what = ctx, name, what
-        self._roots = [one for one in roots if type(one) is not GlobalsOf]
-        self._code = [one.code for one in roots if type(one) is GlobalsOf]
-        self._variables: WatchedVariables | None = None
-        self._globals: dict[str, str] = {}  # The variables that it has changed, each with the innermost call.
         self._run, self._as_read, self._is_recorded = run, as_read, is_recorded
-        self._watched: Call | None = None
+        self.what, self._transaction = what, transaction
 
     def lineage(self) -> Iterator[RecordedCall]:
         call: RecordedCall | None = self
@@ -83,17 +81,10 @@ class RecordedCall:
             yield call
             call = call.parent
 
-    @property
-    def _outer(self) -> Call | None:
-        return self.parent._watched if self.parent else None
-
     async def action(self) -> list[Any] | None:
         """Run the call, and return its record."""
         if self._is_recorded:
-            branches = turn_of(self._ctx).keys.branches
-            progress = branches.progress() if branches else None
-            self._watched = self.changes.begin(self._name, self._roots, self._outer, progress, self.what)
-            self._variables = WatchedVariables(self._code, self._watched) if self._code else None
+            self.changes.begin()
         token = _RUNNING.set(self)
         try:
             self.results.append(await self._run())
@@ -106,26 +97,29 @@ class RecordedCall:
             if self._can_carry(error, more):
                 vars(error)[ATTRIBUTE] = more
             elif more.keys() - {"used"}:
+                more |= {MAY_HAVE_ACTED: True} if may_have_acted(error) else {}
                 return _fitted([None, {**more, "raised": typed_values.pack_error(error)}])
             raise
         finally:
             _RUNNING.reset(token)
-            if self._watched is not None:
-                self.changes.drop(self._watched)
+            self.changes.drop()
 
-    def outcome(self, record: list[Any] | None, count: Callable[[dict[str, int]], None]) -> Any:
-        """The result of the call, whether it has run or is replayed. `count` gets the usage of a replayed one."""
+    def outcome(self, record: list[Any] | None, skipped: Callable[[dict[str, Any]], None]) -> Any:
+        """The result of the call, whether it has run or is replayed. `skipped` gets the record of a replayed one."""
         if self.failure is not None:
             raise self.failure
         if self.results:
-            if self._watched is not None and record is not None:
-                self.changes.written(self._watched)
+            if record is not None:
+                self.changes.written()
             return self.results[0]
         assert record is not None
         more = record[1] if len(record) > 1 else {}
-        self._restore(more, count)
+        self._restore(more, skipped)
         if "raised" in more:
-            raise typed_values.unpack_error(more["raised"])
+            error = typed_values.unpack_error(more["raised"])
+            if MAY_HAVE_ACTED in more:
+                mark_acted(error)
+            raise error
         if "lost" in more:
             raise StepsDiverged(
                 f"{self.what} has run in an earlier attempt, and its result {more['lost']}",
@@ -133,14 +127,14 @@ class RecordedCall:
             )
         return value_of(more["value"])[0] if "value" in more else record[0]
 
-    def replayed(self, error: BaseException, count: Callable[[dict[str, int]], None]) -> None:
+    def replayed(self, error: BaseException, skipped: Callable[[dict[str, Any]], None]) -> None:
         """Restore what the call had changed before its recorded exception."""
         if self.failure is None and not self.results:
-            self._restore(vars(error).pop(ATTRIBUTE, {}), count)
+            self._restore(vars(error).pop(ATTRIBUTE, {}), skipped)
 
-    def _restore(self, more: dict[str, Any], count: Callable[[dict[str, int]], None]) -> None:
-        if "context" in more:
-            self.changes.restore(more["context"], self._roots, self.what, self._outer)
+    def _restore(self, more: dict[str, Any], skipped: Callable[[dict[str, Any]], None]) -> None:
+        self.changes.restore(more)
+        self._transaction.skipped(self.what if "is_in_transaction" in more else "")
         if "sent" in more:
             if "lost" in more["sent"]:
                 raise StepsDiverged(
@@ -148,24 +142,14 @@ class RecordedCall:
                     hint=_RECORDABLE,
                 )
             SEND.get()(value_of(more["sent"]["value"]))
-        if "globals" in more:
-            check_replayed(self._ctx, more["globals"])
-            self._note_globals(more["globals"]["changed"])
-        if "used" in more:
-            count(more["used"])
-
-    def _note_globals(self, changed: dict[str, str]) -> None:
-        for call in self.lineage():  # A replay of the calls around it skips this one.
-            call._globals = changed | call._globals
+        skipped(more)
 
     def _more(self) -> dict[str, Any]:
-        changed = self._watched and self.changes.end(self._watched)
-        if self._variables is not None:
-            self._note_globals(dict.fromkeys(self._variables.changed(), self.what.rpartition(" ")[2]))
-        more: dict[str, Any] = {
-            "context": changed,
+        more = self.changes.end() if self._is_recorded else {}
+        more |= {
             "used": dict(self.used),
-            "globals": record_of(self._globals),
+            "raised_within": self.raised,
+            "is_in_transaction": self._transaction.is_open(),
         }
         try:
             more["sent"] = self.sent and {"value": tree_of(self.sent)}

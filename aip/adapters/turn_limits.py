@@ -51,16 +51,21 @@ from ..models.input.chat_history import Exchange, History, model_messages
 from ..models.input.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
 from ..models.input.reading_tools import Library
 from ..models.input.tool_list import ends_the_ask
+from ..runtime.agent_error import mark_acted, may_have_acted
 from ..runtime.durable.asked import BY_HAND, CALLBACK, LIKE
+from ..runtime.durable.branches import GROUP
 from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, StepsDiverged
+from ..runtime.durable.rules import ContextRules, inference
 from ..runtime.durable.turn_keys import Scope
 from ..runtime.durable.unrecorded_calls import handed_name
 from ..runtime.guard.correction import Correction, in_force, note_for_model
 from ..runtime.terms import Approval, Function
 from ..runtime.turns.frameworks import current_turn
-from .context_changes import ContextChanges
+from .declared_context import DeclaredContexts
 from .errors import cannot_wait, no_workspace
 from .extra_fields import ExtraFields, distinct, has_extra
+from .open_transactions import Transaction
+from .raised_tools import RaisedTools
 from .recorded_call import TYPED, RecordedCall, running_call
 from .request_view import Views
 from .turn_loop import LoopBlocked as LoopBlocked
@@ -119,6 +124,7 @@ class Run:
     roots: Sequence[Any]
     is_first: bool  # It is the agent that `agent_of` was given.
     number: int
+    transaction: Transaction
     ended: AIPError | None = None
 
     @contextmanager
@@ -232,8 +238,13 @@ class TurnLimits:
         assert self.keys.task is not None
         self.loop = TurnLoop(self.keys.task.get_loop())
         self._budget = dict(budget or {})
-        branches = self.keys.branches
-        self._changes = ContextChanges(lambda: branches.behind if branches else 0)
+        self.contexts: ContextRules = (
+            DeclaredContexts(ctx) if self.keys.is_explicit else inference().contexts(ctx)
+        )
+        self._raised = RaisedTools(
+            getattr(turn, "repeated_tools", None) if self.keys.is_explicit else None,
+            lambda: (call.raised for call in (self.running.lineage() if self.running else ())),
+        )
         self._other_views: dict[str, Views] = {}
         self._admitted: defaultdict[str, list[Scope]] = defaultdict(list)  # By the digest of a call.
         self._handed: dict[str, tuple[str, str, RecordedCall | None]] = {}  # Admitted calls, by their ids.
@@ -248,11 +259,16 @@ class TurnLimits:
         """Make these the limits of the turn of an `agent_of`."""
         self.keys.adapter, self.is_adapted = self, True
 
-    def run(self, *contexts: Any) -> Run:
-        """Begin a run of a framework with these objects of the application."""
+    def run(self, context: Any, *others: Any) -> Run:
+        """Begin a run of a framework with the application's context. Only `aip/v1` follows the `others`."""
+        try:
+            self.contexts.start(context)
+        except UsageError as error:
+            self.stop(error)
         outer, self.runs = self._run(), self.runs + 1
         is_first, self._is_first_due = self._is_first_due, False
-        return Run(self, outer, [*(outer.roots if outer else ()), *contexts], is_first, self.runs)
+        roots = [*(outer.roots if outer else ()), context, *others]
+        return Run(self, outer, roots, is_first, self.runs, Transaction(context))
 
     def expect_first_run(self) -> None:
         """Take the next run for that of the agent of `agent_of`."""
@@ -265,15 +281,22 @@ class TurnLimits:
     def branch(self) -> tuple[object, ...]:
         """The path of the author's task that runs now, the same in each attempt."""
         branches = self.keys.branches
-        return branches.callers(()).tasks if branches is not None and asyncio._get_running_loop() else ()
+        return branches.position()[1] if branches is not None and asyncio._get_running_loop() else ()
 
     @contextmanager
     def unchanged_context(self) -> Iterator[None]:
         """Stop at a change of the context by a node that a checkpointer would skip."""
         is_watched = self.keeps_threads and self.context is not self.ctx
-        call = self._changes.begin("", [self.context], None) if is_watched else None
-        yield
-        if call is not None and self._changes.end(call):
+        call = self.contexts.of_call("", "a node", [self.context], None) if is_watched else None
+        if call is not None:
+            call.begin()
+        try:
+            yield
+            is_changed = call is not None and any(call.end().values())
+        finally:
+            if call is not None:
+                call.drop()
+        if is_changed:
             self.stop(
                 UsageError(
                     "a node has changed the context, and a graph that goes on from its thread would lose that",
@@ -284,7 +307,7 @@ class TurnLimits:
     @property
     def running(self) -> RecordedCall | None:
         """The tool, node or callback within which the calling code runs."""
-        return running_call(self._changes)
+        return running_call(self.contexts)
 
     def go_on_from(self, earlier: list[Exchange]) -> None:
         """Make this the turn of a chat, after these."""
@@ -377,6 +400,8 @@ class TurnLimits:
                     self._end(error, run)
                 raise
             answer = self._answered(answer, view.messages)
+            if self.keys.branches is not None and self.keys.branches.is_past_records:
+                self._check_transaction(run or self._run())
             if not await view.reads_on(answer, request["messages"]):
                 yield (
                     {**answer, "tool_calls": []}
@@ -394,6 +419,8 @@ class TurnLimits:
         if not self.has_tools:
             return error_text(Denied(NO_TOOLS))
         tool = self.tools[name]
+        if text := self._raised.texts.get(digest(name, arguments)):
+            return text
         # Equal for the same call of the same task, so that a retry does not repeat effects.
         key = f"{self.ctx.idempotency_key}:{self.keys.numbered(digest(name, arguments))}"
 
@@ -412,6 +439,7 @@ class TurnLimits:
             if ends_the_ask(tool.agent, outcome := tool.outcome_of(error)):
                 self._end(outcome)
             text = error_text(error)
+            self._raised.note_call(digest(name, arguments), error)
         else:
             text = self.pictures.result_text(result, KEPT_CHARS_MAX if self.model else RESULT_CHARS_MAX)
         return note_for_model(self.ctx.labels, key, text)
@@ -485,6 +513,8 @@ class TurnLimits:
             function = (function or Function())._replace(group=around.number)
         admitted = self._admitted.get(digest(name, given))
         scope = admitted.pop(0) if admitted else Scope(self.keys.numbered(digest(name, given)))
+        if not (function and function.only_delegates):
+            run = self._raised.marking(name, run)
         call = self._call(scope, f"tool {name}", roots, run, as_read, is_tool=True)
         return await self.loop.run(self._guarded(name, given, scope, call, needs_approval, function))
 
@@ -504,7 +534,7 @@ class TurnLimits:
             raise NotRun(Denied(NO_TOOLS))
         self.guarded[name] += 1
         key, needs = f"{self.ctx.idempotency_key}:{scope.name}", self.approval if needs_approval else None
-        with self._stopping():
+        with self._stopping(), self._raised.remembering(digest(name, given)), _in_group(call):
             try:
                 recorded = await turn_of(self.ctx).call_own(
                     capability_name(name), given, key, call.action, needs, function
@@ -517,10 +547,12 @@ class TurnLimits:
                 if isinstance(error, StepsDiverged):
                     raise
                 if not call.results and error.__cause__ is not None:  # Its exception in an earlier attempt.
-                    call.replayed(error.__cause__, self._count)
+                    call.replayed(error.__cause__, self._skipped)
+                    if may_have_acted(error):
+                        mark_acted(error.__cause__)
                     raise error.__cause__ from None
                 raise NotRun(error) from None
-            return call.outcome(recorded, self._count)
+            return call.outcome(recorded, self._skipped)
 
     async def approve(
         self,
@@ -597,12 +629,12 @@ class TurnLimits:
         async def recorded() -> Any:
             with self._stopping():
                 try:
-                    with self.keys.within(Scope(step)):
+                    with self.keys.within(Scope(step)), _in_group(call):
                         record = await turn_of(self.ctx).step(step, call.action)
                 except Exception as error:
-                    call.replayed(error, self._count)
+                    call.replayed(error, self._skipped)
                     raise
-                return call.outcome(record, self._count)
+                return call.outcome(record, self._skipped)
 
         return await self.loop.run(recorded())
 
@@ -619,14 +651,21 @@ class TurnLimits:
         around, here = self._run(), self.loop.back_here(run)
 
         async def scoped() -> Any:
+            self._check_transaction(around)
             with self.keys.within(scope):
                 return await here()
 
         watched = [*(around.roots if around else ()), *roots]
         is_recorded = turn_of(self.ctx).is_durable
+        transaction = around.transaction if around else Transaction()
         return RecordedCall(
-            self.ctx, scope.name, what, self._changes, watched, scoped, as_read, is_recorded, is_tool
+            scope.name, what, self.contexts, transaction, watched, scoped, as_read, is_recorded, is_tool
         )
+
+    def _check_transaction(self, run: Run | None) -> None:
+        with self._stopping():
+            if run is not None:
+                run.transaction.check()
 
     @contextmanager
     def _stopping(self) -> Iterator[None]:
@@ -696,6 +735,12 @@ class TurnLimits:
         self.left_out |= dict.fromkeys(answer.get("left_out", ()))
         return answer
 
+    def _skipped(self, record: Mapping[str, Any]) -> None:
+        """Take over what the calls within a replayed call have used and raised."""
+        if "used" in record:
+            self._count(record["used"])
+        self._raised.restore(record.get("raised_within", {}))
+
     def _count(self, usage: Mapping[str, int]) -> None:
         self.used.update({unit: usage.get(unit, 0) for unit in self.used})
         self.spent.update(usage)
@@ -708,6 +753,16 @@ class TurnLimits:
                 "this agent has no model of the plan", hint="name one of the plan's models: `model: writer`"
             )
         return model if "/" in model or model.startswith("models.") else f"models.{model or 'writer'}"
+
+
+@contextmanager
+def _in_group(call: RecordedCall) -> Iterator[None]:
+    token = GROUP.set(call.changes.group)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # The garbage collector closes a lost task in another context.
+            GROUP.reset(token)
 
 
 async def _admitted() -> str:

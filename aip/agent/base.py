@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from ..base.ids import type_name
 from ..errors import UnknownCapability, UsageError
 from ..runtime.codec import validated
-from ..runtime.terms import PLAIN, Terms
+from ..runtime.terms import API_VERSIONS, PLAIN, STATED_VERSION, Terms
 from .context import Context
 from .contract import Capability, Mark
 from .folders import folders_of, workspace_of
@@ -36,7 +36,11 @@ class AgentCard:
 
 
 class Agent:
-    """Base of every agent. Do expensive setup in `on_start`, not in `__init__`, which takes no arguments."""
+    """Base of every agent. Do expensive setup in `on_start`, not in `__init__`, which takes no arguments.
+
+    `State = Books` declares the dataclass or pydantic model that `ctx.update` changes. A class has the rules of its plan's
+    `apiVersion`, unless it states its own: `class Shop(aip.Agent, api_version="aip/v2")`.
+    """
 
     reentrant: ClassVar[bool] = False  # Whether the next message may start while an earlier one awaits.
     open_ended: ClassVar[bool] = False  # Whether `handle` takes what is not declared.
@@ -56,8 +60,9 @@ class Agent:
         kind = type(self)
         return AgentCard(kind, type_name(kind), _doc_of(kind), tuple(kind.capabilities))
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
+    def __init_subclass__(cls, api_version: str | None = None, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
+        _state_version(cls, api_version)
         if isinstance(cls.step_results, str) and cls.step_results not in ("typed", "plain"):
             raise UsageError(
                 f"{cls.__name__}.step_results is {cls.step_results!r}", hint='write "typed" or "plain"'
@@ -117,6 +122,21 @@ class Agent:
         return manifest(type(self))
 
 
+def _state_version(kind: type[Agent], given: str | None) -> None:
+    if given is not None and given not in API_VERSIONS:
+        raise UsageError(
+            f"{kind.__name__}: api_version={given!r} is unknown", hint=f"write {' or '.join(API_VERSIONS)}"
+        )
+    stated = {getattr(base, STATED_VERSION, None) for base in kind.__bases__} | {given}
+    if len(stated - {None}) > 1:
+        raise UsageError(
+            f"{kind.__name__} and its bases state different versions, and all its methods run under one",
+            hint="give them the same api_version",
+        )
+    if given is not None:
+        setattr(kind, STATED_VERSION, given)
+
+
 def manifest(kind: type[Agent]) -> dict[str, Any]:
     """The public description of an agent class: plain JSON, for plans, the registry and discovery."""
     return {
@@ -124,6 +144,7 @@ def manifest(kind: type[Agent]) -> dict[str, Any]:
         "doc": _doc_of(kind),
         "reentrant": kind.reentrant,
         "open_ended": kind.open_ended,
+        **({"api_version": stated} if (stated := getattr(kind, STATED_VERSION, None)) else {}),
         **({"keeps_conversation": True} if kind.keeps_conversation else {}),
         **({"folders": folders} if (folders := folders_of(kind, {})) else {}),
         **({} if (workspace := workspace_of(kind, {})) is None else {"workspace": workspace}),

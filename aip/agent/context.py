@@ -13,39 +13,43 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from types import TracebackType
 from typing import (
     TYPE_CHECKING,
     Any,
     Concatenate,
     ParamSpec,
-    Protocol,
     Self,
     TypedDict,
     TypeVar,
     TypeVarTuple,
     Unpack,
+    cast,
     overload,
 )
 
 from ..base.ids import event_queue, memory_address, type_name
-from ..base.principals import issuer_of, kind_of
-from ..errors import EventTimeout, InvalidPayload, UsageError
+from ..errors import AIPError, EventTimeout, InvalidPayload, UsageError
 from ..message import MESSAGE_FIELD, Message, text_message
 from ..runtime.codec import validated
-from ..runtime.terms import Approval, Function, seconds_of, timer_of
+from ..runtime.terms import seconds_of, timer_of
+from .references import AgentRef as AgentRef
+from .references import CapabilityRef as CapabilityRef
+from .references import ModelRef as ModelRef
+from .turn import Principal as Principal
+from .turn import Turn as Turn
 
 if TYPE_CHECKING:
-    from datetime import datetime, timedelta
+    from datetime import date, datetime, timedelta
+    from enum import Enum
     from pathlib import Path
     from random import Random
     from uuid import UUID
 
     from ..file import File
     from ..runtime.durable.turn_keys import TurnKeys
-    from ..runtime.guard.question import Question
 
 P = ParamSpec("P")
 Args = TypeVarTuple("Args")
@@ -63,118 +67,6 @@ class EffectOptions(TypedDict, total=False):
     key: str | None
     idempotent: bool
     timeout_s: float | None
-
-
-class Turn(Protocol):
-    """The services of a cell for a running turn; `Context` is their public interface."""
-
-    agent: str
-    restored: Any
-
-    @property
-    def sender(self) -> str: ...
-    @property
-    def run(self) -> str: ...
-    @property
-    def idempotency_key(self) -> str: ...
-    @property
-    def labels(self) -> Mapping[str, str]: ...
-    @property
-    def principal(self) -> Principal: ...
-    @property
-    def keys(self) -> TurnKeys: ...
-    @property
-    def is_durable(self) -> bool: ...
-    @property
-    def instance(self) -> object: ...
-    def now_s(self) -> float: ...
-    def remaining_s(self) -> float: ...
-    def data_dir(self) -> Path: ...
-    async def call(
-        self,
-        target: str | None,
-        capability: str,
-        arguments: Mapping[str, Any],
-        timeout_s: float | None,
-        key: str,
-    ) -> Any: ...
-    async def call_own(
-        self,
-        capability: str,
-        arguments: Mapping[str, Any],
-        key: str,
-        action: Callable[[], Awaitable[Any]] | None = None,
-        needs: Approval | None = None,
-        function: Function | None = None,
-    ) -> Any: ...
-    async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None: ...
-    async def send(
-        self,
-        target: str,
-        message: str | Mapping[str, Any],
-        capability: str,
-        timer: Mapping[str, Any] | None = None,
-    ) -> str: ...
-    def stream(
-        self, target: str | None, capability: str, arguments: Mapping[str, Any], timeout_s: float | None
-    ) -> AsyncIterator[Any]: ...
-    async def step(self, name: str, action: Callable[[], Any]) -> Any: ...
-    async def sleep(self, name: str, duration_s: float) -> None: ...
-    async def event(self, step: str, name: str, timeout_s: float) -> list[Any]: ...
-    def progress(self, fraction: float | None, text: str) -> Awaitable[None]: ...
-    async def ask_caller(self, asked: Question) -> Any: ...
-    async def spawn(self, kind: str, key: str | None) -> str: ...
-    async def kill(self, target: str, reason: str) -> None: ...
-    async def checkpoint(self, state: Any) -> None: ...
-    async def effect(
-        self,
-        name: str,
-        action: Callable[[], Any],
-        key: str | None,
-        idempotent: bool,
-        timeout_s: float | None,
-        arguments: bytes = b"",
-    ) -> Any: ...
-    async def ask_effect(
-        self, connector: str, request: Any, key: str | None, timeout_s: float | None
-    ) -> Any: ...
-    async def spend(self, amounts: Mapping[str, int]) -> None: ...
-    async def hold(self, amounts: Mapping[str, int]) -> None: ...
-    async def unhold(self, held: Mapping[str, int], spent: Mapping[str, int]) -> None: ...
-    async def split(self, name: str, amounts: Mapping[str, int]) -> Turn: ...
-    def only(self, capabilities: Sequence[str]) -> Turn: ...
-    async def store_file(self, name: str, data: bytes, is_read: bool) -> None: ...
-    async def read_file(self, link: str, is_whole: bool) -> tuple[bytes, str, str]: ...
-    async def view_file(self, link: str, page: int) -> bytes: ...
-    async def read_files(self, call: bytes) -> Any: ...
-    async def reads_untrusted(self) -> None: ...
-    async def is_called_by_agent(self) -> bool: ...
-    async def plan_models(self) -> list[Any]: ...
-    async def resource_updated(self, uri: str) -> None: ...
-    async def add_tasks(self, tasks: Mapping[str, Any]) -> None: ...
-    async def data_labels(self, more: Sequence[str]) -> Sequence[str]: ...
-    async def note(
-        self, kind: str, detail: Mapping[str, Any], person: str, personal: Mapping[str, Any]
-    ) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Principal:
-    """The person on whose behalf a message was sent, as proven by a credential of this platform."""
-
-    id: str  # Such as user:ada; "" where nobody is known.
-    roles: tuple[str, ...] = ()
-    attributes: Mapping[str, Any] = field(default_factory=dict)
-
-    @property
-    def kind(self) -> str:
-        """`person`, `trigger`, or `agent` for one that came in under its DID; "" where nobody is known."""
-        return kind_of(self.id)
-
-    @property
-    def issuer(self) -> str:
-        """The name of a further issuer of tokens, `app/NAME` of an application, or `webhook` or `cron`; else ""."""
-        return issuer_of(self.id)
 
 
 class Context:
@@ -204,6 +96,18 @@ class Context:
     def idempotency_key(self) -> str:
         """The same for every attempt at the same piece of work: pass it on to outside systems."""
         return self._turn.idempotency_key
+
+    def key(self, *parts: str | int | UUID | date | Enum) -> str:
+        """A key for an effect or a call that holds within this piece of work, in all its attempts.
+
+            await ctx.effect("charge", pay, 10, key=ctx.key(month))
+
+        Raises:
+            UsageError: There is no part, or one is of a type whose text may differ in the next attempt.
+        """
+        from ..runtime.durable.keyless import key_within
+
+        return key_within(self._turn.idempotency_key, parts)
 
     @property
     def labels(self) -> Mapping[str, str]:
@@ -254,7 +158,8 @@ class Context:
         Args:
             target: An address (`type/key`) or a name in this run's plan. With None the registry picks a live agent.
             timeout_s: Seconds; by default `limits.call_timeout_s` (60). Never longer than this turn has left.
-            idempotency_key: The receiver's `ctx.idempotency_key`, under which its effects are recorded. Keep it in a retry.
+            idempotency_key: The receiver's `ctx.idempotency_key`, under which its effects are recorded. Keep it in a retry,
+                as with `ctx.key`. Under `aip/v2` a second equal call without one stops the work before an effect.
 
         Raises:
             AgentFailed: The receiver's code raised. An `AIPError` arrives as its own class.
@@ -262,8 +167,13 @@ class Context:
             Refused: A kill order, policy, budget or circuit breaker forbids the call.
             Undelivered: No answer came, as with `DeadlineExceeded` and `AgentLost`. The work may have happened.
         """
+        turn, given = self._turn, arguments or {}
         try:
-            return await self._turn.call(target, capability, arguments or {}, timeout_s, idempotency_key)
+            if idempotency_key or not turn.is_explicit or _has_no_effects(target, capability):
+                return await turn.call(target, capability, given, timeout_s, idempotency_key)
+            return await turn.keys.rules.call(
+                target, capability, given, lambda key: turn.call(target, capability, given, timeout_s, key)
+            )
         except BaseException:
             self._turn.keys.history.failures += 1
             raise
@@ -273,12 +183,18 @@ class Context:
     ) -> Any:
         """Call a capability of this agent itself, within this turn, as the tools of an `LLMAgent` are called.
 
-        Unlike a call of the method, it passes the guard and is charged, limited in time and traced. It has the rest of this
-        turn's time, or the capability's `timeout_s`.
+        It passes the guard, and is charged, limited in time and traced. It has the rest of this turn's time, or the capability's
+        `timeout_s`. `idempotency_key` is as for `call`.
         """
-        key = idempotency_key or self._turn.keys.next_key(capability)
-        with self._turn.keys.counting():
-            return await self._turn.call_own(capability, arguments or {}, key)
+        turn, given = self._turn, arguments or {}
+        with turn.keys.counting():
+            if idempotency_key or not turn.is_explicit:
+                return await turn.call_own(
+                    capability, given, idempotency_key or turn.keys.next_key(capability)
+                )
+            return await turn.keys.rules.call(
+                "", capability, given, lambda key: turn.call_own(capability, given, key)
+            )
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
         """Send and do not wait for an answer: at most once (docs/reference/semantics.md, D2)."""
@@ -384,11 +300,60 @@ class Context:
                 f"step({name!r}) takes a function, not its result",
                 hint="write `step(name, function, *arguments)`",
             )
-        function = _bound(f"step({name!r})", function, args, kwargs)
         keys = self._turn.keys
+        function = _bound(keys, f"step({name!r})", function, args, kwargs)
         numbered = keys.numbered(name)
-        with keys.within(Scope(numbered)), keys.counting():
+        with keys.within(Scope(numbered, around=keys.scope().of_effects)), keys.counting():
             return await self._turn.step(numbered, function)
+
+    async def update(
+        self, function: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Change the agent's `State`, and return the function's result once the change is in the journal.
+
+            left = await ctx.update(Books.take, usd)
+
+        The function gets a copy of the current state, and changes it in place. If it raises, nothing has changed. In durable work
+        this is a step, which takes effect once.
+
+        Args:
+            function: A synchronous function of the state and the arguments, such as a method of the state's class.
+            args: With `kwargs`, its further arguments. They are recorded, and a replay with other ones stops.
+            kwargs: The function's keyword arguments.
+
+        Raises:
+            UsageError: The agent's class has no `State`, or the state does not fit that class.
+            InvalidPayload: An argument or the result cannot be recorded, or the state exceeds `limits.checkpoint_bytes_max`.
+        """
+        from .state import update
+
+        with self._turn.keys.counting():
+            return cast(T, await update(self._turn, function, args, kwargs))
+
+    async def state(self) -> Any:
+        """A copy of the agent's `State`. In durable work this is a step, so a replay gets the same one."""
+        from .state import read
+
+        async def current() -> Any:
+            return await read(self._turn)
+
+        return await (self.step("aip.state", current) if self._turn.is_durable else current())
+
+    def handling(self, *errors: type[AIPError]) -> AbstractContextManager[None]:
+        """Let durable code get these waits as exceptions, which would otherwise suspend its work.
+
+            with ctx.handling(aip.EffectInDoubt):
+                try:
+                    await ctx.effect("mail", send, text)
+                except aip.EffectInDoubt:
+                    ...
+
+        Args:
+            errors: Classes of `aip.errors`, such as `EffectInDoubt`, `ApprovalNeeded` or `AgentLost`.
+        """
+        if not errors or not all(isinstance(kind, type) and issubclass(kind, AIPError) for kind in errors):
+            raise UsageError("handling() takes classes of AIP's errors", hint="such as aip.EffectInDoubt")
+        return self._turn.keys.handling([kind.code for kind in errors])
 
     async def now(self) -> datetime:
         """The current time in UTC, as a step of durable work: a replay gets the same one."""
@@ -583,7 +548,7 @@ class Context:
     async def checkpoint(self, state: Any) -> None:
         """Persist the agent's state for the next activation; returns when it is in the journal.
 
-        In durable work it is a step, which a replay does not make again.
+        Durable code uses `update` instead. Under `aip/v1` it may call this too, as a step that a replay does not make again.
 
         Args:
             state: Any value that a message can carry. It replaces the last checkpoint, and comes back as `ctx.restored`.
@@ -595,6 +560,10 @@ class Context:
         from ..runtime.durable.state_marks import marked
 
         turn = self._turn
+        if hasattr(turn.instance, "State"):
+            from .state import check_checkpoint
+
+            check_checkpoint(turn)
         code = turn.keys.branches if turn.is_durable else None
         as_step = code and code.checkpoint(
             state, turn.checkpoint, lambda save: self.step("aip.checkpoint", save)
@@ -682,8 +651,8 @@ class Context:
             name: The connector of a request. With a function, a name of your choice, under which people see the effect.
             action: The request for the connector, or the function that performs the effect.
             args: With `kwargs`, the arguments of the function. They are recorded, and a repeat with other ones stops.
-            key: Names this effect for its agent, which does not do it again for 90 days. Without one it is known by its
-                place in the work. An equal one is done again, except as the retry of a failure (docs/concepts/effects.md).
+            key: Names this effect for its agent, which does not do it again for 90 days; `ctx.key` makes one for this work.
+                Without one it is known by its name and arguments, and an equal one stops the work (docs/concepts/effects.md).
             idempotent: Whether the function may run again when its outcome is unknown.
             timeout_s: Seconds. By default a function has the rest of this turn, and a request `limits.call_timeout_s` (60).
             kwargs: The function's keyword arguments. A request takes none.
@@ -694,15 +663,16 @@ class Context:
             Refused: A kill order or the policy forbids the effect, or the plan does not grant the connector.
             InvalidPayload: An argument cannot be recorded.
         """
+        keys = self._turn.keys
         if callable(action):
-            action = _bound(f"effect({name!r})", action, args, kwargs)
+            action = _bound(keys, f"effect({name!r})", action, args, kwargs)
         elif args or kwargs:
             raise UsageError(
                 f"effect({name!r}): a request to a connector takes no further arguments",
                 hint="put them into the request; the options are key, idempotent and timeout_s",
             )
         given = getattr(action, "digest", b"") if args or kwargs else b""
-
+        given = keys.rules.fingerprint(action) if keys.is_explicit and callable(action) else given
         own = action
 
         async def perform(key: str, action: Any = action) -> Any:
@@ -725,11 +695,10 @@ class Context:
                 return await record(action)
             from ..runtime.transcripts.typed_values import unpack  # Durable work may have used the same key.
 
-            keys = self._turn.keys
-            return unpack(await (keys.checked(name, action, record) if key in keys.made else record(action)))
+            return unpack(await keys.rules.unrecorded(name, action, key, record))
 
-        with self._turn.keys.counting():
-            return await (perform(key) if key else self._turn.keys.effect(name, action, perform, idempotent))
+        with keys.counting():
+            return await (perform(key) if key else keys.rules.effect(name, action, perform, idempotent))
 
     async def spend(self, **amounts: int) -> None:
         """Charge this turn's budget: `await ctx.spend(tokens=120)`.
@@ -877,13 +846,21 @@ class Context:
 
 
 def _bound(
-    what: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    keys: TurnKeys, what: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Callable[[], Any]:
+    keys.rules.check(what, function)
     if not args and not kwargs:
         return function
-    from ..runtime.durable.values import with_arguments
+    from ..runtime.durable.arguments import with_arguments
 
     return with_arguments(what, function, args, kwargs)
+
+
+def _has_no_effects(target: str | None, capability: str) -> bool:
+    """Whether a call goes to a model, or starts or describes an agent."""
+    from ..runtime.durable.asked import kind_of
+
+    return capability.startswith("aip.") or kind_of(target or "", capability) == "model"
 
 
 async def _random_hex() -> str:
@@ -934,45 +911,3 @@ def _whole(amounts: Mapping[str, int], what: str) -> dict[str, int]:
         if not isinstance(amount, int) or isinstance(amount, bool) or amount < 0:
             raise UsageError(f"{what}({unit}={amount!r}): amounts are whole numbers of the unit, 0 or more")
     return dict(amounts)
-
-
-class AgentRef:
-    """The agent at an address, as an object whose methods are its capabilities, `web.search` as well as `greet`."""
-
-    __slots__ = ("_address", "_context")
-
-    def __init__(self, context: Context, address: str) -> None:
-        self._context = context
-        self._address = address
-
-    def __getattr__(self, capability: str) -> CapabilityRef:
-        return CapabilityRef(self._context, self._address, capability)
-
-
-class ModelRef(AgentRef):
-    """A model of the plan."""
-
-    __slots__ = ()
-
-    def embed(self, texts: Sequence[str], **arguments: Any) -> Awaitable[Any]:
-        """Ask for a vector of each text: `(await ctx.model("search").embed(["a lamp"]))["vectors"]`."""
-        return self._context.call(self._address, "embed", {"texts": texts, **arguments})
-
-
-class CapabilityRef:
-    """A capability of the agent at an address, or the domain of some."""
-
-    __slots__ = ("_address", "_capability", "_context")
-
-    def __init__(self, context: Context, address: str, capability: str) -> None:
-        self._context = context
-        self._address = address
-        self._capability = capability
-
-    def __call__(self, **arguments: Any) -> Awaitable[Any]:
-        return self._context.call(self._address, self._capability, arguments)
-
-    def __getattr__(self, name: str) -> CapabilityRef:
-        if name.startswith("__"):  # Python asks any object for some of these.
-            raise AttributeError(name)
-        return CapabilityRef(self._context, self._address, f"{self._capability}.{name}")

@@ -1,6 +1,6 @@
 """Keeps the terms of a guarded capability when code calls it as a method, as in `await self.refund(900)` (semantics G6).
 
-A capability is *guarded* if it has `effect` or `approval`.
+A capability is *guarded* if it has `effect` or `approval`. Under `aip/v2` only the first row holds; other calls are refused.
 
     the call                                           what happens
     outside of a turn, or within the capability's      The function runs in place. This covers `super()`.
@@ -27,6 +27,7 @@ from ..errors import AgentFailed, AIPError, EffectInDoubt, InvalidPayload, Usage
 from ..runtime import codec
 from ..runtime.agent_error import PACKED_ERROR
 from ..runtime.current_turn import current_turn
+from ..runtime.durable import guesses
 from ..runtime.terms import METHOD_CALL, Terms
 from .context import ENCLOSING_EFFECT, Context, turn_of
 
@@ -160,7 +161,16 @@ class _Call:
             return None
         if not terms.is_guarded:  # A subclass has declared it anew, without these terms.
             return None
-        return cls(turn, function, name, terms, spec if agent is turn.instance else None, args, kwargs)
+        call = cls(turn, function, name, terms, spec if agent is turn.instance else None, args, kwargs)
+        if not call.is_admitted and (turn.is_explicit or guesses.is_collecting()):
+            place, text = (
+                guesses.callers_line(),
+                f"{name} is called as a method, past its effect or its approval",
+            )
+            if turn.is_explicit:
+                raise UsageError(f"{place}: {text}", hint=f"write `await ctx.call_own({name!r}, {{…}})`")
+            guesses.note_guess(place, f"{name} is called as a method", guesses.CALL_OWN)
+        return call
 
     @property
     def is_admitted(self) -> bool:
@@ -208,14 +218,14 @@ class _Call:
         return takes_context and getattr(turn_of(self.turn.context), "ran_methods_in_place", False)
 
     async def send(self, arguments: dict[str, Any]) -> Any:
-        from ..runtime.durable.values import digest
+        from ..runtime.durable.arguments import digest_of
         from ..runtime.transcripts import typed_values
 
         given = (value for value in (*self.args, *self.kwargs.values()) if isinstance(value, Context))
         ctx: Context = next(given, None) or self.turn.context
         # Work without records skips finished effects and items in a retry, so a number alone could name another call.
-        about = f"{self.name} {ENCLOSING_EFFECT.get()}".encode(errors="replace") + digest(
-            [codec.decode(codec.encode(arguments))], None, 16
+        about = f"{self.name} {ENCLOSING_EFFECT.get()}".encode(errors="replace") + digest_of(
+            [codec.decode(codec.encode(arguments))]
         )
         key = turn_of(ctx).keys.next_key(METHOD_CALL + hashlib.sha256(about).hexdigest()[:16])
         try:

@@ -251,6 +251,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Raises:
             PlanInvalid: The plan has mistakes, which `details["problems"]` lists.
             UsageError: The inputs do not fit the plan.
+            StepsDiverged: The update has `aip/v2`, and its code does not fit the records of work that waits.
             KeyReused: The key belongs to a different submission.
         """
         return self._submit(Path(plan_path), inputs, idempotency_key, by, rank_by, update)
@@ -415,8 +416,8 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     ) -> RetryEffects:
         """Run a task again, and all tasks that depend on it. Returns the effects that it repeats, or with `keep` keeps.
 
-        Without `keep` the tasks get new idempotency keys, and repeat their effects. Unless `fresh` says that this is meant, the
-        logger `aip.retry` gets a warning that lists them.
+        Under `aip/v2` only `fresh` repeats an effect. Under `aip/v1` a retry without `keep` does, and the logger `aip.retry`
+        gets a warning that lists the effects.
 
         Args:
             task: The task's name in the plan.
@@ -436,6 +437,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
             made = self.retry_effects(run_id, task, all=all, fresh=fresh)
         except NotFound:  # An older gateway cannot list them. An unknown run or task is refused below.
             made = {"effects": [], "total": 0, "why_not_kept": ""}
+        keep = keep or is_kept_by_default(made, fresh)
         if keep and made["why_not_kept"]:
             raise UsageError(
                 f"the retry cannot keep the records: {made['why_not_kept']}",
@@ -739,6 +741,13 @@ def effect_lines(made: RetryEffects) -> list[str]:
         for effect in made["effects"][:EFFECT_LINES_MAX]
     ]
     return lines + [f"  and {made['total'] - len(lines):,} more"] * (made["total"] > len(lines))
+
+
+def is_kept_by_default(made: RetryEffects, fresh: bool) -> bool:
+    """Whether a retry has to keep its records without being told. One that has no effect to repeat may start anew."""
+    return (
+        made.get("keeps_by_default", False) and not fresh and bool(made["total"] or not made["why_not_kept"])
+    )
 
 
 def _repetition_warning(made: RetryEffects) -> str:

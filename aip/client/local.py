@@ -420,6 +420,8 @@ class Platform(PlatformAPI):
 
     def submit_spec(self, spec: RunSpec, *, update: bool = False, of_others: bool = True) -> str:
         """Submit a prepared run. Without `of_others`, an update is limited to services of the same person."""
+        if update and self.watches_updates:
+            self._check_update(spec)
         if not spec.rehearsal and (spec.plans or any(not use.spec.code_root for use in spec.pools)):
             from .deployment.own_agents import continue_own_agents
 
@@ -429,6 +431,11 @@ class Platform(PlatformAPI):
                 self.orchestrator.update(spec, self.is_bound, of_others, is_watched=self.watches_updates)
             )
         return self.get(self.orchestrator.submit(spec, self.is_bound))
+
+    def _check_update(self, spec: RunSpec) -> None:
+        from .deployment.update_check import check_update
+
+        self._warn(check_update(self.home, spec))
 
     @cached_property
     def _runs(self) -> LiveRuns:

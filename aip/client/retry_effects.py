@@ -44,7 +44,14 @@ def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool)
         if not (effect["task"] == task and effect["unit"] in finished)
     ]
     why_not_kept = run.why_not_continued(task, only_failed) or next(_repeated_anyway(task, effects), "")
-    return {"effects": effects[:LISTED_MAX], "total": len(effects), "why_not_kept": why_not_kept}
+    made: RetryEffects = {
+        "effects": effects[:LISTED_MAX],
+        "total": len(effects),
+        "why_not_kept": why_not_kept,
+    }
+    if run.plan.is_explicit:
+        made["keeps_by_default"] = True
+    return made
 
 
 def _repeated_anyway(task: str, effects: list[MadeEffect]) -> Iterator[str]:

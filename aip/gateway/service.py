@@ -533,6 +533,7 @@ class Service:
         """The run's id. Raises `KeyReused`."""
         if update and caller.deploys:  # Not through `platform`, whose requests end before an install does.
             await self.check_stored(caller)
+            await self._in_thread(self.platform._check_update, spec)
             await self._in_thread(continue_own_agents, self.platform, spec)
             return await self.cell.orchestrator.update.within(INSTALL_S)(spec, True, preflight=True)
         return await self._in_thread(self._update if update else self._submit, caller, spec)

@@ -28,7 +28,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..base.ids import base_type
-from ..errors import ErrorRecord
+from ..errors import MAY_HAVE_ACTED, ErrorRecord
 from ..runtime import notifications
 from ..runtime.backoff import Backoff, asked_in, ends_chat_turn
 from ..runtime.guard.conversations import conversation_owner
@@ -85,7 +85,7 @@ def retry_after(
     failures, asked_s = progress.failures + 1, asked_in(error.details)
     if message.attempts and failures + progress.stalls >= message.attempts:
         return None
-    if is_turn and ends_chat_turn(error.details):
+    if error.details.get(MAY_HAVE_ACTED) or (is_turn and ends_chat_turn(error.details)):
         return None
     is_patient = not (is_turn or person_waits(message) or message.keep_s or is_url(message.recipient))
     if is_patient and outside_cause(error):

@@ -7,6 +7,7 @@ A model is not trusted: it makes names up, repeats itself and writes invalid JSO
     more calls at once than CALLS_AT_ONCE_MAX  `refused: …`
     arguments that do not fit the tool         `error: …`                in the third step in a row: BadArguments
     the same call again, without progress      its result, and a note    after `repeats_max` of them: Looped
+    an effect that has raised, under `aip/v2`  its error, and a note     likewise
     the same effect a third time, likewise     `refused: …`              likewise
 
 Progress is a call that this ask has not made before, or a result that this call has not had before. So polling a job that moves,
@@ -21,9 +22,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ..errors import AIPError, InvalidPayload, Refused
+from ..runtime.agent_error import may_have_acted
 from .chat import ToolCall, object_in
 from .errors import BadArguments, Looped, StepsExhausted
-from .input.model_tools import ERROR_CHARS_MAX, Tool, digest, error_text
+from .input.model_tools import ERROR_CHARS_MAX, NOT_REPEATED, Tool, digest, error_text
 from .input.tool_list import ends_the_ask
 
 STEPS_MAX = 2_000  # Whatever is configured.
@@ -59,6 +61,7 @@ class AskLimits:
     _seen: set[tuple[str, int]] = field(default_factory=set)  # Calls, with the hashes of their results.
     _repeats: Counter[str] = field(default_factory=Counter)  # Steps with each call since the last progress.
     _done: Counter[str] = field(default_factory=Counter)  # Calls that have succeeded since then.
+    _raised: dict[str, str] = field(default_factory=dict)  # The errors of calls that may have acted.
     _slips: dict[str, int] = field(default_factory=dict)  # By tool.
     _unfit: dict[str, str] = field(
         default_factory=dict
@@ -104,6 +107,8 @@ class AskLimits:
         if arguments is None:
             self._unfit[key] = "its arguments are not a JSON object"
             return CheckedCall(call, key=key, reply="error: the arguments must be one JSON object")
+        if key in self._raised:
+            return CheckedCall(call, key=key, reply=self._raised[key] + NOT_REPEATED)
         is_effect = tool.is_effect or (tool.agent == "" and tool.capability in self.own_effects)
         if is_effect and self._done[key] >= SAME_EFFECT_MAX:
             self.refused += 1
@@ -118,6 +123,8 @@ class AskLimits:
         if ends_the_ask(call.tool.agent, error):
             raise error
         self._done[call.key] -= 1
+        if may_have_acted(error):
+            self._raised[call.key] = error_text(error)
         if isinstance(error, InvalidPayload):
             self._unfit[call.key] = error.message
         if isinstance(error, Refused):

@@ -208,6 +208,11 @@ class LLMAgent(Agent):
             raise UsageError(
                 f"{kind.__name__} has no model", hint="name one of the plan's models: `model: writer`"
             )
+        if config.memory.turns_max and hasattr(kind, "State") and turn_of(ctx).keys.is_explicit:
+            raise UsageError(
+                f"{kind.__name__} declares a State, and `memory.turns_max` keeps its conversation in the same checkpoint",
+                hint="leave one of them out: a chat needs no `memory.turns_max`",
+            )
         self._model = model if "/" in model or model.startswith("models.") else f"models.{model}"
         self._tool_list = ToolList(references(kind.tools if config.tools is None else config.tools), self)
         self._output = structured_output.Output(config.output or kind.output)

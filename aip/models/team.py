@@ -203,9 +203,14 @@ class Children:
         losses = 0
         while True:
             try:
-                child = await ctx.spawn(kind, own_key)
-                timeout_s = WAITED_S_MAX + ctx.remaining_s if ctx.remaining_s < float("inf") else CHILD_S_MAX
-                return await ctx.call(child, capability, arguments, timeout_s=timeout_s, idempotency_key=key)
+                with ctx.handling(AgentLost):
+                    child = await ctx.spawn(kind, own_key)
+                    timeout_s = (
+                        WAITED_S_MAX + ctx.remaining_s if ctx.remaining_s < float("inf") else CHILD_S_MAX
+                    )
+                    return await ctx.call(
+                        child, capability, arguments, timeout_s=timeout_s, idempotency_key=key
+                    )
             except AgentLost:
                 losses += 1
                 if losses > LOST_MAX:

@@ -298,6 +298,7 @@ class Plan:
     schedules: tuple[tuple[Schedule, Mapping[str, Any]], ...] = ()  # With inputs. Their `plan` is a file.
     triggers: tuple[dict[str, Any], ...] = ()
     trigger_positions: Mapping[str, Position] = field(default_factory=dict)
+    is_explicit: bool = False  # `apiVersion: aip/v2`.
     refuses_ungoverned: bool = False
     repeated_tools: tuple[str, ...] | None = None  # `repeat_framework_tools`.
     shows_approvers_steps: bool = False  # `approvers_see: steps`.

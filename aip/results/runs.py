@@ -192,3 +192,4 @@ class RetryEffects(TypedDict):
     effects: list[MadeEffect]
     total: int
     why_not_kept: str
+    keeps_by_default: NotRequired[bool]  # The plan has `aip/v2`, under which only `fresh` repeats an effect.

@@ -21,7 +21,7 @@ from itertools import islice
 from pathlib import Path, PurePath
 from typing import TypeVar
 
-from ..errors import AgentFailed, AIPError, plain
+from ..errors import MAY_HAVE_ACTED, AgentFailed, AIPError, plain
 from . import codec
 from .waits import WAITS, combined
 
@@ -39,6 +39,7 @@ FAILURES = (
     "aip.failure"  # The logger of tracebacks. They may quote people's data, so only the run's log takes them.
 )
 
+_ACTED = "aip_may_have_acted"
 _PLACE = re.compile(r" \([^()\n]+\.py:[0-9]+\)")
 _GENERIC = "unhandled errors in a TaskGroup"  # The message of every group of asyncio and anyio.
 
@@ -67,11 +68,25 @@ def agent_error(error: BaseException, code_root: str) -> AIPError:
     )
     if PACKED_ERROR in vars(error):
         failed.details[PACKED_ERROR] = vars(error)[PACKED_ERROR]
+    if any(map(may_have_acted, (*causes, *_raised_from(first)))):
+        mark_acted(failed)
     from .unknown_outcome import UNKNOWN, leaves_unknown  # Clients do without it.
 
     if leaves_unknown(error):
         failed.details[UNKNOWN] = True
     return failed
+
+
+def mark_acted(error: BaseException) -> None:
+    """Mark the exception of an effect or a tool that may have acted (rule 2). No caller then retries it by itself."""
+    if isinstance(error, AIPError):
+        error.details[MAY_HAVE_ACTED], vars(error)["retryable"] = True, False
+    else:
+        vars(error)[_ACTED] = True
+
+
+def may_have_acted(error: BaseException) -> bool:
+    return bool(error.details.get(MAY_HAVE_ACTED) if isinstance(error, AIPError) else vars(error).get(_ACTED))
 
 
 def log_exception(capability: str, raised: BaseException, error: AIPError) -> None:

@@ -6,6 +6,7 @@
 Cells, guard, mailboxes, activation, checkpoints and effects are those of a real platform (`aip.runtime`). Only two things differ:
 cells call each other as functions, and checkpoints and recorded steps are kept in memory.
 
+    platform(ScriptedModel("writer", "Hi"), plan=…)   has the agents, the version, the budget and the settings of a plan
     platform(Greeter, cells=2)                        spreads the agents over two cells
     platform(configured(Writer, "critic", tone=1))    hosts a class under a name and with a configuration, like an agent of a plan
     platform(Writer, budget={"tokens": 1_000})        limits all calls of the test together; `p.spent` is their spending
@@ -41,6 +42,7 @@ from ..errors import AIPError
 from ..governance.kill import Level
 from .harness import TestPlatform, configured, platform
 from .ports import LocalTransport, MemoryAudit
+from .world import LostChange
 
 if TYPE_CHECKING:
     from ..models.scripted import ScriptedModel, tool_call
@@ -63,6 +65,7 @@ __all__ = [
     "AIPError",
     "Level",
     "LocalTransport",
+    "LostChange",
     "MemoryAudit",
     "ScriptedModel",
     "TestPlatform",

@@ -8,11 +8,11 @@ import os
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from ..agent import agent_of, type_name
 from ..errors import UsageError
@@ -20,6 +20,8 @@ from ..models.profiles.catalogue import with_listed
 from ..models.profiles.names import with_defaults
 from ..runtime.executor import executor_of
 from ..runtime.guard.checks import Check, Permit
+from ..runtime.guard.sessions import PLAN_SETTING
+from ..runtime.terms import API_VERSIONS
 from ..runtime.turns.agent_type import AgentType
 from ..runtime.turns.context_propagation import contain
 from ..storage.settings import DEFAULT_LIMITS, Limits
@@ -27,9 +29,7 @@ from .folders import with_folder_agents
 from .local_platform import CREDENTIALS, Approver, LocalPlatform, Work
 from .memories import keep_memories
 from .ports import Outside
-
-if TYPE_CHECKING:
-    pass
+from .settings import Settings
 
 
 class TestPlatform(LocalPlatform):
@@ -63,7 +63,8 @@ class TestPlatform(LocalPlatform):
 
         Copies of this platform run the call many times, each with an interruption at another step. **Effects really run each
         time.** If an interruption changes effects, messages, the answer, a checkpoint or the world, it raises `AssertionError`.
-        The last run is on this platform, and gives the answer.
+        The last run is on this platform, and gives the answer. Under `aip/v2` it also warns (`LostChange`) of each change
+        that a framework's tool makes outside the recorded fields of its context and outside the `world`.
 
         Args:
             world: The list, dict, set or `Path` of a file that effects change, or a tuple of these. It is put back before each
@@ -95,6 +96,8 @@ def configured(thing: Any, name: str = "", config: Mapping[str, Any] | None = No
 @asynccontextmanager
 async def platform(
     *things: Any,
+    plan: str | os.PathLike[str] | None = None,
+    api_version: str | None = None,
     cells: int = 1,
     limits: Limits = DEFAULT_LIMITS,
     checks: Sequence[Check | Permit] = (),
@@ -105,14 +108,17 @@ async def platform(
     policy: str | os.PathLike[str] | None = None,
     data_dir: str | os.PathLike[str] | None = None,
     skip_time: bool = False,
-    ungoverned: Literal["allow", "refuse"] = "allow",
+    ungoverned: Literal["allow", "refuse"] | None = None,
     repeat_framework_tools: Sequence[str] | None = None,
     memory_home: str | os.PathLike[str] | None = None,
 ) -> AsyncIterator[TestPlatform]:
     """A platform with these agents, in this process. At the end each agent's `on_stop` runs.
 
     Args:
-        things: Agent classes, functions, `configured` agents and scripted models.
+        things: Agent classes, functions, `configured` agents and scripted models. Each stands in for the plan's of its name.
+        plan: The path of a plan, whose agents, version, budget and settings the platform takes. Its models answer only from
+            scripts, and its tool servers and remote agents are left out.
+        api_version: Without a plan, `aip/v2` gives the rules and defaults of such a plan; by default those of `aip/v1` hold.
         cells: The number of cells over which the agents are spread, all in this process.
         limits: The runtime's limits; by default those of a platform without settings.
         checks: Further checks for the guard.
@@ -125,14 +131,18 @@ async def platform(
         data_dir: The `ctx.data_dir` of all agents; by default a temporary folder.
         skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
         ungoverned: As in a plan: whether agents may send requests to vendors past the guard.
-        repeat_framework_tools: As in a plan: the tools that run again after a crash has cut them off; by default all.
+        repeat_framework_tools: As in a plan: the tools of frameworks that are safe to repeat.
         memory_home: The data directory in which `Memory` reads and writes. By default it is a temporary folder of this
             platform, or `AIP_HOME` if that is set to a folder in which no real platform has run.
     """
     if isinstance(repeat_framework_tools, str):
         raise UsageError(f"repeat_framework_tools={repeat_framework_tools!r}: write a list of names")
-    if ungoverned not in ("allow", "refuse"):
+    if ungoverned not in ("allow", "refuse", None):
         raise UsageError(f"ungoverned={ungoverned!r}: write allow or refuse")
+    if api_version is not None and (plan is not None or api_version not in API_VERSIONS):
+        raise UsageError(
+            f"api_version={api_version!r}: write {' or '.join(API_VERSIONS)}, and only without a plan"
+        )
 
     @cache
     def folder() -> Path:
@@ -146,15 +156,31 @@ async def platform(
 
     making = threading.Lock()
     kinds = [thing if isinstance(thing, AgentType) else configured(thing) for thing in things]
-    kinds = [copy.copy(kind) for kind in with_folder_agents(kinds)]
-    for kind in kinds:
-        kind.data_dir = kind.data_dir or data
-        kind.refuses_ungoverned |= ungoverned == "refuse"
-        if repeat_framework_tools is not None:
-            kind.repeated_tools = tuple(repeat_framework_tools)
-    running = TestPlatform(
-        kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver, policy, skip_time
-    )
+    with ExitStack() as opening:
+        settings = Settings.of_version(api_version)
+        if plan is not None:
+            from .planned import opened
+
+            kinds, settings = opening.enter_context(opened(Path(plan), kinds))
+        budget = settings.budget if budget is None else budget
+        repeated = (
+            settings.repeated_tools if repeat_framework_tools is None else tuple(repeat_framework_tools)
+        )
+        kinds = [copy.copy(kind) for kind in with_folder_agents(kinds)]
+        for kind in kinds:
+            kind.data_dir = kind.data_dir or data
+            kind.is_explicit |= settings.is_explicit
+            kind.refuses_ungoverned |= ungoverned == "refuse" if ungoverned else settings.refuses_ungoverned
+            kind.repeated_tools = kind.repeated_tools if repeated is None else repeated
+        if policy is None and settings.untrusted:
+            from ..governance.policy.rollout import shipped
+
+            policy = shipped()  # The policy enforces `untrusted`.
+        running = TestPlatform(
+            kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver, policy, skip_time
+        )
+        running.labels = {PLAN_SETTING: settings.untrusted} if settings.untrusted else {}
+        running.closing.enter_context(opening.pop_all())
     keep_memories(
         kinds, memory_home, lambda: running.closing.enter_context(TemporaryDirectory(prefix="aip-memory-"))
     )

@@ -103,6 +103,8 @@ class LocalPlatform:
             )
             checks = [self.policy.check, *checks]
         self.approver = approver
+        self.addresses: dict[str, str] = {}  # By name, for agents that are not `NAME/any`.
+        self.labels: dict[str, str] = {}  # Each call of the test has these labels of its plan.
         self.approvals: list[Asked] = []  # Those that the approver was asked for.
         self.answers = dict(answers or {})
         self.audit = MemoryAudit()
@@ -169,6 +171,7 @@ class LocalPlatform:
                 self.files,
                 self._events,
                 self._workspaces,
+                self.addresses,
             ),
             budgets=budgets,
             effects=LocalEffects(self._gateway, name, generation, self._orders.revision, self.clock),
@@ -201,8 +204,8 @@ class LocalPlatform:
             "answers": encode_answers(self.answers),
             **fields,
         }
-        if isinstance(fields.get("labels"), Mapping):
-            fields["labels"] = tuple(fields["labels"].items())
+        given = fields.get("labels", ())
+        fields["labels"] = (*self.labels.items(), *(given.items() if isinstance(given, Mapping) else given))
         envelope = cell.request(
             CLIENT, self._sequence, target, capability, arguments, kind=kind, timeout_s=timeout_s, **fields
         )

@@ -178,7 +178,9 @@ class LocalResolver:
         files: dict[str, File] | None = None,
         events: LocalEvents | None = None,
         workspaces: Workspaces | None = None,
+        addresses: Mapping[str, str] | None = None,
     ) -> None:
+        self._addresses = {} if addresses is None else addresses
         self._events = events or LocalEvents()
         self._timers = {} if timers is None else timers
         self._kinds = kinds
@@ -195,7 +197,7 @@ class LocalResolver:
         raise NotFound(f"no agent of this test has the capability {capability!r}")
 
     async def named(self, run: str, name: str) -> str:
-        return check_address(f"{name}/any")
+        return self._addresses.get(name) or check_address(f"{name}/any")
 
     async def models(self, run: str) -> list[Served]:
         return served((kind.name, kind.config) for kind in self._kinds)

@@ -26,10 +26,12 @@ from typing import Any
 from ..errors import AIPError
 from ..models.scripted import ScriptedModel
 from ..runtime import codec
+from ..runtime.durable.rules import WatchCall
 from ..runtime.durable.state_marks import split
 from ..runtime.waits import DIVERGED
 from .clock import LOOK_EVERY_S
 from .local_platform import Work
+from .lost_changes import LostChanges
 from .trial import Act, Interruption, Seen, Steps, Trial
 from .world import World
 
@@ -40,7 +42,7 @@ FRESH_CHARS_MIN = 8  # A shorter text would also be found where it is not meant.
 
 REPLAY_CURE = (
     "a replay runs the method again from its first line. Read the clock, random values and outside data in `ctx.step`, "
-    "change the outside only in `ctx.effect`, and keep the agent's state with `ctx.checkpoint` and `ctx.restored`"
+    "change the outside only in `ctx.effect`, and change the agent's state with `ctx.update`"
 )
 RUN_CURE = (
     "give `world=` the lists and files that effects change, or `reset=` a function that puts them back; "
@@ -52,7 +54,9 @@ async def check(call: Work, world: Any, reset: Callable[[], object] | None) -> N
     """Raises `AssertionError`. Otherwise the world and the scripts are as they were before."""
     with TemporaryDirectory(prefix="aip-replay-") as folder:
         runs = _Runs(call, World(world), reset, Path(folder, "data"))
-        first = await runs.run(None)
+        lost = LostChanges(runs.world.parts)
+        first = await runs.run(None, lost.watch)
+        lost.warn()
         if first.error is not None and first.error.code == DIVERGED:
             raise _failure(call, "after its own wait", [f"it stops: {first.error.message}"], REPLAY_CURE)
         second = await runs.run(None)
@@ -75,7 +79,7 @@ def _failure(call: Work, when: str, differences: list[str], cure: str) -> Assert
 
 class _Runs:
     def __init__(self, call: Work, world: World, reset: Callable[[], object] | None, data: Path) -> None:
-        self._call, self._world, self._reset, self._data = call, world, reset, data
+        self._call, self.world, self._reset, self._data = call, world, reset, data
         platform = call.platform
         self._scripts = [
             (one, len(one.requests)) for one in platform._kinds if isinstance(one, ScriptedModel)
@@ -84,13 +88,13 @@ class _Runs:
         self._steps: Steps = {}
 
     async def restore(self) -> None:
-        self._world.restore()
+        self.world.restore()
         for model, count in self._scripts:
             del model.requests[count:]
         if self._reset is not None and inspect.isawaitable(done := self._reset()):
             await done
 
-    async def run(self, interruption: Interruption | None) -> Seen:
+    async def run(self, interruption: Interruption | None, watch_call: WatchCall | None = None) -> Seen:
         await self.restore()
         self._copy_data()
         trial = Trial(self._call.platform, self._data, self._steps, interruption)
@@ -98,6 +102,7 @@ class _Runs:
             self._call, platform=trial, fields=dict(self._fields), grants=[], denials={}, decided=set()
         )
         seen, (cell,) = trial.seen, trial.cells.values()
+        cell.watch_call = watch_call
         cell.start()
         try:
             try:
@@ -112,7 +117,7 @@ class _Runs:
             for agent in trial.saved:
                 state = trial.checkpoints.table.state(agent)
                 seen.values[f"the checkpoint of {agent}"] = state and split(codec.decode(state))[0]
-            seen.values |= self._world.read()
+            seen.values |= self.world.read()
         finally:
             await cell.stop()
             trial.closing.close()

@@ -10,12 +10,16 @@ from typing import Any
 from ..errors import UsageError
 
 
+class LostChange(UserWarning):
+    """`check_replay` has seen a framework's tool change data that `aip/v2` does not restore in a replay."""
+
+
 class World:
     def __init__(self, given: Any) -> None:
         """`given` is one part, or a tuple of parts."""
         parts = given if isinstance(given, tuple) else (given,)
-        self._parts = [Path(one) if isinstance(one, os.PathLike) else one for one in parts]
-        for part in self._parts:
+        self.parts = [Path(one) if isinstance(one, os.PathLike) else one for one in parts]
+        for part in self.parts:
             if not isinstance(part, list | dict | set | Path) or (isinstance(part, Path) and part.is_dir()):
                 raise UsageError(
                     f"world: {part!r:.80} is no list, dict, set or `Path` of a file",
@@ -27,11 +31,11 @@ class World:
         """A copy of each part, by a name for messages. A file that does not exist is None."""
         return {
             f"the file {part}" if isinstance(part, Path) else f"part {place} of `world`": _copy(part)
-            for place, part in enumerate(self._parts, 1)
+            for place, part in enumerate(self.parts, 1)
         }
 
     def restore(self) -> None:
-        for part, first in zip(self._parts, copy.deepcopy(self._first), strict=True):
+        for part, first in zip(self.parts, copy.deepcopy(self._first), strict=True):
             if isinstance(part, list):
                 part[:] = first
             elif not isinstance(part, Path):

@@ -27,11 +27,11 @@ from vendor_kit import running
 
 import aip
 from aip.adapters import langgraph, openai_agents
-from aip.adapters.context_changes import ContextChanges
-from aip.adapters.context_snapshots import is_authors
 from aip.adapters.pydantic_ai import agent_of
 from aip.errors import UsageError
 from aip.runtime.durable.recorder import StepsDiverged
+from aip.runtime.inference.context_changes import ContextChanges
+from aip.runtime.turns.object_forms import is_authors
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
 

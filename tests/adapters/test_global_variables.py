@@ -16,11 +16,12 @@ from langchain.agents import create_agent
 from nesting_kit import graph_input, obedient
 from vendor_kit import running, vendors
 
-from aip.adapters import global_variables, reach
-from aip.adapters.context_changes import ContextChanges
-from aip.adapters.global_variables import WatchedVariables
-from aip.adapters.shared_values import closure_of
 from aip.runtime.durable.recorder import StepsDiverged
+from aip.runtime.inference import global_variables
+from aip.runtime.inference.context_changes import ContextChanges
+from aip.runtime.inference.global_variables import WatchedVariables
+from aip.runtime.inference.shared_values import closure_of
+from aip.runtime.turns import reach
 from aip.testing import ScriptedModel, platform
 
 PROMPT = json.dumps([[["take", {"order": "Ada's parcel"}]], [["check_out", {"order": "A"}]]])

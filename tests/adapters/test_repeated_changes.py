@@ -10,11 +10,11 @@ import pytest
 from vendor_kit import running
 
 import aip
-from aip.adapters import context_changes
-from aip.adapters.context_changes import ContextChanges
 from aip.runtime.durable import sequencer
 from aip.runtime.durable.recorder import StepsDiverged
 from aip.runtime.durable.turn_keys import Progress
+from aip.runtime.inference import context_changes
+from aip.runtime.inference.context_changes import ContextChanges
 from aip.testing import ScriptedModel, platform, tool_call
 
 TAKEN: list[int] = []

@@ -9,7 +9,8 @@ import pytest
 
 import aip
 from aip.errors import ApprovalDenied, Denied, Sleeping, UsageError
-from aip.runtime.durable import introspection, recorder
+from aip.runtime.durable import recorder
+from aip.runtime.inference.fingerprints import fingerprint
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
 LARGE = aip.Approval("role:operator", when="usd > 50")
@@ -245,7 +246,7 @@ async def test_a_retry_of_work_without_records_gives_no_call_the_result_of_anoth
 def test_the_wrapper_leaves_the_fingerprint_of_a_recorded_function_as_it_was():
     shop = Shop()
     unwrapped = Shop.refund.__wrapped__.__get__(shop)
-    assert introspection.fingerprint(shop.refund) == introspection.fingerprint(unwrapped)
+    assert fingerprint(shop.refund) == fingerprint(unwrapped)
 
 
 async def test_work_that_an_earlier_release_has_begun_goes_on_with_the_steps_of_its_method(monkeypatch):

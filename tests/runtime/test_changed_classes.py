@@ -11,10 +11,10 @@ import pytest
 from replay_kit import NEW, OLD, attempt, book, desks, note, programs, wait
 
 import aip
-from aip.adapters.context_changes import ContextChanges
 from aip.errors import InputNeeded
 from aip.runtime import codec
 from aip.runtime.durable.recorder import Recorder, StepsDiverged
+from aip.runtime.inference.context_changes import ContextChanges
 from aip.runtime.transcripts.typed_values import TYPED, pack, unpack
 from aip.testing import configured, platform
 

@@ -15,8 +15,9 @@ from replay_kit import book, note, programs, wait
 import aip
 from aip.errors import AgentFailed, Cancelled, InputNeeded
 from aip.runtime import codec
-from aip.runtime.durable import state_marks, state_values
+from aip.runtime.durable import state_marks
 from aip.runtime.durable.recorder import StepsDiverged
+from aip.runtime.inference import state_values
 from aip.runtime.transcripts import transcript
 from aip.runtime.waits import CANCEL
 from aip.testing import platform

@@ -10,7 +10,7 @@ from types import CodeType
 
 import pytest
 
-from aip.runtime.durable import repeats, source
+from aip.runtime.inference import repeats, source
 
 
 def functions(code: CodeType):

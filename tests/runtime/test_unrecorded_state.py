@@ -30,8 +30,8 @@ from requests.structures import CaseInsensitiveDict
 
 import aip
 from aip.errors import AgentFailed, InputNeeded
-from aip.runtime.durable import state_cache, state_values, state_view, state_watch
 from aip.runtime.durable.recorder import StepsDiverged
+from aip.runtime.inference import state_cache, state_values, state_view, state_watch
 from aip.runtime.transcripts import transcript
 from aip.testing import platform
 

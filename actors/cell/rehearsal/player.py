@@ -123,6 +123,9 @@ class RehearsalPlayer(Player):
         version, recorded = self._version, self._recorded
         if asked.kind == "step":
             return self._step(asked)
+        if asked.kind == "update":  # The agent of a rehearsal begins without the state that the turn had.
+            left = (step for step in recorded.steps if step not in self._used and step.begun.key == asked.key)
+            return self._outcome(asked, found) if (found := next(left, None)) else None
         if asked.kind != "model":
             return await self._call(asked)
         if version.has_own_policy and (refusal := (await self._refusal(asked, Terms()))[0]):

@@ -60,6 +60,15 @@ _MOVED = {
     ("aip.actors.nodes", "aip.actors.ipc"): "paths",
     ("aip.actors.nodes", "aip.actors.root"): "autoscaler_hints capacity colocation",
     ("aip.actors.runs", "aip.actors.root"): "slot_markets",
+    (
+        "aip.adapters",
+        "aip.runtime.inference",
+    ): "context_changes context_snapshots global_variables kept_context repeated_changes shared_values",
+    ("aip.adapters", "aip.runtime.turns"): "reach",
+    (
+        "aip.runtime.durable",
+        "aip.runtime.inference",
+    ): "repeats source state_cache state_notes state_values state_view values",
     ("aip.models.input", "aip.models.routing"): "fallback model_calls vendor_call vendor_gate vendor_queue",
     ("aip.runtime", "aip.models.input"): "chat_history history_refs model_tools tool_list window",
     ("aip.runtime", "aip.models.routing"): "fallback vendor_call vendor_gate vendor_queue",

@@ -4,6 +4,7 @@ check       aip plan check, graph, schema
 make        aip plan make
 diff        aip plan diff
 simulate    aip plan simulate
+upgrade     aip plan upgrade
 publish     aip plan publish, published, unpublish
 """
 
@@ -18,6 +19,7 @@ COMMANDS = {
     "schema": "check:schema",
     "simulate": "simulate:simulate",
     "diff": "diff:diff",
+    "upgrade": "upgrade:upgrade",
     "publish": "publish:publish",
     "published": "publish:published",
     "unpublish": "publish:unpublish",
@@ -36,4 +38,4 @@ COMMANDS = {
     """,
 )
 def plan() -> None:
-    """Make, check and publish plans: make, check, graph, simulate, diff, publish."""
+    """Make, check and publish plans: make, check, graph, simulate, diff, upgrade, publish."""

@@ -126,9 +126,11 @@ def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: boo
 
     In a for_each task, only unfinished items run again; if all have finished, every item does.
 
-    If these tasks have made effects, a terminal lists them, and asks whether to keep their records or to repeat them. Without a
-    terminal or one of the two flags, the effects are repeated, and a warning lists them.
+    The task keeps its records, and only --fresh repeats an effect. For a plan with aip/v1 a terminal asks which of the two you
+    want; without a terminal or a flag its effects are repeated, and a warning lists them.
     """
+    from ...client.interface import is_kept_by_default
+
     session = current_session()
     with session.platform() as platform:
         run_id = address.find(platform)
@@ -139,13 +141,15 @@ def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: boo
         is_confirmed = False
         if not (keep or fresh) and can_ask(session):
             with suppress(NotFound):  # An older gateway cannot list them.
-                if (made := platform.retry_effects(run_id, task, all=each))["total"]:
+                made = platform.retry_effects(run_id, task, all=each)
+                if made["total"] and not made.get("keeps_by_default"):
                     keep, is_confirmed = _asks_to_keep(session, made), True
         with session.saying_warnings("aip.retry", is_silent=is_confirmed):
             made = platform.retry(
                 run_id, task, all=each, current_code=code == CURRENT, fresh=fresh, keep=keep
             )
         view = platform.run(run_id)
+    keep = keep or is_kept_by_default(made, fresh)
     items = view["tasks"][task].get("items") or {}
     done = f"{task} and the tasks that depend on it run again"
     done += f", except {text.count(items['kept'], 'finished item')}" if items.get("kept") else ""

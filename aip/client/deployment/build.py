@@ -59,6 +59,7 @@ if TYPE_CHECKING:
 
 NESTED_MAX = 8  # Levels of plans that run plans. Each level is a process that waits.
 # Two processes and 22 MiB each: about 1 GiB a cell, while 500 plain agents take 100 MB.
+LLM_AGENTS = ("aip:LLMAgent", "aip.models:LLMAgent", "aip.models.llm_agent:LLMAgent")
 SANDBOXES_PER_CELL = 50
 IMAGES_PER_CELL = 15  # Five processes and 80 MiB each.
 PASSED_BYTES_MAX = 32 << 10  # The digests of 1,024 plans that have passed their check.
@@ -619,7 +620,8 @@ def _pools(
         together = (
             f"{project}/{bundle.digest[:12]}" if plan.together and code is bundle and not agent.data else ""
         )
-        spec = _pool_of(agent, code, project, together, plan if code is bundle else None)
+        has_plans_rules = code is bundle or (plan.is_explicit and agent.use in LLM_AGENTS)
+        spec = _pool_of(agent, code, project, together, plan if has_plans_rules else None)
         pool = spec.pool
         kind = types[name] = _kind(agent, manifests[name]["type"], pool, code)
         use = uses.get(pool) or PoolUse(spec, {})
@@ -688,6 +690,7 @@ def _pool_of(
         data=agent.data or msgspec.UNSET,
         node=agent.node,
         together=together,
+        is_explicit=bool(like and like.is_explicit) or msgspec.UNSET,
         refuses_ungoverned=bool(like and like.refuses_ungoverned) or msgspec.UNSET,
         repeated_tools=msgspec.UNSET if like is None or like.repeated_tools is None else like.repeated_tools,
     )

@@ -46,8 +46,8 @@ from ...runtime.agent_error import agent_error, log_exception
 from ...runtime.current_turn import TURNS
 from ...runtime.delivery.calls import receipt_check
 from ...runtime.durable.blocked_io import BLOCKED_HINT, Watch, watch_process
-from ...runtime.durable.branches import Branches, is_authors_capability
-from ...runtime.durable.state_marks import restored
+from ...runtime.durable.branches import Branches
+from ...runtime.durable.state_marks import declare, restored
 from ...runtime.durable.turn_keys import Scope, TurnKeys
 from ...runtime.guard.credential import MAY, condition
 from ...runtime.guard.question import Question
@@ -71,7 +71,8 @@ from .limits import (
 )
 
 Stream = Literal["stdout", "stderr"]
-NESTING = ("call_own", "step")  # Host calls during which code of the agent runs, and makes further ones.
+# Host calls during which code of the agent runs, and makes further ones.
+NESTING = ("call_own", "step", "update")
 STEPS = (
     *NESTING,
     "call",
@@ -255,7 +256,7 @@ class Guest:
                 with contextlib.suppress(asyncio.CancelledError):
                     await code.settle()  # Their `finally` blocks may change the agent's attributes too.
         except BaseException as error:  # noqa: BLE001 - any exception of an agent goes to its caller
-            raised, failed = error, _record(error, code.hint_for(error) if code else "")
+            raised, failed = error, _record(error, turn.keys.rules.hint_for(error) if code else "")
             if turn.run:
                 log_exception(begin.capability, error, from_record(failed))
             if code is not None:
@@ -274,9 +275,12 @@ class Guest:
 
     async def _answer(self, turn: GuestTurn, begin: wire.Begin) -> Any:
         code, records = turn.code, begin.about.state
-        if code and records and begin.capability and is_authors_capability(turn.instance, begin.capability):
+        if code and records and begin.capability:
             code.follow_state(
-                records, lambda note: self.send(wire.Noted(turn.number, note)), lambda: turn.stopped
+                records,
+                begin.capability,
+                lambda note: self.send(wire.Noted(turn.number, note)),
+                lambda: turn.stopped,
             )
         try:
             answer = await self._perform(turn, begin)
@@ -287,6 +291,8 @@ class Guest:
             code.finished()
         if turn.keys.refusal is not None:
             raise turn.keys.refusal
+        if turn.keys.at_end is not None:
+            await turn.keys.at_end()
         return answer
 
     async def _settle(self, turn: GuestTurn, inspects: bool) -> None:
@@ -299,6 +305,7 @@ class Guest:
         match begin.what:
             case "start":
                 turn.restored = restored(agent, turn.restored)
+                declare(agent, turn.restored)
                 return await agent.on_start(turn.context)
             case "stop":
                 return await agent.on_stop(turn.context)
@@ -377,7 +384,7 @@ class Guest:
         code = turn.keys.code
         if code is None or verb not in STEPS:
             return await self.request(turn, verb, arguments, None, action)
-        typed = verb if verb in ("step", "effect") else ""
+        typed = verb if verb in ("step", "effect", "update") else ""
         send = functools.partial(self.request, turn, verb, arguments)
         return await code.ask(code.origin(key, action if typed else request), send, action, typed)
 
@@ -534,7 +541,8 @@ class GuestTurn:
         self.sender = about.sender
         self.run = about.run
         self.idempotency_key = about.idempotency_key
-        self.keys = keys or TurnKeys(about.idempotency_key)
+        self.keys = keys or TurnKeys(about.idempotency_key, None, about.is_explicit)
+        self.is_explicit = about.is_explicit
         self.is_durable, self.is_older = about.is_durable, about.is_older
         self.ran_methods_in_place = about.ran_methods_in_place
         self.is_lifecycle = begin.what in ("start", "stop")
@@ -611,6 +619,9 @@ class GuestTurn:
 
     async def step(self, name: str, action: Callable[[], Any]) -> Any:
         return await self._guest.host_call(self, "step", (name,), action)
+
+    async def update(self, name: str, key: str, action: Callable[[], Awaitable[Any]]) -> Any:
+        return await self._guest.host_call(self, "update", (name, key), action)
 
     async def sleep(self, name: str, duration_s: float) -> None:
         await self._host_call("sleep", name, duration_s)

@@ -6,6 +6,7 @@
     tell         target, capability, arguments                   ctx.tell
     stream       target, capability, arguments, timeout_s        ctx.stream, one part for each `Next`
     step         name                                            ctx.step, whose function is run by the child
+    update       name, key                                       ctx.update in durable work, likewise
     sleep        name, duration_s                                ctx.sleep
     event        step, name, timeout_s                           ctx.wait_for_event
     timer        name, delay_s                                   a timer of asyncio in durable work
@@ -121,6 +122,11 @@ class _Tell(_Arguments, frozen=True):
 
 class _Step(_Arguments, frozen=True):
     name: Text
+
+
+class _Update(_Arguments, frozen=True):
+    name: Text
+    key: Text
 
 
 class _Event(_Arguments, frozen=True):
@@ -409,6 +415,10 @@ class HostCalls:
     async def _step(self, ctx: Context, call: wire.HostCall) -> Any:
         return await turn_of(ctx).step(_read(call, _Step).name, self._action(call))
 
+    async def _update(self, ctx: Context, call: wire.HostCall) -> Any:
+        given = _read(call, _Update)
+        return await turn_of(ctx).update(given.name, given.key, self._action(call))
+
     async def _sleep(self, ctx: Context, call: wire.HostCall) -> None:
         given = _read(call, _Sleep)
         await turn_of(ctx).sleep(given.name, given.duration_s)
@@ -585,6 +595,7 @@ _VERBS: Mapping[str, Callable[[HostCalls, Context, wire.HostCall], Awaitable[Any
     "tell": HostCalls._tell,
     "stream": HostCalls._stream,
     "step": HostCalls._step,
+    "update": HostCalls._update,
     "sleep": HostCalls._sleep,
     "event": HostCalls._event,
     "timer": HostCalls._timer,

@@ -376,6 +376,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         getattr(turn_of(ctx), "refuses_ungoverned", False),
         getattr(turn_of(ctx), "repeated_tools", None),
         getattr(turn_of(ctx), "ran_methods_in_place", False),
+        turn_of(ctx).is_explicit,
     )
 
 
@@ -407,6 +408,7 @@ class _Manifest(msgspec.Struct):
     open_ended: bool
     config: dict[str, Any] | None
     capabilities: Annotated[dict[str, _Capability], Meta(max_length=1_000)]
+    api_version: Literal["aip/v1", "aip/v2"] | msgspec.UnsetType = msgspec.UNSET
     keeps_conversation: bool | msgspec.UnsetType = msgspec.UNSET
     folders: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     workspace: bool | msgspec.UnsetType = msgspec.UNSET

@@ -74,6 +74,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     refuses_ungoverned: bool = False
     repeated_tools: tuple[str, ...] | None = None
     ran_methods_in_place: bool = False  # As `Recorder.ran_methods_in_place`.
+    is_explicit: bool = False  # As `TurnKeys.is_explicit`.
 
 
 class Begin(Frame, frozen=True):

@@ -68,6 +68,7 @@ PICTURE_CHARS_MAX = 6 * 2**20
 # Every endpoint for pictures takes these.
 PICTURE_MIMES = ("image/png", "image/jpeg", "image/webp", "image/gif")
 ERROR_CHARS_MAX = 600  # The longest error that a model reads.
+NOT_REPEATED = "\n[note: this call has failed before and may have acted, so it was not made again]"
 QUEUED_S_MAX = 60.0  # Beside a capability's own time limit, which begins when its message leaves the mailbox.
 ENDS_THE_TURN = (BudgetExceeded, ApprovalNeeded, InputNeeded, Killed, Cancelled, Fenced, EffectInDoubt)
 ANY_AGENT = "capability:"

@@ -83,10 +83,14 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     if isinstance(root.value, dict):
         _check_header(reader, found)
     name, labels, description = _metadata(found)
-    if "untrusted" in found:
+    is_explicit = "apiVersion" in found and found["apiVersion"].value == v.API_VERSION
+    untrusted = "approval" if is_explicit else "allow"
+    if (
+        untrusted := _untrusted(reader, found["untrusted"]) if "untrusted" in found else untrusted
+    ) != "allow":
         from ...runtime.guard.sessions import PLAN_SETTING
 
-        labels[PLAN_SETTING] = _untrusted(reader, found["untrusted"])
+        labels[PLAN_SETTING] = untrusted
     if "transcripts" in found:
         labels[v.TRANSCRIPTS] = _transcripts(reader, found["transcripts"])
     base = defaults(reader, found["defaults"]) if "defaults" in found else Defaults()
@@ -121,8 +125,8 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     plan = Plan(
         name, labels, inputs, limits, agents, tasks, outputs, digest, closing, base, together, description
     )
-    if found.choice("ungoverned", v.UNGOVERNED) == "refuse":
-        plan = replace(plan, refuses_ungoverned=True)
+    ungoverned = found.choice("ungoverned", v.UNGOVERNED) or ("refuse" if is_explicit else "allow")
+    plan = replace(plan, is_explicit=is_explicit, refuses_ungoverned=ungoverned == "refuse")
     if found.choice("approvers_see", v.APPROVERS_SEE) == "steps":
         plan = replace(plan, shows_approvers_steps=True)
     if "repeat_framework_tools" in found:
@@ -147,11 +151,12 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
 
 
 def _check_header(reader: Reader, found: Section) -> None:
-    for key, wanted in (("apiVersion", v.API_VERSION), ("kind", "Plan")):
+    for key, known in (("apiVersion", v.API_VERSIONS), ("kind", ("Plan",))):
+        hint = f"write {key}: {known[0]}"
         if key not in found:
-            reader.missing(found.node, key, f"write {key}: {wanted}")
-        elif found[key].value != wanted:
-            reader.problem("plan.version", found[key], f"{key} must be {wanted}", f"write {key}: {wanted}")
+            reader.missing(found.node, key, hint)
+        elif found[key].value not in known:
+            reader.problem("plan.version", found[key], f"{key} must be {' or '.join(known)}", hint)
     if "metadata" not in found:
         reader.missing(found.node, "metadata", "write metadata: {name: my-plan}")
     if "tasks" not in found and "agents" not in found:
@@ -197,7 +202,7 @@ def _metadata(plan: Section) -> tuple[str, dict[str, str], str]:
 
 
 def _untrusted(reader: Reader, node: Node) -> str:
-    """The value of the label: `deny`, or `approval` and its approvers, if the plan names any."""
+    """Return `allow`, `deny`, or `approval` with its approvers, if the plan names any."""
     if isinstance(node.value, dict):
         found, hint = (
             reader.section(node, "untrusted", "untrusted"),
@@ -215,8 +220,8 @@ def _untrusted(reader: Reader, node: Node) -> str:
         reader.problem(
             "plan.value",
             node,
-            "untrusted must be approval or deny, or name approvers",
-            "without it the policy decides",
+            "untrusted must be approval, deny or allow, or name approvers",
+            "with allow only the policy decides",
         )
     return str(node.value)
 

@@ -72,7 +72,7 @@ def _plan() -> Schema:
     trigger["events"] = {"type": "array", "items": text}
     trigger |= {"attempts": _integer(1, v.ATTEMPTS_MAX), "deadline": _text(DURATION_FORM)}
     return {
-        "apiVersion": {"const": v.API_VERSION},
+        "apiVersion": {"enum": list(v.API_VERSIONS)},
         "kind": {"const": "Plan"},
         "metadata": _section(
             "metadata",
@@ -109,7 +109,7 @@ def _plan() -> Schema:
         "finally": _named(v.NAME_FORM, {"$ref": "#/$defs/closing_task"}) | {"minProperties": 1},
         "untrusted": {
             "anyOf": [
-                {"enum": ["approval", "deny"]},
+                {"enum": list(v.UNTRUSTED)},
                 _section("untrusted", {"approvers": approvers}, ("approvers",)),
             ]
         },

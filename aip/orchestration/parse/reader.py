@@ -73,7 +73,7 @@ class Reader:
         return Section(self, node, what, {key: value for key, value in node.value.items() if key in known})
 
     def not_yet(self, place: Place, what: str) -> None:
-        message = f"{what} is part of plan.yaml {v.API_VERSION}, but this version of AIP does not support it"
+        message = f"{what} is part of plan.yaml, but this version of AIP does not support it"
         hint = "remove it: AIP does not run a plan whose text it would have to ignore"
         self.problem("plan.not_yet", place, message, hint)
 

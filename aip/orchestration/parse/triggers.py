@@ -27,6 +27,8 @@ def with_triggers(plan: Plan, written: Section) -> Plan:
     for fields, found in _triggers(written, plan.serves, plan.defaults.retry):
         triggers.append(fields)
         positions[fields["name"]] = reader.position(written["triggers"].keys[fields["name"]])
+        if plan.is_explicit and "delivers" not in fields:
+            fields.setdefault("role", "user")
         if "budget" in found:
             limits |= (own := _budget(found, fields["name"]))
             refuse_unpriced(reader, plan.agents.values(), {found.path("budget"): own})
@@ -49,7 +51,7 @@ def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
             message = f"triggers.{name} has no role, so its work passes the rules as an operator's"
             hint = "write `role: user`, or `role: operator` if you mean that"
             yield Problem("check.trigger", at.file, at.line, at.column, message, hint)
-        if "webhook" in trigger and not (policy_tracks or PLAN_SETTING in plan.labels):
+        if "webhook" in trigger and not (policy_tracks or plan.is_explicit or PLAN_SETTING in plan.labels):
             message = f"the events of triggers.{name} are not tracked as untrusted: their text can cause writes without a person"
             hint = "write `untrusted: approval` in the plan"
             yield Problem("check.trigger", at.file, at.line, at.column, message, hint)

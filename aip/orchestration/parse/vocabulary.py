@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from ..budget import AMOUNT_MAX
 
-API_VERSION = "aip/v1"
+API_VERSION, FORMER_API_VERSION = "aip/v2", "aip/v1"
+API_VERSIONS = (API_VERSION, FORMER_API_VERSION)
 
 RATES = {
     "input": "USD per million tokens read.",
@@ -21,7 +22,7 @@ RATES = {
 
 KNOWN: dict[str, dict[str, str]] = {
     "plan": {
-        "apiVersion": "The version of this language: aip/v1.",
+        "apiVersion": "aip/v2; or aip/v1, which has the older rules of replay and the older defaults.",
         "kind": "Plan.",
         "metadata": "The plan's name, description and labels.",
         "inputs": "What a run is given: `aip submit plan.yaml -i name=value`. An input without default is required.",
@@ -34,10 +35,10 @@ KNOWN: dict[str, dict[str, str]] = {
         "tasks": "The work. A task starts when all that it needs or refers to has ended. A plan without tasks is a service.",
         "finally": "Tasks that run last, after success, failure and cancellation; not after a kill.",
         "transcripts": "How long transcripts are kept: 1m to 3660d, or off for no longer than their work; 30d if left out.",
-        "untrusted": "approval, deny or {approvers: […]}: for calls that write or send after outside text was read.",
+        "untrusted": "approval, deny, allow or {approvers: […]}: for writes after outside text was read; approval if left out.",
         "approvers_see": "call, or steps: approvers also read the request and the steps that led to a call; call if left out.",
-        "ungoverned": "allow or refuse requests to vendors that no model of the plan answers; allow if left out.",
-        "repeat_framework_tools": "The tools of frameworks that run again after a crash has cut them off; all if left out.",
+        "ungoverned": "allow or refuse requests to vendors that no model of the plan answers; refuse if left out.",
+        "repeat_framework_tools": "The tools of frameworks that are safe to repeat after a crash or an error; none if left out.",
         "outputs": "The results of the run: values with ${{ … }} over inputs, run and tasks.",
         "schedules": "Of a service: plans that run at set times, and are updated and ended with it.",
         "triggers": "Of a service: messages to its agents at set times, or for signed webhooks.",
@@ -59,7 +60,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "delivers": "In place of an agent: the name of the outside event that a webhook becomes, with ${{ event.… }}.",
         "attempts": "How many attempts an event gets, whatever fails them. If left out, it waits for the end of an outage.",
         "deadline": "No attempt begins later after the event has come, such as 1h.",
-        "role": "The role that rules and policies see: user, viewer or operator; operator if left out.",
+        "role": "The role that rules and policies see: user, viewer or operator; user if left out.",
         "budget": "Its own limits, such as {per_day: {usd: 2}}. If left out, it has those of one person.",
     },
     "schedule": {
@@ -389,7 +390,7 @@ TRANSCRIPTS = "aip.transcripts"  # The label with `transcripts`: "off", or whole
 TOOL_PATTERN_FORM = r"^[A-Za-z0-9_.*-]{1,128}$"
 APPROVERS_SEE = ("call", "steps")
 UNGOVERNED = ("allow", "refuse")
-UNTRUSTED = ("approval", "deny")
+UNTRUSTED = ("approval", "deny", "allow")
 TRANSCRIPTS_S_MIN, TRANSCRIPTS_S_MAX = 60.0, 3_660 * 86_400.0
 LABELS_MAX = 32  # Every message of the task has them.
 CALLS_MAX = 1_000  # Calls of one model at the same time.

@@ -1,6 +1,6 @@
 """Methods: known ways to reach goals of one kind. They are declared in methods.yaml, and some are shipped with AIP.
 
-    apiVersion: aip/v1
+    apiVersion: aip/v2
     kind: Methods
     methods:
       research-report:
@@ -39,7 +39,7 @@ from ..parse.document import Node
 from ..parse.document import read as read_yaml
 from ..parse.problem import invalid, quoted
 from ..parse.reader import Reader
-from ..parse.vocabulary import API_VERSION, CAPABILITY_FORM, KNOWN, NAME_FORM
+from ..parse.vocabulary import API_VERSIONS, CAPABILITY_FORM, KNOWN, NAME_FORM
 from .goal_text import STOP_WORDS, stem, stems
 
 GOAL_CHARS_MAX = 2_000
@@ -201,7 +201,7 @@ STEPS_MAX = 100  # In one method.
 METHOD_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"
 
 FILE_KEYS = {
-    "apiVersion": "aip/v1.",
+    "apiVersion": "aip/v2, or aip/v1.",
     "kind": "Methods.",
     "methods": "Ways to reach goals, by name.",
 }
@@ -256,9 +256,9 @@ class _File:
 
     def read(self, root: Node) -> list[Method]:
         found = self._fields(root, FILE_KEYS, "the file")
-        for key, wanted in (("apiVersion", API_VERSION), ("kind", "Methods")):
-            if key not in found or found[key].value != wanted:
-                message, hint = f"{key} must be {wanted}", f"write {key}: {wanted}"
+        for key, known in (("apiVersion", API_VERSIONS), ("kind", ("Methods",))):
+            if key not in found or found[key].value not in known:
+                message, hint = f"{key} must be {' or '.join(known)}", f"write {key}: {known[0]}"
                 self.reader.problem("methods.version", found.get(key, root), message, hint)
         if "methods" not in found:
             self.reader.missing(root, "methods", "add at least one method")
@@ -363,7 +363,7 @@ class _File:
 
 
 TEMPLATES = """\
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Methods
 methods:
   map-reduce: # one capability over each item of a list, another over all that came of it

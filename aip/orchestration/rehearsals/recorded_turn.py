@@ -94,7 +94,9 @@ class RecordedTurn:
             within.update(one.inner if one in within or not OWN_STEP.match(one.begun.name) else ())
         self.steps = [one for one in steps if not one.is_dropped and one not in within]
         self.models = [one for one in self.steps if one.begun.kind == "model" and one.ended]
-        self.calls = {one: _call(one) for one in self.steps if one.begun.kind not in ("model", "step")}
+        self.calls = {
+            one: _call(one) for one in self.steps if one.begun.kind not in ("model", "step", "update")
+        }
 
     def missing(self) -> str:
         """Why its history cannot be had, if so."""

@@ -145,7 +145,7 @@ def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: Grants
     waits = error is not None and error.code in WAIT_CODES
     state = "open" if ended is None else "waiting" if waits else "failed" if error else "succeeded"
     result = result_of(begun, ended) if ended else None
-    typed = tree_of(result) if begun.kind in ("step", "effect") else None
+    typed = tree_of(result) if begun.kind in ("step", "effect", "update") else None
     return {
         "number": begun.number,
         "parent": int(begun.lane[1:]) if begun.lane and begun.lane.startswith("#") else None,

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from ...base.ids import is_well_known, name_in_plan, plain_type
 from ..terms import Terms
 from ..transcripts.transcript import ACTS, EMBED, Origin, Step, StepKind
+from .keyless import KEYLESS
 from .older_requests import older_request
 from .replay import Identity
 from .turn_keys import Scope, Unsettled
@@ -85,9 +86,9 @@ def kind_of(target: str, capability: str) -> StepKind:
     return "model" if is_model and capability in MODEL_CAPABILITIES else "call"
 
 
-def identity_of(asked: Asked) -> Identity:
+def identity_of(asked: Asked, is_explicit: bool = False) -> Identity:
     kind, scope, origin = asked.kind, asked.scope, asked.origin
-    told = b"" if kind == "step" else asked.key.encode() if kind == "effect" else asked.payload
+    told = b"" if kind == "step" else asked.key.encode() if kind in ("effect", "update") else asked.payload
     digest = hashlib.sha256(told).digest()[:DIGEST_BYTES]
     if kind == "step":  # Its name has its scope and its number.
         name, family = asked.name, "step " + asked.name.rpartition("/")[2].rpartition("-")[0]
@@ -102,6 +103,7 @@ def identity_of(asked: Asked) -> Identity:
         if kind == "step"
         else digest
     )
+    is_loose &= not is_explicit or family == "step sleep"  # An update may change how long new work sleeps.
     is_single = scope.single and kind not in ACTS
     if is_single and family.startswith(LIKE):
         return Identity(kind, family, known_by, origin, True, False, (name, digest))
@@ -114,7 +116,7 @@ def difference(step: Step, asked: Asked) -> str:
     """Name a record, and say what the code asks for in its place."""
     if not step.begun.name.endswith(asked.name):
         how = f"{asked.name} in its place"
-    elif step.begun.kind == "effect":
+    elif step.begun.kind == "effect" and KEYLESS not in asked.key:
         is_same_key = asked.origin.is_numbered or asked.key == step.begun.key
         how = "another function or other values" if is_same_key else "another key"
     else:

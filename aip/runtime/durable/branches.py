@@ -21,19 +21,17 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...errors import AIPError, EffectInDoubt, InvalidPayload
 from .. import codec
 from ..transcripts import typed_values
-from ..transcripts.transcript import BRANCH_DEPTH_MAX, Origin, StateRecords, StepsDiverged, Values
-from . import introspection
+from ..transcripts.transcript import BRANCH_DEPTH_MAX, Origin, StateRecords, StepsDiverged
+from . import guesses, introspection
+from .declarations import checkpoint_refusal, guard_attributes
 from .introspection import frames_of, is_authors, module_of
-from .turn_keys import Action, Callers, Progress, Send, TurnKeys
-
-if TYPE_CHECKING:  # The loops of models need neither.
-    from .state_view import StateView, Stop
-    from .values import Edits, Line
+from .rules import Action, Line, StateRules, Stop, inference
+from .turn_keys import Progress, Send, TurnKeys
 
 # The end of a task reaches its parent in three iterations of the loop, and in one more for each nested `gather`.
 QUIET_TICKS = 5
@@ -45,6 +43,9 @@ Wait = Callable[[Origin, str, float], Awaitable[Any]]
 
 _TASKS: dict[asyncio.Task[Any] | None, _Branch] = {}
 _TREE: ContextVar[_Tree | None] = ContextVar("aip_tree", default=None)  # For threads, which have no task.
+GROUP: ContextVar[int] = ContextVar(
+    "aip_call_group", default=0
+)  # `Origin.group` of the next call of a framework.
 
 
 @dataclass(slots=True, eq=False)
@@ -96,14 +97,16 @@ class Branches:
         self._trees = {0: self._top}
         self._agent = agent
         self._task = asyncio.current_task()
-        self._state: StateView | None = None
+        self._state: StateRules | None = None
+        self._declares_state = False
+        self._first_new_place = 0
+        self.is_past_records = False
+        self.work = ""
         self._places: dict[int, float] = {}  # Of outcomes on their way to the code, by serial.
         self._refusals: dict[str | None, AIPError] = {}
         self._misfit: StepsDiverged | None = (
             None  # Of a recorded result. It stops the work, whatever the code catches.
         )
-        self._edits: Edits | None = None
-        self._classes: set[str] = set()  # Of the results of steps.
         self.is_cancelled = False
         self.has_begun = not getattr(agent, "_is_sandboxed", False)
         keys.code = keys.branches = self
@@ -113,12 +116,21 @@ class Branches:
             _enter(_Branch(self._top), asyncio.current_task())
 
     def follow_state(
-        self, records: StateRecords, write: Callable[[bytes], None], stopped: Callable[[], Stop]
+        self,
+        records: StateRecords,
+        capability: str,
+        write: Callable[[bytes], None],
+        stopped: Callable[[], Stop],
     ) -> None:
-        """Have a change to the agent's attributes take effect once."""
-        from .state_view import StateView
-
-        self._state = StateView(self._agent, records, write, _own_state, stopped)
+        """Have a change to the agent's state take effect once."""
+        self.work, self._first_new_place = records.work, records.first_new_place
+        if not is_authors_capability(self._agent, capability):
+            return
+        if self.keys.is_explicit:
+            self._declares_state = True
+            guard_attributes(type(self._agent), _is_declaring)
+        else:
+            self._state = inference().state(self._agent, records, write, _own_state, stopped)
 
     def close(self, error: BaseException | None = None) -> None:
         """Leave the remaining tasks and timers to the event loop. `error` has ended the capability."""
@@ -150,7 +162,7 @@ class Branches:
     def origin(self, key: str | None = None, action: Any = None, is_timer: bool = False) -> Origin:
         """The origin of the step that the calling code asks for, under this idempotency key and with this function or request."""
         branch = self._current()
-        tree, frames = branch.tree, self._own_frames(sys._getframe(1))
+        tree, frames, rules = branch.tree, self._own_frames(sys._getframe(1)), self.keys.rules
         self._serial += 1
         self.activity += 1
         if not is_timer:  # Their number depends on the time.
@@ -167,30 +179,21 @@ class Branches:
             branch.path,
             branch.born,
             _handles(branch, frames),
-            b"" if action is None else introspection.fingerprint(action),
+            b"" if action is None else rules.fingerprint(action),
             key in self.keys.made,
             not tree.others,
-            hash(tuple((id(one.f_code), one.f_lineno) for one in frames)),
+            rules.site(frames),
             tuple(path for task, path in tree.failed if getattr(task, "_log_traceback", False)),
-            None if is_timer else self._values(branch, lines, action),
+            None if is_timer else rules.values(action, lines, branch.lines),
             getattr(action, "shown", b"\xc0") if isinstance(action, functools.partial) else b"\xc0",
             (refusal.message, refusal.hint) if refusal else (),
+            GROUP.get(),
         )
 
-    def _values(self, branch: _Branch, lines: Sequence[Line], action: Any) -> Values | None:
-        if not lines and not branch.lines:
-            return None
-        from .values import Edits, is_in_loop, values_of
-
-        self._edits = self._edits or Edits()
-        if str(getattr(action, "__module__", "")).startswith("aip."):
-            action = None
-        is_branch = bool(lines and branch.lines)
-        return values_of(action, lines or branch.lines, is_in_loop(branch.lines), is_branch, self._edits)
-
-    def callers(self, lines: Sequence[Line]) -> Callers:
+    def position(self) -> tuple[Sequence[Line], tuple[int, ...], tuple[int, ...]]:
+        """The lines that have started the calling task, with `Origin.branch` and `Origin.born` of its steps."""
         branch = self._current()
-        return Callers([*lines, *branch.lines], branch.path, branch.born)
+        return branch.lines, branch.path, branch.born
 
     def progress(self) -> Progress:
         """That of the function within which the calling code runs."""
@@ -204,10 +207,16 @@ class Branches:
         self, state: Any, save: Callable[[Any], Awaitable[None]], step: Callable[[Action], Awaitable[Any]]
     ) -> Awaitable[None] | None:
         """Make the checkpoint of the capability's own code a step; None for any other."""
-        view = _own_state()
+        if _is_declaring(self._agent):
+            raise checkpoint_refusal()
+        if (view := _own_state()) is not None and guesses.is_collecting():
+            guesses.note_guess(
+                guesses.callers_line(), "durable code calls ctx.checkpoint", guesses.DECLARE_STATE
+            )
         return view.checkpoint(state, save, step) if view is not None and view is self._state else None
 
     def gives(self, origin: Origin, place: float) -> None:
+        self.is_past_records |= place >= self._first_new_place
         if self._state is not None and not origin.parent:
             self._places[origin.serial] = place
 
@@ -263,17 +272,6 @@ class Branches:
         if self._state is not None:
             self._state.forget()
 
-    def hint_for(self, error: BaseException) -> str:
-        """The cure for an exception that comes from taking a step's result for a map."""
-        if isinstance(error, TypeError | AttributeError) and any(
-            name in str(error) for name in self._classes
-        ):
-            return (
-                "a step or an effect returns what its function returns, with its class; for maps, as at commit b1c29a8d, "
-                'set step_results = "plain" in the agent\'s class'
-            )
-        return ""
-
     def _own_frames(self, caller: FrameType | None) -> list[FrameType]:
         return [one for one in frames_of(asyncio.current_task(), caller) if is_authors(one, self.package)]
 
@@ -282,8 +280,7 @@ class Branches:
     ) -> Any:
         """Wait for a step, or a part of a stream. The result of its `action` keeps its types if `kind` is `step` or `effect`."""
         branch, tree = self._current(), None
-        is_watched = action and origin.values and origin.values.held
-        edits = self._edits.by(action) if self._edits and is_watched else contextlib.nullcontext()
+        running = self.keys.rules.running(action, origin)
         if action is not None:
             tree = _Tree(self, origin.serial, origin.handles, branch.tree.is_effect or kind == "effect")
             self._trees[tree.serial] = tree
@@ -294,7 +291,7 @@ class Branches:
             progress.moves()
         progress.waiting += 1
         try:
-            with edits:
+            with running:
                 result = await send(origin, action)
         finally:
             branch.is_in_step = was_in_step
@@ -312,23 +309,15 @@ class Branches:
         except StepsDiverged as misfit:
             self._misfit = self._misfit or misfit
             raise
+        lines, is_plain = (
+            _lines(self._own_frames(sys._getframe())),
+            getattr(self._agent, "step_results", "") == "plain",
+        )
         return (
             codec.decode(codec.encode(value))
-            if origin.values and origin.values.held and self._wants_map(value)
+            if self.keys.rules.wants_map(value, origin, lines, is_plain)
             else value
         )
-
-    def _wants_map(self, value: Any) -> bool:
-        """Whether the code expects results as they are in messages, which it got until commit b1c29a8d."""
-        from .source import reads_map
-
-        if getattr(self._agent, "step_results", "") == "plain":
-            return True
-        self._classes.update(type(one).__name__ for one in (value[:1] if type(value) is list else [value]))
-        if any(hasattr(value, name) for name in ("__getitem__", "get", "items", "keys", "values")):
-            return False
-        lines = _lines(self._own_frames(sys._getframe(1)))[:1]
-        return any(reads_map(frame.f_code, frame.f_code.co_filename, offset) for frame, offset in lines)
 
     def _wrapped(self, tree: _Tree, action: Action, kind: str) -> Action:
         async def awaited(begin: Action = action) -> Any:
@@ -414,18 +403,28 @@ def is_authors_capability(agent: Any, capability: str) -> bool:
 
 
 def _handles(branch: _Branch, frames: list[FrameType]) -> tuple[str, ...]:
-    return tuple({*branch.handles, *branch.tree.handles}.union(*map(introspection.handled, frames)))
+    keys = branch.tree.owner.keys
+    return tuple({*branch.handles, *branch.tree.handles, *keys.handled(), *keys.rules.handled(frames)})
 
 
 def _lines(frames: list[FrameType]) -> list[Line]:
     return [(one, one.f_lasti) for one in frames if not module_of(one).startswith("aip.")]
 
 
-def _own_state() -> StateView | None:
-    """The view of the attempt whose own code runs now: not a step's function, nor a thread."""
+def _own_code() -> Branches | None:
+    """The attempt whose own code runs now: not a step's function, nor a thread."""
     loop = asyncio._get_running_loop()
     branch = loop and _TASKS.get(asyncio.current_task(loop))
-    return branch.tree.owner._state if branch and not branch.is_in_step and not branch.tree.serial else None
+    return branch.tree.owner if branch and not branch.is_in_step and not branch.tree.serial else None
+
+
+def _own_state() -> StateRules | None:
+    return code._state if (code := _own_code()) else None
+
+
+def _is_declaring(agent: object) -> bool:
+    """Whether a durable method of this agent runs now under `aip/v2`."""
+    return (code := _own_code()) is not None and code._declares_state and code._agent is agent
 
 
 def _packed(result: Any, kind: str) -> Any:

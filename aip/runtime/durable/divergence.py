@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 
+from .. import codec
 from ..transcripts.transcript import ACTS, Step, StepsDiverged
-from .asked import READ_IN_STEPS, Asked, difference, lines_of
+from .asked import LIKE, READ_IN_STEPS, Asked, difference, lines_of
 from .replay import Records
 from .sequencer import Lane, RecordedTurn, Slot
 
@@ -26,6 +27,8 @@ class Divergence:
                 raise StepsDiverged(refusal[0], hint=refusal[-1], work=self._id)
             if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
                 raise self.error(other, asked)
+            if slot.asked.family.startswith(LIKE) and (other := records.unasked_model(slot.asked, LIKE)):
+                self._check_input(records, other, asked)
             if (
                 asked.kind == "model"
                 and (other := next(records.unused(slot.asked), None))
@@ -40,6 +43,18 @@ class Divergence:
                     raise error
                 asked.diverged = error.message  # It may only fill a cache that a restart has emptied.
             level = level.lane.parent
+
+    def _check_input(self, records: Records, recorded: Step, asked: Asked) -> None:
+        """Stop a framework's run that gets another input than on record. `aip/v1` stops only if the last message is doubled."""
+        before, last = [None, None, *codec.decode(asked.payload).get("messages", ())][-2:]
+        if records.is_explicit or before == last:
+            raise StepsDiverged(
+                f"a run of a framework gets another input than in the earlier attempt at this work{lines_of(recorded, asked)}",
+                hint="a replay runs the method again from its first line, so a history that it appends to grows twice: "
+                "build the input from the method's arguments and from `ctx.step`",
+                step=recorded.begun.number,
+                work=self._id,
+            )
 
     def error(self, step: Step, asked: Asked) -> StepsDiverged:
         """Say where this attempt leaves its records: the first such place, since the others follow from it."""
@@ -59,4 +74,5 @@ class Divergence:
                     f"this attempt parts from the records of {self._id}: it would end without step {step.begun.number} "
                     f"({step.begun.name}){lines_of(step)}, or with other values than that was made with"
                 )
-                raise StepsDiverged(self.text, hint=READ_IN_STEPS, step=step.begun.number, work=self._id)
+                hint = "" if records.is_explicit and not records.is_unchanged(step) else READ_IN_STEPS
+                raise StepsDiverged(self.text, hint=hint, step=step.begun.number, work=self._id)

@@ -157,7 +157,7 @@ class Player:
         ):
             return found, True
         if found is None:
-            if asked.kind == "step":  # A new one of the author's.
+            if asked.kind in ("step", "update"):  # A new one of the author's.
                 return None, True
             what = f"{asked.capability or asked.name} with {_shown(request)}"
             instead = f"; step {alike[0]['number']} has {_shown(alike[0]['request'])}" if alike else ""

@@ -83,11 +83,13 @@ from .asked import MODEL_CAPABILITIES as MODEL_CAPABILITIES
 from .asked import NODE, identity_of
 from .asked import Asked as Asked
 from .asked import kind_of as kind_of
+from .call_groups import CallGroups
 from .divergence import Divergence
 from .entry_writer import STEP_BYTES_MAX as STEP_BYTES_MAX
 from .entry_writer import EntryWriter
 from .entry_writer import References as References
 from .event_claims import EventClaims, EventWait, Release
+from .keyless import KeylessKeys, equal_effect
 from .replay import Event, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
 from .stream_parts import Parts, decode_parts
@@ -139,6 +141,8 @@ class Recorder:
         self._unrecorded = UnrecordedCalls(Transcript())
         self._first_runs: dict[tuple[object, ...], int] = {}  # The step of each node of a graph.
         self._keys = StepKeys()
+        self._keyless = KeylessKeys(turn.idempotency_key)
+        self._groups = CallGroups()
         self._event_claims = EventClaims(release_events)
         self._event_waits: dict[Slot, tuple[Asked, asyncio.Task[Any] | None]] = {}  # Those that are open.
         self._sequencer = Sequencer(turn)
@@ -221,8 +225,10 @@ class Recorder:
             True,
             True,
             True,
+            turn.keys.is_explicit,
         )
         before.apply(begun)
+        turn.keys.is_explicit = before.attempts[0].is_explicit
         recorder._event_claims.recover(before)
         recorder._number, recorder._timers = max(before.steps, default=0), len(before.timers)
         recorder._records = lanes_of(before, turn.agent.partition("/")[0])
@@ -232,6 +238,8 @@ class Recorder:
         for step in before.steps.values():
             if step.begun.lane is not None and not step.is_dropped:
                 recorder._keys.reserve(step.begun.capability, step.begun.key)
+                if step.cancelled_s is None and not (step.ended and step.ended.error and step.ended.replays):
+                    recorder._keyless.keep(step.begun.key)
         recorder._writer.write(begun)
         recorder.has_records = bool(before.steps or before.notes)
         recorder.answer = last.result if last and not is_retry else None
@@ -540,7 +548,7 @@ class Recorder:
         if not self._has_succeeded and (self._writer.is_closed or self._turn.stopped is not None):
             # A sandbox waits for an answer. Other code must not get an error that a retry loop would catch.
             raise Cancelled("the attempt has ended") if self._is_remote else asyncio.CancelledError
-        identity = identity_of(asked)
+        identity = identity_of(asked, self._turn.keys.is_explicit)
         slot = Slot(
             self._lane(asked), identity, Event(identity), has_code=asked.has_code, is_older=self.is_older
         )
@@ -562,6 +570,7 @@ class Recorder:
             raise
         finally:
             self._sequencer.leave(slot)
+            self._groups.leave(slot)
             self._event_waits.pop(slot, None)
             if slot.given and not self._writer.is_closed:
                 self._code.gives(asked.origin, slot.given)
@@ -619,6 +628,8 @@ class Recorder:
                 slot.cancelled_s = None
             elif not _runs_each_time(found):
                 await sequencer.hold(slot)
+        if asked.origin.group and asked.is_of_framework and not (found and found.is_replayed):
+            await self._take_turn(slot)
         try:
             if self._writer.failure is not None:
                 raise self._writer.failure
@@ -628,6 +639,8 @@ class Recorder:
                 return found.begun, found.ended
             lane.records.is_cut_off = False
             self._divergence.admit(slot, asked)
+            if found is None and asked.kind == "effect" and self._keyless.is_taken(asked.key):
+                raise equal_effect(asked.capability, asked.origin.values.where if asked.origin.values else "")
             await self._unless_cancelled(slot, asked)
             self._renew(slot, asked)
             sequencer.move(slot, "running")
@@ -641,6 +654,15 @@ class Recorder:
         except AIPError as error:
             await self._park(slot, error)
         return begun, None
+
+    async def _take_turn(self, slot: Slot) -> None:
+        """Wait for the other calls of a group, before this one is on record as begun. Those that were cut off come first."""
+        self._sequencer.move(slot, "paused")
+        if self.has_records and slot.record is None:
+            await self._catch_up(slot)
+        await self._groups.enter(slot)
+        if slot.record is None:
+            await self._sequencer.hold(slot)  # The attempt may be ending by now.
 
     async def _unless_cancelled(self, slot: Slot, asked: Asked) -> None:
         """Let a step start in work that is to be cancelled only if it leads to where the work waits."""
@@ -712,10 +734,18 @@ class Recorder:
                 raise TooManySteps(f"this piece of work has made {STEPS_MAX} steps, the limit")
             self._number += 1
         number = self._number if before is None else before.number
-        if before is None and asked.kind == "call" and (asked.origin.is_numbered or not asked.key):
+        is_keyless = self._keyless.covers(asked.key)
+        if (
+            before is None
+            and asked.kind == "call"
+            and (asked.origin.is_numbered or is_keyless or not asked.key)
+        ):
             before = self._keys.cut_off.pop(_call(slot), None)
         if before is not None:
             key, target = before.key, _same_replica(asked.target, before.target)
+            self._keyless.keep(key)
+        elif is_keyless:
+            key, target = self._keyless.take(asked.key), asked.target
         elif asked.key and asked.origin.is_numbered:
             key, target = self._keys.fresh(asked.capability, asked.key, number), asked.target
         else:
@@ -780,6 +810,8 @@ class Recorder:
             place, written = self._writer.write_in(slot.lane, ended)
             if replays:
                 self._note_end(slot, place, ended)
+                if error is not None:
+                    self._keyless.release(slot.begun.key)
             if isinstance(error, AIPError) and not self._is_for_code(slot, error):
                 raise error
             await self._sequencer.deliver(slot, written)
@@ -789,11 +821,11 @@ class Recorder:
     def _note_end(self, slot: Slot, place: float, ended: StepEnded) -> None:
         error, slot.given = ended.error, place
         slot.lane.events.append(Event(slot.asked, place=place, is_setback=error is not None, error=error))
-        if (
-            error
-            and slot.begun
-            and isinstance(from_record(error), AgentLost | DeadlineExceeded | EffectInDoubt)
-        ):
+        if error is None or slot.begun is None:
+            return
+        # The retry of a keyless call goes to the same replica, whose ledger knows its effect.
+        is_keyless = slot.asked.kind == "call" and self._keyless.covers(slot.begun.key)
+        if is_keyless or isinstance(from_record(error), AgentLost | DeadlineExceeded | EffectInDoubt):
             self._note_cut_off(slot, slot.begun)
 
     def _note_cut_off(self, slot: Slot, begun: StepBegun) -> None:
@@ -822,6 +854,7 @@ class Recorder:
             place = slot.place
             lane.records.due.pop(place, None)
             if not is_recorded:
+                self._keyless.release(begun.key)
                 if not slot.is_written:
                     self._writer.write_begun(slot, asked)
                 place, written = self._writer.write_in(lane, StepCancelled(begun.number, after_s))
@@ -849,6 +882,7 @@ class Recorder:
         return not self._ends_attempt(error) or slot.lane.is_in_effect or _is_named(slot.asked.origin, error)
 
     async def _park(self, slot: Slot, error: AIPError) -> NoReturn:
+        self._groups.leave(slot)
         if not self._is_for_code(slot, error):
             await self._sequencer.park(slot, error)
         raise error

@@ -7,13 +7,16 @@ Within its lane a step looks among the unused records of its *family* (agent and
     2. for one of another branch with its digest                                                     once all branches wait
     3. for the next one of its branch, if that cannot be the record of another item                  once all branches wait
 
-Rule 3 is for functions and requests with other values than on record (`values.py`). Explicit arguments never qualify. In a loop
-only the clock and fresh ids may differ. Elsewhere anything may, but the record stays owed while a variable differs that the code
-will read. For the same reason an act that the code has skipped is passed only where these variables are as on record.
+Rule 3 is for functions and requests with other values than on record (`inference/values.py`). Explicit arguments never qualify.
+In a loop only the clock and fresh ids may differ. Elsewhere anything may, but the record stays owed while a variable differs
+that the code will read. For the same reason an act that the code has skipped is passed only where these variables are as on
+record.
 
 A step without a record must not act while an act is *owed*: recorded, but not asked for by this attempt. The two may be one act
 under two names, or the two arms of an `if`. Edited code may have added a step before one of the same name, so a record that
 rule 3 gives it counts as owed, until the branch reaches a later record.
+
+Under `aip/v2` rule 3 is only for sleeps and for the requests of frameworks to models, and no act is passed.
 
 Records from before lanes existed are known by their whole name and their digest.
 """
@@ -69,6 +72,7 @@ class Records:
     below: list[Records] = field(default_factory=list)  # The lanes of its steps that have not ended.
     # It is a function's, which has yet to get back to the step at which it was cut off.
     is_cut_off: bool = False
+    is_explicit: bool = False  # The work has the rules of `aip/v2`.
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
     _acts: dict[int, Step] = field(default_factory=dict)
     _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)  # Used by rule 3.
@@ -209,12 +213,14 @@ class Records:
                 and before is not step
             ):
                 continue
-            if not self._is_passed(step):
+            if self.is_explicit or not self._is_passed(step):
                 return step
         return None
 
     def unreached(self) -> Step | None:
         """An act of an earlier attempt that no update has removed, and that an answer of this one would not account for."""
+        if self.is_explicit:
+            return next(iter(self._acts.values()), None)
         for step in (*self._acts.values(), *self._unsure):
             is_authors = step.begun.values is not None or (step.begun.kind == "effect" and not step.has_notes)
             if is_authors and self._is_due(step) and not self._is_passed(step):
@@ -240,12 +246,25 @@ class Records:
     def _is_removed(self, step: Step) -> bool:
         return step.version != self.version and self._is_passed(step)
 
+    def unasked_model(self, asked: Identity, prefix: str) -> Step | None:
+        """An unused answer of a model in this step's branch, of a family with that prefix."""
+        unused = (
+            step
+            for name, steps in self._families.items()
+            if name.startswith(prefix)
+            for step in steps.values()
+        )
+        return next(
+            (step for step in unused if step.is_replayed and step.begun.branch == asked.origin.branch), None
+        )
+
     def conflict(self, asked: Identity, found: Step | None = None) -> Step | None:
         """The unused record of which a new step may be a changed or renamed form."""
         edited = [one for one in self._acts.values() if one.version != self.version]
         if asked.kind == "step" and asked.origin.values and asked.origin.values.given:
             near = (one for one in self.unused(asked) if one.begun.branch == asked.origin.branch)
-            return next((one for one in near if one.is_replayed and one.version == self.version), None)
+            replayed = (one for one in near if one.is_replayed)
+            return next((one for one in replayed if self.is_explicit or one.version == self.version), None)
         if asked.kind not in ACTS:
             # A model would read that its recorded call of a renamed tool was refused, and call the new one.
             earlier = (one for one in edited if found is None or one.begun_place < found.begun_place)
@@ -316,7 +335,8 @@ def _is_open(step: Step) -> bool:
 def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
     """The records for the next attempt, which has this version of the code."""
     former: dict[str, list[Step]] = {}
-    lanes: defaultdict[str, Records] = defaultdict(lambda: Records(version, former))
+    is_explicit = bool(transcript.attempts) and transcript.attempts[0].is_explicit
+    lanes: defaultdict[str, Records] = defaultdict(lambda: Records(version, former, is_explicit=is_explicit))
     events: list[tuple[float, str, Path]] = []
     for place, timer in transcript.timers.items():
         lanes[timer.lane].timers[timer.name] = place
@@ -441,7 +461,9 @@ def _answers(act: Identity, failed: Identity) -> bool:
     """Whether an act may be the code's answer to a failure: not the next item of a batch, nor made before the error was read."""
     paths = set(prefixes(failed.origin.branch))
     is_same_line = (act.origin.site, act.origin.branch) == (failed.origin.site, failed.origin.branch)
-    is_next_item = is_same_line and act.family == failed.family and act.digest != failed.digest
+    is_next_item = (
+        is_same_line and bool(act.origin.site) and act.family == failed.family and act.digest != failed.digest
+    )
     if is_next_item or not paths.isdisjoint(act.origin.unread):
         return False
     return any(path in paths and born >= failed.origin.serial for path, born in _ancestry(act.origin))

@@ -1,7 +1,7 @@
 """Says which changes of unfinished durable work a checkpoint includes, so that a replay after a restart makes only the rest.
 
-A *mark* is the number of a work's latest note (`state_notes.py`) that has changed the agent. It is saved in one write with the
-state, and only until the work's own records say as much.
+A *mark* is the number of a work's latest note (`inference/state_notes.py`) that has changed the agent. It is saved in one write
+with the state, and only until the work's own records say as much.
 
 The mark in a work's own checkpoint is needed only if a crash comes before that checkpoint's record. It would stay for ever if the
 agent left its process before its next one, so it is dropped after `STARTS_MAX` starts.
@@ -9,16 +9,21 @@ agent left its process before its next one, so it is dropped after `STARTS_MAX` 
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
 import weakref
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from ...errors import InvalidPayload
+from .. import codec
+
 MARKS_MAX = 10_000  # Of one agent. Beyond it, the oldest work counts as far as its own last checkpoint.
 STARTS_MAX = 64
 ID_CHARS = 16
 
-_MARKS, _STATE = b"aip.marks", b"state"
+_MARKS, _STATE, _UPDATES = b"aip.marks", b"state", b"aip.updates"
 
 
 class Mark(NamedTuple):
@@ -36,6 +41,10 @@ class Memory:
     marks: dict[str, Mark] = field(default_factory=dict)  # By work.
     saves: int = 0  # Counts the states that were encoded for a checkpoint.
     saved: int = 0  # The latest of them that was sent.
+    declared: bytes | None = None  # The encoded checkpoint, if the agent's class has a `State`.
+    # The packed results of the updates that `declared` includes, until their steps are on record (`aip/agent/state.py`).
+    updates: dict[str, Any] = field(default_factory=dict)
+    updating: asyncio.Lock | None = None  # It is set once the agent uses its `State`.
 
     def mark(self, work: str, mark: Mark) -> None:
         self.forget(work)
@@ -69,7 +78,18 @@ def marked(agent: object, state: Any, work: str = "") -> Any:
     memory.saved = memory.saved if work else memory.saves
     mark = memory.mark_of(work)
     own = {work[-ID_CHARS:]: mark._replace(starts_left=STARTS_MAX)} if mark.number else {}
+    if memory.declared is not None:
+        memory.declared = codec.encode(state)
+    if memory.updates:
+        return {_STATE: state, _MARKS: memory.marks | own, _UPDATES: memory.updates}
     return {_STATE: state, _MARKS: memory.marks | own} if memory.marks else state
+
+
+def declare(agent: object, state: Any) -> None:
+    """Keep the checkpoint with which an agent starts, after `on_upgrade`, if its class has a `State`."""
+    if getattr(agent, "State", None) is not None:
+        with contextlib.suppress(InvalidPayload):  # Under `aip/v1` the name may mean something else.
+            memory_of(agent).declared = codec.encode(state)
 
 
 def split(saved: Any) -> tuple[Any, dict[str, Any]]:
@@ -80,6 +100,8 @@ def split(saved: Any) -> tuple[Any, dict[str, Any]]:
 def restored(agent: object, saved: Any) -> Any:
     """The state in a decoded checkpoint, with which this agent starts."""
     state, marks = split(saved)
+    if state is not saved and _UPDATES in saved:
+        memory_of(agent).updates = saved[_UPDATES]
     for work, fields in marks.items():
         if (mark := Mark(*fields)).starts_left != 1:
             memory_of(agent).mark(work, mark._replace(starts_left=max(mark.starts_left - 1, 0)))

@@ -1,43 +1,31 @@
-"""Idempotency keys within one turn, for effects that name none.
+"""The scopes of one turn, and the idempotency keys that are numbered within them.
 
-    the first effect of a name      has the key of the turn
-    each further one                has that key and its number: KEY#2, KEY#3, …
-    the very same one again         has the key of one that has failed or is in doubt; after a success `repeats.py` decides
-    another after one in doubt      is in doubt too, until the outcome of that one is known (E3)
-
-The numbers follow the order in which the effects start. That holds only while a repeated attempt runs the same code again, and an
-attempt skips what is on record: a step, a tool of a framework, a node of a graph. So such code runs in a *scope*, whose name is
-part of its keys, and whose effects are counted apart. In durable work a recorded step keeps its recorded key (`StepKeys`).
+Numbers follow the order in which steps start. That holds only while a repeated attempt runs the same code again, and an attempt
+skips what is on record: a step, a tool of a framework, a node of a graph. So such code runs in a *scope*, whose name is part of
+its keys, and whose steps are counted apart. In durable work a recorded step keeps its recorded key (`StepKeys`).
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
-import logging
-import sys
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import astuple, dataclass, field, replace
-from types import FrameType
+from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ...errors import AIPError, EffectInDoubt, EventTimeout, UsageError
+from ...errors import AIPError, EventTimeout, UsageError
+from .rules import Action as Action
+from .rules import Line, Perform, StepRules, inference
 
 if TYPE_CHECKING:
     from ..transcripts.transcript import Origin, StepBegun
 
-Action = Callable[[], Any]
 Send = Callable[["Origin", Any], Awaitable[Any]]
 
 PERIOD_S_MIN = 3_600.0  # A sleep of this length is too long to be taken for the pause before a retry.
-GUESSED_RETRIES_MAX = 100  # A loop that goes on for longer waits for the effect that it does not get.
-
-_log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
-Perform = Callable[..., Awaitable[Any]]  # Takes the key, and after a doubt another action.
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,11 +34,19 @@ class Scope:
 
     name: str = ""
     single: bool = False
+    # In the scope of a `ctx.step`, this names the scope around the outermost step: a step's effects are those of its caller.
+    around: str | None = None
+
+    @property
+    def of_effects(self) -> str:
+        """The name of the scope within which equal effects are one: the whole work, one call of a tool, or one run of a node."""
+        return self.name if self.around is None else self.around
 
 
 WHOLE = Scope()
 # With its turn's keys: the task of another turn inherits the variables of the task whose message started it.
 _SCOPE: ContextVar[tuple[TurnKeys, Callable[[], Scope]] | None] = ContextVar("aip_scope", default=None)
+_HANDLED: ContextVar[tuple[TurnKeys, tuple[str, ...]] | None] = ContextVar("aip_handled", default=None)
 
 
 @dataclass(slots=True)
@@ -65,36 +61,6 @@ class History:
 
     def since(self, earlier: History) -> History:
         return History(*(now - then for now, then in zip(astuple(self), astuple(earlier), strict=True)))
-
-
-@dataclass(slots=True)
-class _Effect:
-    """An effect of this turn, under the key that its place gives it."""
-
-    key: str
-    parts: Any  # Its code and its values.
-    state: str = "begun"  # Or done, failed, doubt.
-    callers: Callers | None = None  # When it was last asked for.
-    history: History = field(default_factory=History)  # That of the turn, until then.
-    guessed_retries: int = 0  # Equal effects that have got its result though nothing had raised.
-    # The counters of its callers then, and the lengths of their containers.
-    numbers: dict[FrameType, dict[str, int]] = field(default_factory=dict)
-    repeated_in: FrameType | None = None  # The frame that has made it the repetition of an equal one.
-
-
-@dataclass(frozen=True, slots=True)
-class Callers:
-    """The lines that ask for an effect, the innermost first. Equal `rounds` mean tasks that were started together."""
-
-    lines: Sequence[tuple[FrameType, int]]
-    tasks: tuple[object, ...] = ()
-    rounds: tuple[object, ...] = ()
-
-    def is_beside(self, other: Callers) -> bool:
-        apart = (
-            at for at, pair in enumerate(zip(self.tasks, other.tasks, strict=False)) if pair[0] != pair[1]
-        )
-        return (at := next(apart, None)) is not None and self.rounds[at] == other.rounds[at]
 
 
 class Unsettled:
@@ -115,15 +81,6 @@ class Unsettled:
                     if "is_not_done" not in error.details:
                         raise
                 self.keys.pop(key, None)
-
-
-@dataclass(slots=True)
-class _Effects:
-    """The keyless effects of one name in one scope."""
-
-    count: int = 0
-    by_fingerprint: dict[bytes, list[_Effect]] = field(default_factory=dict)
-    unsettled: Unsettled = field(default_factory=Unsettled)
 
 
 @dataclass(slots=True)
@@ -183,7 +140,10 @@ class Local(Protocol):
 
     behind: int
 
-    def callers(self, lines: Sequence[tuple[FrameType, int]]) -> Callers: ...
+    is_past_records: bool  # The code has got an outcome that no earlier attempt had.
+    work: str
+
+    def position(self) -> tuple[Sequence[Line], tuple[int, ...], tuple[int, ...]]: ...
     def progress(self) -> Progress: ...
     def refuse(self, key: str, error: AIPError) -> None: ...
     def checkpoint(
@@ -196,43 +156,58 @@ class TurnKeys:
 
     __slots__ = (
         "_counts",
-        "_effects",
-        "_key",
-        "_lent",
+        "_rules",
         "adapter",
+        "at_end",
         "branches",
         "code",
         "effects_begun",
         "functions",
         "has_begun_tools",
         "history",
+        "is_explicit",
+        "key",
         "made",
         "refusal",
         "task",
         "undecided",
     )
 
-    def __init__(self, idempotency_key: str, task: asyncio.Task[Any] | None = None) -> None:
-        self._key = idempotency_key
+    def __init__(
+        self, idempotency_key: str, task: asyncio.Task[Any] | None = None, is_explicit: bool = False
+    ) -> None:
+        self.key = idempotency_key
+        # The rules of `aip/v2` hold. The recorder sets this for durable work, which keeps the rules under which it began.
+        self.is_explicit = is_explicit
+        self._rules: StepRules | None = None
+        self.at_end: Callable[[], Awaitable[None]] | None = (
+            None  # It is awaited when durable work has its answer.
+        )
         self.task = task  # The turn's own.
         self.history = History()
         self.effects_begun = 0  # Less those that have certainly failed.
         self.refusal: AIPError | None = None  # It ends the turn, also if the code catches it.
         self.branches: Local | None = None  # `code`, in the process that runs it.
-        self._effects: dict[tuple[str, str], _Effects] = {}  # By scope and name.
         self._counts: Counter[str] = Counter()
         self.functions: list[str] = []  # Tools of another framework that run now, in this turn's context.
         self.undecided: dict[int, asyncio.Future[Any]] = {}  # For `turns/call_order.py`.
         self.has_begun_tools: asyncio.Task[bool | AIPError] | None = None  # In an earlier attempt.
-        self._lent: Counter[tuple[str, bytes]] = Counter()  # Effects whose results others have got.
         self.made: set[str | None] = set()  # The keys that were numbered here.
         self.code: Code | None = None  # Of durable work.
         self.adapter: Any = None  # `aip.adapters.TurnLimits`, once a framework works in this turn.
 
     @property
+    def rules(self) -> StepRules:
+        if self._rules is None:
+            from .explicit_steps import ExplicitSteps  # Most turns have no step and no effect.
+
+            self._rules = ExplicitSteps(self) if self.is_explicit else inference().steps(self)
+        return self._rules
+
+    @property
     def seed(self) -> int:
         """A number for the current scope, the same in each attempt."""
-        return zlib.crc32(f"{self._key}:{self.scope().name}".encode(errors="replace"))
+        return zlib.crc32(f"{self.key}:{self.scope().name}".encode(errors="replace"))
 
     def scope(self) -> Scope:
         """The scope in which the calling code runs."""
@@ -250,7 +225,7 @@ class TurnKeys:
 
     def next_key(self, name: str) -> str:
         """An idempotency key for this use of `name`."""
-        self.made.add(key := f"{self._key}:{self.numbered(name)}")
+        self.made.add(key := f"{self.key}:{self.numbered(name)}")
         return key
 
     def count(self, name: str) -> tuple[str, int]:
@@ -258,6 +233,11 @@ class TurnKeys:
         whole = _joined(self.scope().name, name)
         self._counts[whole] += 1
         return whole, self._counts[whole]
+
+    def count_effect(self, name: str) -> int:
+        """The number of this effect among those of its name."""
+        self._counts[whole := f"{self.scope().of_effects} effect {name}"] += 1
+        return self._counts[whole]
 
     @contextmanager
     def within(self, scope: Scope) -> Iterator[None]:
@@ -267,6 +247,20 @@ class TurnKeys:
             yield
         finally:
             _SCOPE.reset(token)
+
+    def handled(self) -> tuple[str, ...]:
+        """The codes of the errors that the calling code has named in `ctx.handling`."""
+        found = _HANDLED.get()
+        return found[1] if found is not None and found[0] is self else ()
+
+    @contextmanager
+    def handling(self, codes: Sequence[str]) -> Iterator[None]:
+        token = _HANDLED.set((self, (*self.handled(), *codes)))
+        try:
+            yield
+        finally:
+            with suppress(ValueError):  # A coroutine that is closed from outside ends in another context.
+                _HANDLED.reset(token)
 
     @contextmanager
     def counting(self) -> Iterator[None]:
@@ -299,150 +293,6 @@ class TurnKeys:
         """Take the name of the scope from a framework, for the rest of this task and in those that it starts."""
         _SCOPE.set((self, lambda: Scope(name())))
 
-    async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
-        """Have an effect performed under the key of its place; "" stands for the key of the turn."""
-        from .introspection import fingerprint, numbers_of, parts_of  # Most turns have no effect.
-
-        if self.refusal is not None:
-            raise self.refusal
-        scope, callers = self.scope().name, self._callers()
-        before, parts = self._effects.setdefault((scope, name), _Effects()), parts_of(action)
-        alike = before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), [])
-        ended = (one for one in reversed(alike) if one.state != "begun")
-        effect, refusal, repeated_in = (
-            next((one for one in ended if _is_alike(one.parts, parts)), None),
-            None,
-            None,
-        )
-        if effect is not None and effect.state == "done":
-            verdict, repeated_in = self._verdict(effect, callers)
-            refusal = _unsure(name, callers) if verdict == "unknown" else None
-            effect = effect if verdict == "retry" else None
-        if refusal is not None and self.branches is None:
-            self.refusal = refusal
-            raise refusal
-        if effect is None and before.unsettled.keys and not callable(action):
-            # The gateway refuses another request under that key.
-            effect = _Effect(next(iter(before.unsettled.keys)), parts)
-        if effect is None or effect.state == "done":
-            before.count += 1  # Also for a retry, which earlier versions performed under this number.
-        if effect is None:
-            key = f"{self._key}:{scope}" if scope else self._key if before.count > 1 else ""
-            effect = _Effect(
-                f"{key}#{before.count}" if before.count > 1 else key, parts, repeated_in=repeated_in
-            )
-            self.made.add(effect.key)
-            if refusal is not None and self.branches is not None:
-                self.branches.refuse(effect.key, refusal)
-            if self.code is None and not idempotent:  # Durable work checks when the effect is not replayed.
-                await before.unsettled.check(perform)
-            alike.append(effect)
-        elif effect.state == "done":
-            _log.warning(
-                "effect %r was done already, and this is taken for its retry, which gets that result; "
-                "to do it again, give each one its own key=",
-                name,
-            )
-        effect.callers, effect.history = callers, replace(self.history)
-        effect.numbers = {frame: numbers_of(frame) for frame, _ in callers.lines}
-        before.unsettled.keys.pop(effect.key, None)
-        was_done, effect.state = effect.state == "done", "done" if effect.state == "done" else "begun"
-        try:
-            result = await perform(effect.key)
-        except BaseException as error:
-            if not was_done:
-                has_ended = isinstance(error, Exception) and not isinstance(error, EffectInDoubt)
-                effect.state = "failed" if has_ended else "doubt"
-                if not has_ended:
-                    before.unsettled.keys[effect.key] = None
-            raise
-        finally:  # The function may have changed its own values, such as a list of receipts.
-            before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), []).append(effect)
-        effect.state = "done"
-        return result
-
-    def _callers(self) -> Callers:
-        from .introspection import frames_of, module_of, waiting_frames
-
-        task, own = asyncio.current_task(), self.task
-        frames = list(frames_of(task, sys._getframe(1)))
-        is_apart = self.branches is None and own is not None and own is not task
-        frames += reversed(list(waiting_frames(own))) if is_apart and own else ()
-        lines = [(one, one.f_lasti) for one in frames if not module_of(one).startswith(("aip.", "asyncio."))]
-        if self.branches is not None:
-            return self.branches.callers(lines)
-        return Callers(lines, (task,), (getattr(own, "_fut_waiter", None),)) if is_apart else Callers(lines)
-
-    def _verdict(self, done: _Effect, callers: Callers) -> tuple[str, FrameType | None]:
-        """Whether an effect that equals a finished one is a `retry`, is meant `again`, or that is `unknown`."""
-        from .repeats import Between, judge
-
-        assert done.callers is not None
-        between = self.history.since(done.history)
-        if callers.is_beside(done.callers):  # Only durable work knows the tasks between these and the turn's.
-            return "unknown" if between.failures and self.branches is None else "again", None
-        verdict, frame = judge(
-            done.callers.lines, callers.lines, Between(*map(bool, astuple(between))), done.numbers
-        )
-        done.guessed_retries += verdict == "retry" and not between.failures
-        if verdict == "retry" and done.guessed_retries > GUESSED_RETRIES_MAX:
-            return "unknown", frame
-        is_one_of_several = done.repeated_in is not None and all(
-            one is not done.repeated_in for one, _ in callers.lines
-        )
-        return "unknown" if verdict == "retry" and is_one_of_several else verdict, frame
-
-    async def checked(self, name: str, action: Callable[[], Any], perform: Perform) -> Any:
-        """Perform a keyless effect of work that records no steps. Its number must not give it the result of another item."""
-        from ..transcripts.transcript import StepsDiverged
-        from ..transcripts.typed_values import BY, ITEM, VALUE
-        from .introspection import fingerprint
-        from .values import values_of
-
-        own, values = fingerprint(action), values_of(action, self._callers().lines)
-        told = values.held.replace(values.items, b"")  # A retry loop has other items too, and equal values.
-        mark = {BY: own, ITEM: [values.items, told]} if values.is_in_loop else {BY: own}
-
-        def begin() -> Any:
-            if self._lent[name, own] > 0:
-                raise StepsDiverged(
-                    f"an earlier attempt has done effect {name!r} with these values, at another place of its order",
-                    hint="give each effect its own key=, or mark the capability durable=True",
-                    outcome_unknown=False,
-                )
-            result = action()
-            return marked(result) if inspect.isawaitable(result) else {**mark, VALUE: result}
-
-        async def marked(result: Awaitable[Any]) -> Any:
-            return {**mark, VALUE: await result}
-
-        async def on_loop() -> Any:
-            return await begin()
-
-        result = await perform(on_loop if inspect.iscoroutinefunction(action) else begin)
-        items, held = result.get(ITEM, (values.items, b"")) if type(result) is dict else (values.items, b"")
-        if items != values.items and held != told:
-            self.refusal = StepsDiverged(
-                f"{values.where}: an earlier attempt has done effect {name!r} for another item at this place of the loop",
-                hint="give each effect its own key=, or mark the capability durable=True and read the items in `ctx.step`",
-            )
-            raise self.refusal
-        if type(result) is dict and result.get(BY, own) != own:
-            self._lent[name, result[BY]] += 1
-            self._lent[name, own] -= 1
-        return result
-
-
-def _unsure(name: str, callers: Callers) -> AIPError:
-    from ..transcripts.transcript import StepsDiverged
-    from .values import where
-
-    return StepsDiverged(
-        f"{where(callers.lines)}: effect {name[:200]!r} was done already with the same function and values, and AIP "
-        "cannot tell whether this is its retry or a further one; give it a key=",
-        hint="one key= for all tries of an effect, and another for each that is to happen: key=f'{customer}-{month}'",
-    )
-
 
 async def _not_done() -> None:
     raise UsageError("it was cut off before it had happened", is_not_done=True, outcome_unknown=False)
@@ -474,10 +324,3 @@ class StepKeys:
 
 def _joined(scope: str, name: str) -> str:
     return f"{scope}/{name}" if scope else name
-
-
-def _is_alike(one: Any, other: Any) -> bool:
-    try:
-        return bool(one == other)
-    except (TypeError, ValueError):  # Arrays and frames have no truth value.
-        return False

@@ -93,6 +93,7 @@ from .host import Host
 if TYPE_CHECKING:
     from ...agent import Context
     from ..durable.playback import Player
+    from ..durable.rules import WatchCall
     from ..terms import Approval, Function
     from ..transcripts.transcript import Steps
     from ..turns.agent_type import AgentType
@@ -137,6 +138,7 @@ class Cell:
         self.extension = extension
         # In a replay: in place of the recorder.
         self.player_of: Callable[[Envelope], Player | None] | None = None
+        self.watch_call: WatchCall | None = None  # `check_replay` sets it.
         self.audit = audit
         self.guard = guard
         self.clock = clock

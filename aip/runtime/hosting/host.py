@@ -481,8 +481,11 @@ class Host:
         refusal = cell.guard.fence.enters(turn.envelope, cell.clock())
         if refusal is not None:
             raise refusal  # An order covers the agent itself, or the one that spawned it.
-        if type(instance).on_start is not self._base_class.on_start:
+        has_state = hasattr(instance, "State") and turn.is_explicit
+        if has_state or type(instance).on_start is not self._base_class.on_start:
             await self._on_start(turn, instance, granted.written_by)
+        else:
+            _declare_state(instance, turn.restored)
 
     async def _import(self, activation: Activation) -> None:
         """Import the agent's class in a thread, since some modules take minutes, and the other agents go on meanwhile.
@@ -519,6 +522,7 @@ class Host:
                 if written_by:
                     version = written_by.partition("@")[2]
                     turn.restored = await instance.on_upgrade(turn.restored, version)
+                _declare_state(instance, turn.restored)
                 await instance.on_start(turn.context)
         except asyncio.CancelledError:
             if turn.stopped is None:
@@ -796,6 +800,13 @@ def _failure(raised: BaseException, error: AIPError) -> Exception | None:
 def _release(future: asyncio.Future[None] | None) -> None:
     if future is not None and not future.done():
         future.set_result(None)
+
+
+def _declare_state(instance: Agent, restored: object) -> None:
+    if hasattr(instance, "State"):
+        from ..durable.state_marks import declare
+
+        declare(instance, restored)
 
 
 def _lifecycle_message(activation: Activation, cell: str, cause: Envelope | None) -> Envelope:

@@ -20,8 +20,9 @@ from ...errors import AIPError, Cancelled, DeadlineExceeded
 from ..agent_error import log_exception
 from ..envelope import Envelope
 from ..terms import Approval, Function, Terms
+from ..transcripts.transcript import AGAIN
 from ..turns.handling import perform
-from ..turns.repeated_tools import check_first_attempt
+from ..turns.repeated_tools import check_first_attempt, unlisted
 from ..turns.review import Review
 from ..turns.turn import CURRENT, CellTurn, PartTurn
 from .host import Host
@@ -129,6 +130,10 @@ class OwnTurn(CellTurn):
         if self._function.only_delegates:  # An effect of its name is judged by itself.
             self._has_acted = True
             return self.reply(await self._action())
+        if AGAIN in self.idempotency_key and unlisted(
+            [self.envelope.capability], self._caller.repeated_tools
+        ):
+            self.check_may_act(self.envelope.capability, self.idempotency_key)
         await check_first_attempt(self._caller, self.envelope.capability)
         functions = self._caller.keys.functions
         functions.append(self.envelope.capability)

@@ -97,7 +97,8 @@ _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days])
 # Version 4 has entries for state and for the values of functions.
 # Version 5 has steps for the nodes, callbacks and handoffs of frameworks, with their changes to the context,
 # and entries for ungoverned requests.
-FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), Lift(), Lift(), Lift()))
+# Version 6 has work under the rules of `aip/v2`, and steps that update an agent's state.
+FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), Lift(), Lift(), Lift(), Lift()))
 
 
 def joined(filed: Log | None, known: Log) -> Log:

@@ -6,7 +6,7 @@
     StepCancelled    the agent's code has cancelled it, also after its end
     StepSeen         the code gets an earlier outcome at this place of the order
     TimerFired       a sleep or a time-out of the code is over, or the work is cancelled
-    StateNoted       the code has read or changed attributes of its agent (`durable/state_notes.py`)
+    StateNoted       the code has read or changed attributes of its agent (`inference/state_notes.py`)
     Ungoverned       the code has made a request past the guard, or was refused one; replays ignore it
     Outcome          the attempt has ended; missing after a crash
 
@@ -28,6 +28,7 @@ import msgspec
 
 from ...base.ids import name_in_plan, plain_type
 from ...errors import (
+    MAY_HAVE_ACTED,
     AgentLost,
     AIPError,
     Cancelled,
@@ -44,11 +45,15 @@ from ...errors import (
 from .. import codec
 from ..waits import WAITS
 
-# `model`, `memory`: a call of one. `step`: `ctx.step`. `call`: of any other capability, also of the agent's own.
-StepKind = Literal["model", "memory", "step", "call", "tell", "effect"]
+# `model`, `memory`: a call of one. `step`, `update`: those of `ctx`. `call`: of any other capability, also of the agent's own.
+StepKind = Literal["model", "memory", "step", "call", "tell", "effect", "update"]
 # `waiting`: for a person, a time or a budget. `interrupted`: by a crash, a kill order, a deadline or its caller.
 State = Literal["running", "waiting", "interrupted", "succeeded", "failed"]
-ACTS = ("call", "tell", "effect")  # Steps that may change something, and must not be made under two keys.
+# These steps may change something, and must not be made under two keys.
+ACTS = ("call", "tell", "effect", "update")
+AGAIN = (
+    ".aip-again-"  # This marks the key of a keyless call that equals an earlier one (`durable/keyless.py`).
+)
 EMBED = "embed"  # The step of a model that is no part of a conversation with it.
 CANCELLED = "cancelled"  # The name of the `TimerFired` at which the work was cancelled.
 REHEARSAL = "aip.rehearsal"  # The label of a rehearsed turn, and the capability of its outcome.
@@ -112,7 +117,7 @@ PARTED = b"\0"  # Marks a call that was sent with the label `aip.diverged`, and 
 
 
 class Values(msgspec.Struct, frozen=True, array_like=True):
-    """The line of the author's that asks for a step, and digests of what it depends on (`durable/values.py`)."""
+    """The line of the author's that asks for a step, and digests of what it depends on (`inference/values.py`)."""
 
     where: Annotated[str, msgspec.Meta(max_length=WHERE_CHARS_MAX)] = ""
     # One for each of the innermost functions that ask: an update may leave them as they are.
@@ -129,7 +134,7 @@ class Values(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StateRecords(msgspec.Struct, frozen=True, array_like=True):
-    """The records of a piece of work, as far as the view of its agent's attributes needs them (`durable/state_view.py`)."""
+    """The records of a piece of work, as far as the view of its agent's attributes needs them (`inference/state_view.py`)."""
 
     work: str
     notes: list[bytes]
@@ -167,6 +172,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     refusal: Annotated[
         tuple[Annotated[str, msgspec.Meta(max_length=1_024)], ...], msgspec.Meta(max_length=2)
     ] = ()
+    group: int = 0  # The tools, nodes and callbacks with the same number run in turn; 0 is no group.
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -209,6 +215,7 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
         False  # False in attempts from before nodes, handoffs and nested agents were steps.
     )
     has_method_calls: bool = False  # False in attempts from before guarded methods were steps.
+    is_explicit: bool = False  # In the first attempt: the work has the rules of `aip/v2`, to its end.
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
@@ -380,12 +387,17 @@ class Step:
     version: str = ""  # The type of the agent that began it, with the digest of its code.
     has_notes: bool = False  # As the attempt that began it.
     inner: list[Step] = field(default_factory=list)  # The steps of its function.
-    has_lost_outcome: bool = False  # It has begun again without one.
+    has_lost_outcome: bool = False  # It has begun again without one, or after `may_have_acted`.
+
+    @property
+    def is_open(self) -> bool:
+        """Whether its latest try has not said what it has done: it was cut off, or has raised under rule 2."""
+        return self.ended is None or bool(self.ended.error and self.ended.error.details.get(MAY_HAVE_ACTED))
 
     @property
     def was_cut_off(self) -> bool:
         """Whether a try at it has begun and not ended, and no later one has given its outcome."""
-        return not self.is_replayed and (self.ended is None or self.has_lost_outcome)
+        return not self.is_replayed and (self.is_open or self.has_lost_outcome)
 
     @property
     def may_have_acted(self) -> bool:
@@ -394,7 +406,7 @@ class Step:
         if self.begun.kind not in ACTS or self.ended is None or self.ended.error is None:
             return self.begun.kind in ACTS
         error = from_record(self.ended.error)
-        if isinstance(error, EffectInDoubt | Undelivered | Killed):
+        if isinstance(error, EffectInDoubt | Undelivered | Killed) or self.is_open:
             return True
         return self.begun.kind == "call" and not isinstance(error, Refused | StepsDiverged)
 
@@ -457,7 +469,7 @@ class Transcript:
     def _begin(self, entry: StepBegun, place: float) -> None:
         self._errors.clear()  # The work went on with these errors, so it has to meet them again.
         step = self.steps.get(entry.number)
-        if step is not None and step.ended is None:
+        if step is not None and step.is_open:
             step.has_lost_outcome = True
         if step is None:
             step = self.steps[entry.number] = Step(entry, begun_place=place)

@@ -223,6 +223,9 @@ class Actions:
     async def step(self, name: str, action: Callable[[], Any]) -> Any:
         raise self._not_durable("ctx.step")
 
+    async def update(self, name: str, key: str, action: Callable[[], Awaitable[Any]]) -> Any:
+        return await action()
+
     async def sleep(self, name: str, duration_s: float) -> None:
         raise self._not_durable("ctx.sleep")
 
@@ -324,7 +327,8 @@ class Actions:
         """Have the effect gateway perform an effect. It checks fence, policy, shard and audit log itself."""
         turn = self.turn
         turn.check_running()
-        turn.check_on_record()
+        key = await own_effect.ledger_key(turn, connector, key)
+        turn.check_may_act(connector, key or turn.idempotency_key)
         until = turn.cell.clock() + (turn.cell.limits.call_timeout_s if timeout_s is None else timeout_s)
         if turn.envelope.deadline:
             until = min(until, turn.envelope.deadline)
@@ -371,6 +375,7 @@ class Actions:
         timeout_s: float | None,
         arguments: bytes = b"",
     ) -> Any:
+        key = await own_effect.ledger_key(self.turn, name, key)
         return await own_effect.perform(self.turn, name, action, key, idempotent, timeout_s, arguments)
 
     async def spend(self, amounts: Mapping[str, int]) -> None:

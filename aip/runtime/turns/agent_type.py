@@ -31,6 +31,7 @@ class AgentType:
     data_dir: Callable[[], Path] | None = None  # Makes the folder of `ctx.data_dir`.
     refuses_ungoverned: bool = False  # Its plan has `ungoverned: refuse`.
     repeated_tools: tuple[str, ...] | None = None  # Its plan's `repeat_framework_tools`.
+    is_explicit: bool = False  # Its plan has `apiVersion: aip/v2`.
 
     def make(self) -> Agent:
         """A new instance with its configuration. Raises `UserError` where the code or its configuration is wrong."""

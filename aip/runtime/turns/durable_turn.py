@@ -16,15 +16,22 @@ import msgspec
 from ...errors import AIPError, ApprovalNeeded, Sleeping
 from .. import codec
 from ..agent_error import agent_error
-from ..durable.branches import Branches, is_authors_capability
-from ..durable.introspection import fingerprint
+from ..durable.branches import Branches
 from ..durable.recorder import Asked, Recorder, kind_of
 from ..durable.turn_keys import Action, Code, Scope
 from ..envelope import Kind
 from ..guard import approval, question
 from ..guard.question import Question, decode_answers
 from ..terms import Approval, Function, Terms
-from ..transcripts.transcript import ENDS_THE_ATTEMPT, Origin, StateRecords, StepKind, StepsDiverged, party
+from ..transcripts.transcript import (
+    ENDS_THE_ATTEMPT,
+    Origin,
+    StateRecords,
+    StepKind,
+    StepsDiverged,
+    Values,
+    party,
+)
 from ..waits import CANCEL, cancelled, stop_of
 from .actions import SENT, Actions
 from .repeated_tools import result_on_record
@@ -65,12 +72,13 @@ async def attempt(
             elif cancels and not recorder.has_records:
                 raise cancelled(turn.agent)
             else:
-                if is_authors_capability(agent, envelope.capability):
-                    code.follow_state(recorder.state, recorder.note_state, lambda: stop_of(turn.stopped))
+                code.follow_state(
+                    recorder.state, envelope.capability, recorder.note_state, lambda: stop_of(turn.stopped)
+                )
                 answer = await _run(turn, recorder, code, handle)
         except BaseException as raised:
             code.close(raised)
-            if hint := code.hint_for(raised):
+            if hint := turn.keys.rules.hint_for(raised):
                 failed = agent_error(raised, turn.activation.kind.code_root)
                 failed.hint = hint
                 raise failed from raised
@@ -128,6 +136,8 @@ async def _run(
         if recorder.answer is None:
             raise
         return recorder.answer
+    if turn.keys.at_end is not None:
+        await turn.keys.at_end()
     return answer
 
 
@@ -241,7 +251,7 @@ class DurableTurn:
         whom = party(target) if "/" in target else target
         name, key = f"send {whom}.{capability}", f"{name}-{number}"
         asked = self._asked("tell", name, payload, capability or "send", key, {"": message})
-        _known_by(asked, hashlib.sha256(payload).digest(), timer and timer["key"], is_numbered=True)
+        self._known_by(asked, hashlib.sha256(payload).digest(), timer and timer["key"], is_numbered=True)
 
         def make(_: str, key: str, __: None) -> Awaitable[str]:
             return self._actions.send(target, _raw(asked), capability, timer, _counted(key))
@@ -316,7 +326,7 @@ class DurableTurn:
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
         asked = self._effect(connector, request, key, {"": request})
-        _known_by(asked, hashlib.sha256(asked.payload).digest())
+        self._known_by(asked, hashlib.sha256(asked.payload).digest())
 
         def make(_: str, given: str, __: None) -> Awaitable[Any]:
             # The agent may change its own request while the step waits.
@@ -353,6 +363,13 @@ class DurableTurn:
                 await self._recorder.abort(asked, error)
         return result
 
+    async def update(self, name: str, key: str, action: Action) -> Any:
+        origin = self._code.origin(action=action)
+        asked = Asked(
+            "update", self.keys.scope(), f"update {name}", origin.arguments, "", name, key, False, origin
+        )
+        return await self._step(asked, lambda _, __, function: function(), action)
+
     async def sleep(self, name: str, duration_s: float) -> None:
         turn, clock = self.turn, self.turn.cell.clock
 
@@ -360,7 +377,7 @@ class DurableTurn:
             return clock() + duration_s
 
         asked = self._asked("step", name, codec.encode({"duration_s": duration_s}))
-        _known_by(asked, duration_s)
+        self._known_by(asked, duration_s)
         until_s = await self._step(asked, due)
         left_s, sleeping = until_s - clock(), None
         if left_s > min(SLEEP_HERE_S_MAX, turn.remaining_s() / 2):
@@ -378,12 +395,12 @@ class DurableTurn:
 
         payload = codec.encode({"name": name, "timeout_s": timeout_s})
         deadline = self._asked("step", f"{scope}aip.deadline{number}", payload)
-        _known_by(deadline, name)
+        self._known_by(deadline, name)
         until_s = await self._step(deadline, due)
         claim = self._asked("step", step, payload, key=step)
         claim.is_exact = False  # A playback gives its result, and skips only sleeps.
         claim.event = name
-        _known_by(claim, name)
+        self._known_by(claim, name)
         return list(await self._step(claim, lambda _, key, __: self._actions.claim_event(name, key, until_s)))
 
     async def timer(self, origin: Origin, name: str, delay_s: float) -> None:
@@ -443,6 +460,13 @@ class DurableTurn:
         key = key or turn.idempotency_key
         return Asked("effect", turn.keys.scope(), f"effect {name}", payload, "", name, key, False, origin)
 
+    def _known_by(self, asked: Asked, *values: Any, **more: Any) -> None:
+        """Have a step recognised by these values, as one with a function is."""
+        fingerprint = self.keys.rules.fingerprint({"": values})
+        if self.keys.is_explicit and asked.event:  # A replay that waits for another event stops.
+            more["values"] = msgspec.structs.replace(asked.origin.values or Values(), given=fingerprint)
+        asked.origin = msgspec.structs.replace(asked.origin, fingerprint=fingerprint, **more)
+
     def _caller(self, asked: Asked) -> Actions:
         turn = self.turn
         if not asked.diverged and not asked.cancels:
@@ -472,11 +496,6 @@ class DurableTurn:
 
     def _check(self, asked: Asked) -> None:
         self.turn.check_orders(asked.target, asked.capability)
-
-
-def _known_by(asked: Asked, *values: Any, **more: Any) -> None:
-    """Have a step recognised by these values, as one with a function is."""
-    asked.origin = msgspec.structs.replace(asked.origin, fingerprint=fingerprint({"": values}), **more)
 
 
 def _counted(key: str) -> tuple[str, int]:

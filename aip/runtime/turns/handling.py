@@ -22,6 +22,7 @@ from ..envelope import Kind, Part, Taken
 from ..guard import approval
 from ..outages import PROBE
 from ..terms import Terms
+from ..transcripts.transcript import AGAIN
 from ..waits import CANCEL, cancelled
 from .actions import Actions
 from .own_effect import of_capability
@@ -85,6 +86,8 @@ async def _answer(turn: CellTurn) -> bytes:
     terms = instance.terms_of(envelope.capability) if spec is None else spec.terms
     if envelope.labels and _cancels(turn) and not hasattr(type(instance), "_passes_on"):
         return await _cancel(turn, instance, spec, terms)
+    if terms.effect and AGAIN in envelope.idempotency_key:  # No person is asked to approve it.
+        turn.check_may_act(envelope.capability, envelope.idempotency_key)
     if instance.keeps_conversation:
         cell.services.restore_labels(turn.as_call(turn.agent, ""))
     if terms.approval is None and not turn.has_rules() and not approval.Grants.of(envelope):

@@ -2,11 +2,13 @@
 
 the action                                          its record      its work gets
 returns                                             done            the result
-raises `EffectFailed`, or has sent no request       none            that exception; the same key may start again
+raises `EffectFailed`                               none            that exception; the same key may start again
 loses its answer (`unknown_outcome.py`), is cut
 off, or has a result that cannot be recorded        begun           `EffectInDoubt` (`doubt.py`), or its cancellation
-raises any other exception                          none            that exception; the try stays in the sums of rules, and the
-                                                                    next one needs its own approval (`tries.py`)
+raises any other exception                          raised          that exception; the next try is in doubt (rule 2)
+
+A try that has raised stays in the sums of rules, and the next one needs its own approval (`tries.py`). Under `aip/v1` it has no
+record, and an action that has sent no request, or that waits, counts as failed.
 """
 
 from __future__ import annotations
@@ -14,8 +16,10 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import itertools
 import json
 import logging
+import os
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
@@ -24,25 +28,36 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...base.ids import project_of
-from ...errors import AIPError, BudgetExceeded, EffectFailed, EffectInDoubt, Fenced
+from ...errors import (
+    MAY_HAVE_ACTED,
+    AIPError,
+    BudgetExceeded,
+    EffectFailed,
+    EffectInDoubt,
+    Fenced,
+    UsageError,
+)
 from .. import codec
-from ..agent_error import agent_error
+from ..agent_error import agent_error, mark_acted
+from ..durable import guesses
+from ..durable.keyless import KEYLESS, PLACED
 from ..envelope import OWN, Envelope, Kind
 from ..guard.approval import Grants, digest_of, used
 from ..guard.checks import RULED
 from ..guard.credential import person_of
+from ..ports import EffectGrant
 from ..state.doubt import SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, WHY_CHARS_MAX, Doubt, doubt_id, report
 from ..terms import PLAIN, Terms
 from ..transcripts.transcript import StepsDiverged
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
 from .rules import judge_effect
+from .tries import count
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
 
 if TYPE_CHECKING:
     from ...agent import Capability
 
-MAY_HAVE_ACTED = "may_have_acted"  # This detail is in the audit entry of an effect that has raised.
 FAILED_EFFECT = "failed_effect"  # This detail of an error names the effect that has certainly failed.
 RAISED_WARNING = (
     "effect %r has raised %s, and may have acted before that, so a retry may act twice; "
@@ -50,7 +65,24 @@ RAISED_WARNING = (
 )
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 _GIVEN, _RESULT = b"given", b"result"  # The record of an effect with arguments: their digest, and its result.
+_RAISED = b"raised"  # The record of an effect that has raised has its error under this key.
 _encode = msgspec.msgpack.Encoder().encode
+
+
+async def ledger_key(turn: CellTurn, name: str, key: str | None) -> str | None:
+    """The key under which the ledger has an effect. It differs only for a keyless one of work that is not durable.
+
+    Such an effect is recorded under its number, so that a retry with other arguments stops. The ledger also keeps that number
+    under the arguments, so that a retry finds the effect at any place of its order.
+    """
+    if not key or KEYLESS not in key or (placed := PLACED.fullmatch(key)) is None:
+        return key
+    is_namesake = (
+        name == turn.envelope.capability and _capability(turn)[1].effect
+    )  # That one has the number 1.
+    counter = f"{name}:{key.rpartition('#')[0]}"
+    number = await count(turn, counter, 0) or await count(turn, counter, int(placed[2]) + is_namesake)
+    return placed[1] if number == 1 else f"{placed[1]}#{number}"
 
 
 async def perform(
@@ -80,7 +112,7 @@ async def _perform(
     arguments: bytes,
     note_raised: NoteRaised | None,
 ) -> Any:
-    turn.check_on_record()
+    turn.check_may_act(name, key or turn.idempotency_key)
     cell, incarnation = turn.cell, turn.activation.incarnation
     await cell.services.know_budget(turn.envelope.budget)
     message = _as_message(turn, name, key)
@@ -96,11 +128,7 @@ async def _perform(
         cell.audit.note("effect.refused", turn.agent, detail)
         raise ruled
     turn.keys.effects_begun += 1
-    try:
-        grant = await cell.checkpoints.begin_effect(turn.agent, incarnation, key, name, idempotent)
-    except Fenced as error:
-        cell.fence_out(turn.activation, error)
-        raise
+    key, grant, raised = await _begin(turn, name, key, idempotent)
     if grant.status == "done":
         return _recorded(name, codec.decode(grant.result or b"\xc0"), arguments)
 
@@ -124,6 +152,9 @@ async def _perform(
 
     if grant.status == "doubt":
         raise await in_doubt("an earlier attempt did not end")
+    if raised and not idempotent and not await count(turn, f"asked {key}", 0):
+        await count(turn, f"asked {key}", 1)  # The next try follows a person's word that it has not happened.
+        raise await in_doubt(f"an earlier try has raised {raised}, and may have acted before that")
     caller = asyncio.current_task()
     about = {"effect": name, "key": key, "run": turn.run, **person_detail(turn.envelope)}
     decided: dict[str, Any] = {"policy": ruled, "decision": message.id} if ruled else {}
@@ -143,6 +174,8 @@ async def _perform(
         await end(None, "effect.refused", code=refusal.code)
         raise refusal
 
+    is_final = turn.is_explicit and not idempotent
+
     async def end_raised(why: str) -> None:
         try:
             if note_raised is not None:
@@ -151,7 +184,8 @@ async def _perform(
             if asyncio.current_task() is caller:
                 _finish(turn, end_raised(why))
             raise
-        await end(None, "effect.failed", error=why, **{MAY_HAVE_ACTED: True})
+        record = _encode({_RAISED: why[:WHY_CHARS_MAX]}) if is_final else None
+        await end(record, "effect.failed", error=why, **{MAY_HAVE_ACTED: True})
 
     handled = sys.exception()
     try:
@@ -167,14 +201,20 @@ async def _perform(
             raise unknown.error from unknown.error.__cause__
         raise doubt from unknown.error
     except BaseException as error:
-        if _has_not_acted(error, handled):
+        if has_failed(error) or (not is_final and _is_taken_for_failed(error, handled)):
             speak_only_for(name, error)
             await end(None, "effect.failed", error=_reason(error))
-        else:
-            if not idempotent:
-                _log.warning(RAISED_WARNING, name, type(error).__name__)
-            await end_raised(_reason(error))
-        raise
+            raise
+        told = _cannot_wait(name, error) if is_final and _is_wait(error) else error
+        if is_final:
+            mark_acted(told)
+        elif not idempotent:
+            _log.warning(RAISED_WARNING, name, type(error).__name__)
+            _note_guess(name, error)
+        await end_raised(_reason(told))
+        if told is error:
+            raise
+        raise told from None
     try:
         data = codec.encode(result, cell.limits)
         result = codec.decode(data)
@@ -186,17 +226,56 @@ async def _perform(
     return result
 
 
-def _has_not_acted(error: BaseException, handled: BaseException | None) -> bool:
-    """Whether an action that has raised this error has certainly changed nothing.
+async def _begin(turn: CellTurn, name: str, key: str, idempotent: bool) -> tuple[str, EffectGrant, str]:
+    """Record the intent of an effect. Returns the key of this try, the ledger's answer, and the error of the try before it."""
+    own_key, raised = key, ""
+    for number in itertools.count(2):
+        try:
+            grant = await turn.cell.checkpoints.begin_effect(
+                turn.agent, turn.activation.incarnation, own_key, name, idempotent
+            )
+        except Fenced as error:
+            turn.cell.fence_out(turn.activation, error)
+            raise
+        record = codec.decode(grant.result) if grant.status == "done" and grant.result else None
+        if type(record) is not dict or _RAISED not in record:
+            break
+        own_key, raised = f"{key}~try{number}", record[_RAISED]
+    return own_key, grant, raised
 
-    An action that waits for a person or a time counts as not begun: it runs again from its first line after the wait.
-    """
-    if isinstance(error, AIPError):
-        if isinstance(error, WAITS) and not isinstance(error, BudgetExceeded):
-            return True
-        if isinstance(error, EffectFailed) or error.details.get(UNKNOWN) is False:
-            return FAILED_EFFECT not in error.details
-    return was_never_sent(error, handled)
+
+def has_failed(error: BaseException) -> bool:
+    """Whether an action says by this error that it has changed nothing. The error of an effect within it does not."""
+    is_certain = isinstance(error, AIPError) and (
+        isinstance(error, EffectFailed) or error.details.get(UNKNOWN) is False
+    )
+    return is_certain and FAILED_EFFECT not in getattr(error, "details", ())
+
+
+def _is_taken_for_failed(error: BaseException, handled: BaseException | None) -> bool:
+    """Under `aip/v1` an action has not acted if it has sent no request, or waits: it then runs again from its first line."""
+    is_of_inner_effect = isinstance(error, AIPError) and (
+        isinstance(error, EffectFailed) or error.details.get(UNKNOWN) is False
+    )
+    return _is_wait(error) or (not is_of_inner_effect and was_never_sent(error, handled))
+
+
+def _is_wait(error: BaseException) -> bool:
+    return isinstance(error, WAITS) and not isinstance(error, BudgetExceeded)
+
+
+def _cannot_wait(name: str, wait: BaseException) -> UsageError:
+    return UsageError(
+        f"effect {name!r} cannot wait, since it would then run again from its first line: {_reason(wait)}",
+        hint="ask or sleep before the effect: give the capability durable=True, and act in `ctx.effect`",
+    )
+
+
+def _note_guess(name: str, error: BaseException) -> None:
+    if guesses.is_collecting():
+        place = agent_error(error, os.getcwd()).details.get("location", "").partition(" ")[0]
+        text = f"effect {name!r} may run again after {type(error).__name__}"
+        guesses.note_guess(os.path.basename(place), text, guesses.RAISE_FAILED)
 
 
 def speak_only_for(name: str, error: BaseException) -> None:
@@ -343,8 +422,10 @@ async def of_capability(
 
     timeout_s = None if spec is None else spec.timeout_s
     note_raised = turn.review.note_raised if turn.review else None
+
+    def perform(key: str) -> Awaitable[Any]:
+        return _perform(turn, name, action, key, False, timeout_s, b"", note_raised)
+
     async with turn.alone():  # Before the intent is recorded, so a crash leaves no waiting effect in doubt.
-        done = await turn.keys.effect(
-            name, action, lambda key: _perform(turn, name, action, key, False, timeout_s, b"", note_raised)
-        )
+        done = await (perform("") if turn.is_explicit else turn.keys.rules.effect(name, action, perform))
     return turn.reply(done)

@@ -1,8 +1,10 @@
 """Decides on a framework's tool that may have acted in an earlier attempt, and has no outcome on record (semantics W24).
 
     the plan's `repeat_framework_tools`    the tool
-    is left out, or matches it             runs again, with the audit entry `tool.repeated`
+    matches it                             runs again, with the audit entry `tool.repeated`
     does not match it                      is an effect in doubt, until a person says whether it has happened
+
+A list that is left out is empty under `aip/v2`, where a tool that has raised has no outcome either. Under `aip/v1` it has all.
 
 A call that the author's code carries out by itself cannot be skipped, so its work stops if it has happened. Its repetition would
 pass no rule, so a tool that a rule keeps a sum of is never repeated in that way, whatever the plan says. Work that is not
@@ -140,7 +142,7 @@ def _doubt(turn: CellTurn, asked: Asked, key: str, name: str, is_counted: bool) 
         key,
         name,
         turn.cell.clock(),
-        f"an earlier attempt ended while this tool was at work, and {why}",
+        f"an earlier attempt has begun this tool without getting its result, and {why}",
         turn.run,
         envelope.tenant or project_of(turn.agent),
         person_of(envelope.credential),

@@ -55,22 +55,21 @@ class Tries:
 
     async def read(self) -> None:
         for key in self._counts:
-            self._counts[key] = await self._count(key, 0)
+            self._counts[key] = await count(self._turn, key, 0)
 
     async def add(self) -> None:
         """Record durably that the current try has raised."""
-        for key, count in self._counts.items():
-            await self._count(key, count + 1)
+        for key, raised in self._counts.items():
+            await count(self._turn, key, raised + 1)
 
-    async def _count(self, key: str, at_least: int) -> int:
-        turn = self._turn
-        try:
-            return await turn.cell.checkpoints.count_tries(
-                turn.agent, turn.activation.incarnation, key, at_least
-            )
-        except Fenced as error:
-            turn.cell.fence_out(turn.activation, error)
-            raise
+
+async def count(turn: CellTurn, key: str, at_least: int) -> int:
+    """Raise a number in the agent's ledger of effects to `at_least`, and return it. With 0 this only reads it."""
+    try:
+        return await turn.cell.checkpoints.count_tries(turn.agent, turn.activation.incarnation, key, at_least)
+    except Fenced as error:
+        turn.cell.fence_out(turn.activation, error)
+        raise
 
 
 def _key(*parts: object) -> str:

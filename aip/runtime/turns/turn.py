@@ -43,6 +43,7 @@ from ..guard.question import Question
 from ..guard.sessions import agent_session
 from ..outages import RESTARTS, outside_cause
 from ..ports import Audit
+from ..terms import STATED_VERSION, V2
 from .activation import Activation
 
 if TYPE_CHECKING:
@@ -184,8 +185,16 @@ class CellTurn:
     @property
     def keys(self) -> TurnKeys:
         if self._keys is None:
-            self._keys = TurnKeys(self.idempotency_key, self.task)
+            self._keys = TurnKeys(self.idempotency_key, self.task, self.is_explicit)
         return self._keys
+
+    @property
+    def is_explicit(self) -> bool:
+        """Whether this turn has the rules of `aip/v2`: by its records, else by its class, else by its plan."""
+        if self._keys is not None:
+            return self._keys.is_explicit
+        stated = getattr(self.activation.instance, STATED_VERSION, "")
+        return stated == V2 if stated else self.activation.kind.is_explicit
 
     @property
     def reported(self) -> Envelope:
@@ -234,7 +243,8 @@ class CellTurn:
 
     @property
     def repeated_tools(self) -> tuple[str, ...] | None:
-        return self.activation.kind.repeated_tools
+        listed = self.activation.kind.repeated_tools
+        return () if listed is None and self.is_explicit else listed
 
     @property
     def recording(self) -> Recorder | Player | None:
@@ -472,11 +482,17 @@ class CellTurn:
             return f"{well_known(kind, project_of(own))}/{key}"
         return sibling
 
-    def check_on_record(self) -> None:
-        if parted := self.labels.get(DIVERGED):
-            from ..transcripts.transcript import StepsDiverged
+    def check_may_act(self, name: str, key: str) -> None:
+        """Raise `StepsDiverged` if the call of this turn may only read: it is not on record, or equals an earlier one."""
+        from ..transcripts.transcript import AGAIN, StepsDiverged
 
+        if parted := self.labels.get(DIVERGED):
             raise StepsDiverged(parted)
+        if AGAIN in key:
+            raise StepsDiverged(
+                f"a call without a key equals an earlier one of its work, and would make the effect {name} again",
+                hint="give the call idempotency_key=ctx.key(…): one key for all tries, and another for each that is to happen",
+            )
 
     # Envelopes ------------------------------------------------------------------------------------------------------
 

@@ -157,7 +157,7 @@ def root(journal: Journal) -> None:
         "daily", "0 9 * * *", created_at=1_000.0, template="r-01jd5x0000template", plan="letters"
     )
     journal.append(Kind.TERM, (1).to_bytes(8, "big"))
-    journal.append(Kind.POOL, encode(pool))
+    journal.append(Kind.POOL, encode(msgspec.structs.replace(pool, is_explicit=True)))
     for name in ("r-1", "r-2", "r-3"):
         journal.append(Kind.RUN, encode(RunRecord(name, f"key of {name}", 1_000.0)))
     journal.append(Kind.RUN_ENDED, b"r-1")

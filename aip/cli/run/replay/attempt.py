@@ -317,6 +317,7 @@ def agent_types(stored: StoredRun, scratch: Path) -> list[AgentType]:
     configs = {kind: config for use in stored.spec.pools for kind, config in use.spec.configs.items()}
     code = entries(stored)
     called = {**{kind: kind for kind in code}, **stored.spec.types}
+    pools = [use.spec for use in stored.spec.pools]
     return [
         AgentType(name, "", cls=OutsideAgent)
         if code[kind][0].startswith(AIP_PREFIX)
@@ -327,9 +328,8 @@ def agent_types(stored: StoredRun, scratch: Path) -> list[AgentType]:
             str(code[kind][1]),
             config=configs.get(kind, {}),
             data_dir=_copied_data(stored, kind, scratch),
-            refuses_ungoverned=any(
-                use.spec.refuses_ungoverned for use in stored.spec.pools if kind in use.spec.types
-            ),
+            refuses_ungoverned=any(pool.refuses_ungoverned for pool in pools if kind in pool.types),
+            is_explicit=any(pool.is_explicit for pool in pools if kind in pool.types),
         )
         for name, kind in called.items()
     ]

@@ -18,12 +18,13 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 
-from ..agent import Context, turn_of
-from ..runtime.transcripts.transcript import REHEARSAL, StepsDiverged
-from ..runtime.turns.repeated_tools import KEY, unlisted
+from ...agent import Context, turn_of
+from ..transcripts.transcript import REHEARSAL, StepsDiverged
+from ..turns.object_forms import attributes_of, form_of
+from ..turns.reach import reach_of
+from ..turns.repeated_tools import KEY, unlisted
 from .context_changes import Call
-from .context_snapshots import attributes_of, form_of, mark_of
-from .reach import reach_of
+from .context_snapshots import mark_of
 
 WATCHED_MAX = 4_096  # Values within one variable, the outermost first.
 NAMED_MAX = 16  # Variables in one record.

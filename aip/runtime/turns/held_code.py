@@ -1,21 +1,16 @@
-"""Finds the values that an author's code shares with the code around it, and may change while a replay skips it.
-
-The order of the values is the same in each attempt, since records name them by it. So the search follows only what is fixed when
-a framework's object is built, and none of its caches.
-"""
+"""Finds the author's functions within the tools, agents and graphs of frameworks, in the same order in each attempt."""
 
 from __future__ import annotations
 
 import functools
 import itertools
-from collections import deque
 from collections.abc import Iterator
 from types import CellType, FunctionType, MethodType
-from typing import Any, NamedTuple
+from typing import Any
 
-from ..agent import Agent
-from ..runtime.durable.introspection import by_class
-from .context_snapshots import is_authors
+from ...agent import Agent
+from ..durable.introspection import by_class
+from .object_forms import is_authors
 
 HELD_MAX = 4_096  # Items of one list or map among which tools are looked for.
 FRAMEWORKS = ("agents", "pydantic_ai", "langchain", "langchain_core", "langgraph")
@@ -42,38 +37,6 @@ _HOLDS = (
 )
 
 
-class GlobalsOf(NamedTuple):
-    """Stands for the global variables of some code, which are watched and not restored (`global_variables.py`)."""
-
-    code: Any
-
-
-def closure_of(holder: Any) -> list[Any]:
-    """The variables of an author's function, the arguments of its `partial`, and the object of a method or of a call.
-
-    Those of the functions, tools, agents and graphs that it names count too: a replay skips their calls with its own.
-    """
-    found, seen, waiting = [], {}, deque([holder])
-    while waiting:
-        if id(one := waiting.popleft()) not in seen:
-            seen[id(one)] = one
-            found += _shared(one)
-            waiting += parts_with_code(one)
-    return [*found, GlobalsOf(holder)]
-
-
-def _shared(value: Any) -> list[Any]:
-    if isinstance(value, FunctionType):
-        return list(value.__closure__ or ()) if is_authors(value.__module__) else []
-    if isinstance(value, functools.partial):
-        is_own = is_authors(getattr(value.func, "__module__", "functools"))
-        return [*value.args, *value.keywords.values()] if is_own else []
-    if isinstance(value, MethodType):
-        owner = value.__self__
-        return [owner] if _role(type(owner)) == "data" and is_authors(type(owner).__module__) else []
-    return [value] if _role(type(value)) == "own" else []
-
-
 def parts_with_code(value: Any) -> Iterator[Any]:
     """The parts of a value that may lead to further code."""
     if isinstance(value, FunctionType):
@@ -81,7 +44,7 @@ def parts_with_code(value: Any) -> Iterator[Any]:
         if is_authors(value.__module__):
             yield from held
         elif str(value.__globals__.get("__name__")).partition(".")[0] in FRAMEWORKS:
-            yield from (one for one in held if isinstance(one, _CODE) or _role(type(one)) == "own")
+            yield from (one for one in held if isinstance(one, _CODE) or role_of(type(one)) == "own")
         yield getattr(value, "__wrapped__", None)
     elif isinstance(value, functools.partial):
         yield from filter(_may_hold_code, (value.func, *value.args, *value.keywords.values()))
@@ -90,16 +53,16 @@ def parts_with_code(value: Any) -> Iterator[Any]:
         yield value.__func__
         if isinstance(owner, Agent):  # Its attributes change with other messages.
             return
-        if is_authors(type(owner).__module__) and _role(type(owner)) == "data":
+        if is_authors(type(owner).__module__) and role_of(type(owner)) == "data":
             yield from _own(owner).values()
-        elif isinstance(owner, tuple) or _role(type(owner)) == "own":  # A graph's branch is a named tuple.
+        elif isinstance(owner, tuple) or role_of(type(owner)) == "own":  # A graph's branch is a named tuple.
             yield owner
     elif isinstance(value, list | tuple | dict):
         items = value.values() if isinstance(value, dict) else value
         yield from filter(_may_hold_code, itertools.islice(items, HELD_MAX))
-    elif _role(type(value)) == "own":
+    elif role_of(type(value)) == "own":
         yield from (vars(type(value)).get("__call__"), *_own(value).values())
-    elif _role(type(value)) == "framework":
+    elif role_of(type(value)) == "framework":
         own = _own(value)
         yield from (own[name] for name in _HOLDS if name in own)
         if type(value).__name__ == "FunctionTool":
@@ -112,11 +75,11 @@ def _own(value: Any) -> dict[str, Any]:
 
 
 def _may_hold_code(value: Any) -> bool:
-    return isinstance(value, _CODE) or _role(type(value)) != "data"
+    return isinstance(value, _CODE) or role_of(type(value)) != "data"
 
 
 @by_class
-def _role(kind: type) -> str:
+def role_of(kind: type) -> str:
     """`own` for a class of the author's whose objects a framework calls; else `framework` or `data`."""
     modules = [one.__module__ for one in kind.__mro__]
     if issubclass(kind, type) or any(

@@ -1,6 +1,6 @@
 """Finds what an author's code can reach by its names: closures, global variables, imports, and the values within those.
 
-`shared_values.py` finds the values that records name by their order, and so follows only what is fixed. This search also follows
+`held_code.py` finds the values that records name by their order, and so follows only what is fixed. This search also follows
 what may differ between attempts. It ends at a tool, whose call passes the guard by itself, and leaves out the arguments of
 `bind_tools`, which only describes them to a model. It does not enter libraries: any but the listed ones counts as a way to act.
 """
@@ -20,11 +20,10 @@ from itertools import islice
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from ..agent import Agent
-from ..runtime.durable.introspection import CODES_MAX, by_class
-from ..runtime.durable.source import function_of
-from .context_snapshots import attributes_of, form_of, is_authors
-from .shared_values import parts_with_code
+from ...agent import Agent
+from ..durable.introspection import CODES_MAX, by_class, function_of
+from .held_code import parts_with_code
+from .object_forms import attributes_of, form_of, is_authors
 
 REACHED_MAX = 2_048  # Objects of one search, the nearest first.
 _LOADS = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_DEREF")

@@ -28,16 +28,19 @@ from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from types import CodeType
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 
 from ...errors import AIPError
 from .. import codec
+from ..durable import guesses, state_marks
+from ..durable.declarations import SERVICE, declared
+from ..durable.rules import Line, Stop
+from ..durable.state_marks import Mark
 from ..transcripts.transcript import StateRecords, StepsDiverged
-from . import source, state_marks, state_notes
+from . import source, state_notes
 from .state_cache import StateCache
-from .state_marks import Mark
 from .state_notes import Change, Failed, History, Note, Position, Read, Saved, Seen
 from .state_values import (
     ABSENT,
@@ -58,7 +61,7 @@ from .state_values import (
     undoing,
 )
 from .state_watch import Watch, is_outside
-from .values import SECRET, Line, has_methods
+from .values import SECRET, has_methods
 
 # A larger value is recorded only before a wait, a failure, or a checkpoint that changes it.
 SMALL_BYTES = 16 * 2**10
@@ -66,8 +69,6 @@ SMALL_BYTES = 16 * 2**10
 NOTES_BYTES_MAX = 6 * 2**20
 CHANGES_MAX = 32  # The latest ones, which a retry can take back.
 LARGE_CHANGES_MAX = 2
-
-Stop = Literal["", "waiting", "cut"]  # Why the platform has cancelled the attempt's code, if it has.
 
 
 @dataclass(slots=True, eq=False)
@@ -696,6 +697,11 @@ def _view_for(agent: object, name: str, is_set: bool = False) -> StateView | Non
         is_state = view.may_cover(name) if is_set else name == "__dict__" or view.covers(name)
         if not is_state and is_outside(view._kind, name):
             view.reaches_outside(name)
+        is_reported = guesses.is_collecting() and name != "config" and (is_set or name in view._attributes)
+        if is_reported and name not in declared(view._kind, SERVICE):
+            guesses.note_guess(
+                guesses.callers_line(), f"durable code uses self.{name}", guesses.DECLARE_STATE
+            )
         return view if is_state else None
     if views.open is not None and asyncio._get_running_loop() is not None:
         with contextlib.suppress(AIPError):  # Its own next step meets that.

@@ -8,80 +8,31 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import hashlib
-import inspect
-import os
 import re
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from enum import Enum
-from itertools import compress, islice
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import compress
 from numbers import Number
-from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
+from types import CodeType, FrameType, FunctionType, MethodType
 from typing import Any
 
-from ...errors import InvalidPayload, UsageError
-from .. import codec
-from ..transcripts import typed_values
+from ..durable.arguments import WithArguments, digest_of, is_of_turn, is_text
+from ..durable.introspection import CODES_MAX, by_class
+from ..durable.rules import Line, where
 from ..transcripts.transcript import (
     CALLERS_MAX,
     HELD_MAX,
-    SHOWN_BYTES_MAX,
     VALUE_BYTES,
-    WHERE_CHARS_MAX,
     Values,
 )
-from .introspection import CODES_MAX, TEXT_MODULES, by_class, parts_of
+from .fingerprints import parts_of
 from .source import Site, site_of
 
 HELD_WORDS_MAX = 2_000  # Of one variable of a function. A longer list also counts by its length.
 LIVE_WORDS_MAX = 100  # Of each other variable, which every step reads.
-TEXT_CHARS_MAX = 2**16  # Of each end of a text in a variable.
-DEPTH_MAX = 12
 AWAIT_BYTES = 4  # Between the instructions of one `await` while it runs and while it waits.
 
 SECRET = re.compile(r"(?i)(^|_)(token|secret|passw(or)?d|credentials?|auth|(api|access|private)_?key)$")
 _NAMING = re.compile(r"(?i)(?!_*(last|next|n_|num_))(.*_)?(id|uuid|pk|key|number|no|nr|name|ref|sku|code)")
-
-Line = tuple[FrameType, int]  # A frame, and the offset of the instruction at which it was.
-
-
-class WithArguments(functools.partial[Any]):
-    """The function of a step with the arguments that `ctx.step` or `ctx.effect` was given for it."""
-
-    digest: bytes
-    shown: bytes
-
-
-def with_arguments(
-    what: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> WithArguments:
-    """Raises `UsageError`, and `InvalidPayload` for an argument that cannot be recorded."""
-    with contextlib.suppress(ValueError):  # Some built-in functions have no signature.
-        try:
-            inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
-        except TypeError as error:
-            raise UsageError(f"{what}: the arguments do not fit its function: {error}") from None
-    shown: dict[str, Any] = {}
-    for name, value in (*enumerate(args, 1), *kwargs.items()):
-        try:
-            if not _is_of_turn(value):
-                packed = typed_values.pack(value)
-                tree = typed_values.tree_of(packed)
-                shown[str(name)] = packed if tree is None else typed_values.without_types(tree)
-        except InvalidPayload as error:
-            raise InvalidPayload(
-                f"{what}: argument {name} {error.message}",
-                hint="pass data, such as an id or a dataclass, and bind a client with functools.partial",
-            ) from None
-    bound = WithArguments(function, *args, **kwargs)
-    bound.__module__ = getattr(function, "__module__", "")
-    bound.digest = digest([*args, dict(kwargs)], None, 16)
-    bound.shown = b"\xc0"
-    with contextlib.suppress(InvalidPayload):
-        if len(data := codec.encode(shown)) <= SHOWN_BYTES_MAX:
-            bound.shown = data
-    return bound
 
 
 class Edits:
@@ -133,7 +84,7 @@ def values_of(
     items = _of([(frame, site.items) for frame, site in sites])
     told = {(edits or Edits()).digest(one) for one in given if _tells(one)}
     # It may take the loop's item from its agent, or from nowhere that shows.
-    is_blind = not told or (any(map(_is_of_turn, given)) and any(site.items for _, site in sites))
+    is_blind = not told or (any(map(is_of_turn, given)) and any(site.items for _, site in sites))
     held = sorted(told | {items} if is_blind else told)
     if len(held) > HELD_MAX:
         held[HELD_MAX - 1 :] = [digest(held[HELD_MAX - 1 :], None)]
@@ -160,17 +111,6 @@ def _code_digest(code: CodeType) -> bytes:
 
 def is_in_loop(lines: Sequence[Line]) -> bool:
     return any(site_of(frame.f_code, frame.f_code.co_filename, offset).is_in_loop for frame, offset in lines)
-
-
-def where(lines: Sequence[Line]) -> str:
-    """The innermost of these lines, as `file.py:12`."""
-    for frame, offset in lines:
-        code = frame.f_code
-        line = frame.f_lineno
-        if frame.f_lasti != offset:
-            line = next((one or 0 for first, last, one in code.co_lines() if first <= offset < last), 0)
-        return f"{os.path.basename(code.co_filename)}:{line}"[-WHERE_CHARS_MAX:]
-    return ""
 
 
 def _parameters(frame: FrameType) -> tuple[str, ...]:
@@ -209,65 +149,20 @@ def _of(variables: Sequence[tuple[FrameType, Sequence[str]]]) -> bytes:
 
 def _tells(value: Any) -> bool:
     """Whether a variable of a function may differ between two items."""
-    return not (value is None or _is_of_turn(value))
+    return not (value is None or is_of_turn(value))
 
 
-def _is_of_turn(value: Any) -> bool:
-    return _is_of_aip(type(value))
+def digest(value: Any, words_max: int | None) -> bytes:
+    return digest_of(value, words_max, VALUE_BYTES, _parts)
 
 
-@by_class
-def _is_of_aip(kind: type) -> bool:
-    return any(str(one.__module__).startswith("aip.agent") for one in kind.__mro__)
-
-
-def digest(value: Any, words_max: int | None, size_bytes: int = VALUE_BYTES) -> bytes:
-    try:
-        text = "\0".join(islice(_words(value, DEPTH_MAX if words_max else 200, words_max), words_max))
-    except Exception:  # noqa: BLE001 - a thread changes it, or one of its methods raises
-        text = type(value).__qualname__
-    return hashlib.sha256(text.encode(errors="backslashreplace")).digest()[:size_bytes]
-
-
-def _words(value: Any, depth: int, most: int | None) -> Iterator[str]:
+def _parts(value: Any) -> Iterable[Any]:
+    """The parts by which an object counts that is no data."""
     kind = type(value)
-    if isinstance(value, str | bytes | bytearray):
-        is_whole = most is None or len(value) <= 2 * TEXT_CHARS_MAX
-        yield f"{len(value)} {value if is_whole else (value[:TEXT_CHARS_MAX], value[-TEXT_CHARS_MAX:])!r}"
-    elif kind is int:
-        yield hex(value)
-    elif value is None or isinstance(value, Number | Enum) or _is_text(kind):
-        yield str(value)
-    elif not depth or isinstance(value, type | ModuleType) or _is_of_aip(kind):
-        yield ""
-    elif isinstance(value, set | frozenset):
-        yield str(len(value))
-        if most is None or len(value) <= most:
-            yield from sorted("".join(islice(_words(one, depth - 1, most), most)) for one in list(value))
-    else:
-        yield kind.__name__
-        for one in _parts(value, most):
-            yield from _words(one, depth - 1, most)
-
-
-def _is_text(kind: type) -> bool:
-    return str(kind.__module__).partition(".")[0] in TEXT_MODULES
-
-
-def _parts(value: Any, most: int | None) -> Iterable[Any]:
-    kind = type(value)
-    if isinstance(value, dict):  # The order of keys may be that of a set.
-        pairs = list(islice(value.items(), most))
-        return [len(value), *(one for pair in sorted(pairs, key=lambda pair: repr(pair[0])) for one in pair)]
-    if isinstance(value, list | tuple | deque | range) or kind.__name__ in ("Row", "Record"):  # Of databases.
-        return [len(value), *islice(value, most)]
     if isinstance(value, FunctionType | MethodType | functools.partial):
         return parts_of(value)[1]
     if kind.__module__.partition(".")[0] in ("numpy", "pandas") and hasattr(kind, "tolist"):
         return [value.tolist() if value.size <= HELD_WORDS_MAX else value.size]
-    fields = getattr(kind, "__pydantic_fields__", None) or typed_values.field_names(kind)
-    if fields is not None:
-        return [*(getattr(value, name, None) for name in fields), getattr(value, "__pydantic_extra__", None)]
     attributes = _attributes(value)
     if not has_methods(kind):
         return [attributes]
@@ -276,7 +171,7 @@ def _parts(value: Any, most: int | None) -> Iterable[Any]:
 
 
 def _attributes(value: Any) -> dict[str, Any]:
-    if _is_of_turn(value) or str(type(value).__module__).lstrip("_").startswith(("asyncio", "threading")):
+    if is_of_turn(value) or str(type(value).__module__).lstrip("_").startswith(("asyncio", "threading")):
         return {}
     found = dict(getattr(value, "__dict__", None) or {})
     for name in getattr(type(value), "__slots__", ()):
@@ -288,7 +183,7 @@ def _attributes(value: Any) -> dict[str, Any]:
 def naming(attributes: Mapping[str, Any]) -> dict[str, Any]:
     """The attributes that say which thing this is."""
     named = {name: one for name, one in attributes.items() if type(name) is str and _NAMING.fullmatch(name)}
-    return {name: one for name, one in named.items() if isinstance(one, str | int) or _is_text(type(one))}
+    return {name: one for name, one in named.items() if isinstance(one, str | int) or is_text(type(one))}
 
 
 @by_class

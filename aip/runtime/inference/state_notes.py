@@ -68,7 +68,7 @@ class Reset(msgspec.Struct, frozen=True, array_like=True, tag="r"):
 
 Note = Seen | Saved | Failed | Reset
 encode: Callable[[Note], bytes] = msgspec.msgpack.Encoder().encode
-_decode: Callable[[bytes], Note] = msgspec.msgpack.Decoder(Note).decode
+decode: Callable[[bytes], Note] = msgspec.msgpack.Decoder(Note).decode
 
 
 @dataclass(slots=True)
@@ -96,7 +96,7 @@ class History:
         self.tested: tuple[str, ...] = ()
         self._resets: list[Reset] = []
         self._gone: set[tuple[int, str]] = set()
-        for note in map(_decode, notes):
+        for note in map(decode, notes):
             self.apply(note)
 
     def apply(self, note: Note) -> None:

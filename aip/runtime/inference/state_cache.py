@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 
-from .state_marks import Memory
+from ..durable.state_marks import Memory
 from .state_pictures import Trace
 from .state_values import Snapshot
 

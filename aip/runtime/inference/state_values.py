@@ -18,9 +18,9 @@ from typing import Any
 import msgspec
 
 from ...errors import AIPError
+from ..durable.introspection import TEXT_MODULES, by_class
 from ..transcripts import typed_values
 from ..transcripts.record_fit import is_authors_class
-from .introspection import TEXT_MODULES, by_class
 from .values import SECRET, naming
 
 VALUE_BYTES_MAX = 4 * 2**20  # Of one attribute on record, compressed.

@@ -15,16 +15,14 @@ import ast
 import dis
 import functools
 import inspect
-import linecache
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from types import CodeType
 
-from .introspection import CODES_MAX, parse
-
-FILES_MAX = 64  # Whose syntax trees are cached.
+from ..durable.introspection import CODES_MAX, FILES_MAX, module_with
+from ..durable.introspection import function_of as function_of
 
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 LOOPS = (ast.For, ast.AsyncFor, ast.While)
@@ -60,18 +58,6 @@ class Site:
     has_others: bool = False  # Whether it has any of these.
     sinks: tuple[str, ...] = ()
     is_fresh_used: bool = False  # Other lines use its time or its fresh id too.
-
-
-@functools.lru_cache(FILES_MAX)
-def _parsed(text: str) -> ast.Module | None:
-    try:
-        return parse(text) if text else None
-    except (SyntaxError, ValueError):  # The file was edited since its import.
-        return None
-
-
-def module_with(code: CodeType) -> ast.Module | None:
-    return _parsed("".join(linecache.getlines(code.co_filename)))
 
 
 def path_to(code: CodeType, offset: int) -> list[ast.AST]:
@@ -327,13 +313,6 @@ def tested(code: CodeType, offset: int) -> set[str]:
         return set()
     tests = [one.test for one in path if isinstance(one, ast.If | ast.Assert)]
     return {one.attr for one in walk(tests) if isinstance(one, ast.Attribute)}
-
-
-def function_of(code: CodeType) -> ast.AST | None:
-    module = module_with(code)
-    found = (one for one in (ast.walk(module) if module else ()) if isinstance(one, FUNCTIONS[:2]))
-    firsts = ((min(it.lineno for it in (one, *one.decorator_list)), one) for one in found)
-    return next((one for line, one in firsts if line == code.co_firstlineno), None)
 
 
 @functools.lru_cache(CODES_MAX)

@@ -30,9 +30,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import CodeType, FrameType
 from typing import Literal, NamedTuple
 
-from .introspection import CODES_MAX, numbers_of
+from ..durable.introspection import CODES_MAX
+from ..durable.rules import Line
+from .fingerprints import numbers_of
 from .source import LOOPS, called, end, in_function, path_to, start, walk
-from .values import Line
 
 Verdict = Literal["again", "retry", "unknown"]
 

@@ -19,12 +19,12 @@ from dataclasses import dataclass
 from types import MemberDescriptorType
 from typing import Any
 
+from ..durable.introspection import CODES_MAX
+from ..durable.state_marks import memory_of
 from ..transcripts.record_fit import is_authors_class
 from ..transcripts.transcript import StepsDiverged
 from ..transcripts.typed_values import attributes_of, set_attribute
-from .introspection import CODES_MAX
 from .state_cache import StateCache
-from .state_marks import memory_of
 from .state_notes import Position, Read
 from .state_pictures import PICKLE_BYTES_MAX, Picture, Trace, differences, is_container, picture_of, restored
 from .state_values import ABSENT, IMMUTABLE, Snapshot, of_class

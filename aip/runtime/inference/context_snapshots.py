@@ -2,30 +2,26 @@
 
 Containers, data classes and the author's own objects are followed. Of any other object of a library only public data is: the
 state of a client or a connection is not the application's.
+
+A large list or map of plain values is *folded*: its snapshot is its serialised form, which is unfolded only after a change.
 """
 
 from __future__ import annotations
 
-import functools
 import itertools
+import marshal
 import pickle
-import sys
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from enum import Enum
-from pathlib import Path
-from types import CellType, FunctionType, ModuleType, SimpleNamespace
-from typing import Any
+from types import CellType, FunctionType
+from typing import Any, NamedTuple
 
-from ..agent import Agent, Context
-from ..runtime.durable.introspection import CODES_MAX, TEXT_MODULES, by_class
-from ..runtime.transcripts import typed_values
+from ..durable.declarations import SERVICE, declared
+from ..durable.introspection import by_class
+from ..turns.object_forms import LIBRARIES_OF_MODELS, RECORDED, attributes_of, form_of
 
-RECORDED = "_aip_recorded"  # Marks a method that AIP has wrapped.
-_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
-_ARRAYS = ("numpy", "pandas", "polars", "array", "_io")  # Changed in place, and compared by their pickles.
 _CONNECTIONS = (
     *("asyncio", "_asyncio", "threading", "_thread"),
     *("aiohttp", "httpx", "httpx2", "requests", "openai", "anthropic"),
@@ -33,6 +29,8 @@ _CONNECTIONS = (
 
 Place = tuple[int, Any]  # The id of a container, and a key in it; WHOLE for all of its items.
 WHOLE = ...
+PLAIN_DEPTH_MAX = 8
+FOLDED_ITEMS_MIN = 2_000
 GONE = object()  # The new value of a place that was removed.
 
 
@@ -43,67 +41,13 @@ class _Node:
     value: Any
     items: dict[Any, Any] | None = None
     mark: Any = None
-
-
-def is_authors(module: str) -> bool:
-    """Whether a module is neither of AIP, nor of Python, nor of an installed package."""
-    top = (module or "").partition(".")[0]
-    file = getattr(sys.modules.get(module), "__file__", None) or ""
-    if top == "aip" or top in sys.stdlib_module_names or "-packages/" in file:
-        return False
-    return not _is_installed(top, next(iter(getattr(sys.modules.get(top), "__path__", ())), ""))
-
-
-@functools.lru_cache(CODES_MAX)
-def _is_installed(package: str, folder: str) -> bool:
-    """Whether pip has put a package there, as with `--target`."""
-    records = Path(folder).parent.glob("*.dist-info/RECORD") if folder else ()
-    return any(f"\n{package}/" in f"\n{one.read_text(errors='replace')}" for one in records)
-
-
-@by_class
-def form_of(kind: type) -> str:
-    top = kind.__module__.partition(".")[0]
-    if kind in _SCALARS or issubclass(kind, Enum | str | int | frozenset) or top in TEXT_MODULES:
-        return "scalar"
-    for base, form in (
-        (dict, "map"),
-        (list | deque | tuple, "list"),
-        (set | bytearray, "set"),
-        (CellType, "cell"),
-    ):
-        if issubclass(kind, base):
-            return form
-    if top in _ARRAYS or kind is itertools.count or top == "sqlite3":
-        return "array"
-    if issubclass(kind, type | ModuleType | FunctionType | Agent | Context):
-        return "opaque"
-    if kind is SimpleNamespace or is_authors(kind.__module__):
-        return "object"
-    if top in _FRAMEWORKS or top in sys.stdlib_module_names or top == "aip":
-        return "opaque"
-    return "data" if hasattr(kind, "model_fields") or typed_values.field_names(kind) else "library"
-
-
-_FRAMEWORKS = ("agents", "pydantic_ai", "langchain_core", "langgraph", "openai", "anthropic")
-
-
-def attributes_of(value: Any) -> dict[str, Any]:
-    slots = (name for one in type(value).__mro__ for name in _slots(one) if not name.startswith("__"))
-    found: dict[str, Any] = {}
-    for name in slots:
-        with suppress(AttributeError):  # Not `getattr`, which runs `__getattr__` for a missing one.
-            found[name] = object.__getattribute__(value, name)
-    for more in ("__dict__", "__pydantic_extra__", "__pydantic_private__"):
-        with suppress(AttributeError):
-            found |= object.__getattribute__(value, more) or {}
-    return found
+    folded: tuple[Any, bytes] | None = None  # This has a shallow copy, and the whole value by `marshal`.
 
 
 @by_class
 def _of_frameworks(kind: type) -> frozenset[str]:
     """The attributes that a framework's model of pydantic keeps for itself, such as the caches of a tool."""
-    bases = (one for one in kind.__mro__ if one.__module__.partition(".")[0] in _FRAMEWORKS)
+    bases = (one for one in kind.__mro__ if one.__module__.partition(".")[0] in LIBRARIES_OF_MODELS)
     models = [one for one in bases if hasattr(one, "model_fields")]
     return frozenset(
         name
@@ -116,22 +60,21 @@ def _is_wrapped(value: Any) -> bool:
     return isinstance(value, FunctionType) and hasattr(value, RECORDED)
 
 
-def _slots(kind: type) -> Sequence[str]:
-    names = vars(kind).get("__slots__", ())
-    return (names,) if isinstance(names, str) else names
-
-
 def snapshots(roots: Sequence[Any], memo: dict[int, Any]) -> list[Any]:
     return [_snapshot(one, memo) for one in roots]
 
 
 def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
-    form = form_of(type(value))
+    form = "data" if type(value).__name__ == "StateDeps" else form_of(type(value))  # Of pydantic-ai.
     if form == "scalar":
         return value
     if id(value) in memo:
         return memo[id(value)]
     node = memo[id(value)] = _Node(value)
+    if type(value) in (list, dict) and len(value) >= FOLDED_ITEMS_MIN:
+        with suppress(ValueError):  # It has an object.
+            node.folded = value.copy(), marshal.dumps(value)
+            return node
     items: Any = None
     match form:
         case "map":
@@ -146,6 +89,7 @@ def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
             node.mark = mark_of(value)
         case "object":
             inherited = _of_frameworks(type(value))
+            inherited |= declared(type(value), SERVICE)
             own = attributes_of(value).items()
             items = [(name, one) for name, one in own if name not in inherited and not _is_wrapped(one)]
         case "data" | "library":
@@ -154,6 +98,48 @@ def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
     if items is not None:
         node.items = {key: _snapshot(one, memo) for key, one in items}
     return node
+
+
+def _unfold(node: _Node) -> None:
+    if node.folded is not None:
+        (parts, data), node.folded = node.folded, None
+        copies, memo = marshal.loads(data), {id(node.value): node}  # noqa: S302 - this process has written it
+        keys = parts if type(parts) is dict else range(len(parts))
+        node.items = {
+            key: _as_it_was(parts[key], copy, memo) for key, copy in zip(keys, _values(copies), strict=True)
+        }
+
+
+def _values(container: Any) -> Any:
+    return container.values() if type(container) is dict else container
+
+
+def _as_it_was(value: Any, copy: Any, memo: dict[int, Any], is_known: bool = True) -> Any:
+    """The snapshot of a value that was equal to `copy`. A changed one counts as replaced, unless its identity `is_known`."""
+    if _is_equal(value, copy):
+        return _snapshot(value, memo)
+    if not is_known or type(value) is not type(copy) or type(copy) not in (list, dict, tuple, set):
+        return _snapshot(copy, memo)
+    if type(copy) is set:
+        return _Node(value, mark=copy)
+    then, now = (whole if type(whole) is dict else dict(enumerate(whole)) for whole in (copy, value))
+    return _Node(value, {key: _as_it_was(now.get(key), part, memo, False) for key, part in then.items()})
+
+
+def _is_equal(value: Any, copy: Any) -> bool:
+    with suppress(ValueError, RecursionError):  # `marshal` has written an array as its bytes.
+        return bool(value is copy or marshal.loads(marshal.dumps(value)) == copy)  # noqa: S302
+    return False
+
+
+def unfold(roots: list[Any]) -> None:
+    """Give each part of a snapshot a node of its own."""
+    waiting, seen = list(roots), set[int]()
+    while waiting:
+        if isinstance(node := waiting.pop(), _Node) and id(node) not in seen:
+            seen.add(id(node))
+            _unfold(node)
+            waiting += (node.items or {}).values()
 
 
 def mark_of(value: Any) -> Any:
@@ -192,6 +178,10 @@ def differences(
         if not isinstance(new, _Node) or id(owner := new.value) in visited:
             continue
         visited.add(id(owner))
+        if old.folded and new.folded and old.folded[1] == new.folded[1] and not seen:
+            continue
+        _unfold(old)
+        _unfold(new)
         before, now = old.items or {}, new.items or {}
         changed = [key for key in now if key not in before or not _is_same(before[key], now[key])]
         if form_of(type(owner)) == "object":
@@ -226,12 +216,47 @@ def _is_connection(name: str, held: Any) -> bool:
     return kind.__module__.partition(".")[0] in _CONNECTIONS and not is_data
 
 
-def has_place(roots: list[Any], path: list[Any], key: Any) -> bool:
-    """Whether the container at this path of a snapshot has this key."""
+class Earlier(NamedTuple):
+    """A part of a snapshot."""
+
+    node: Any
+
+    def items(self) -> list[Any]:
+        """The items of a list."""
+        return [item.value if isinstance(item, _Node) else item for item in self.node.items.values()]
+
+    def plain(self, depth: int = PLAIN_DEPTH_MAX) -> Any:
+        """Its data without the identities of its objects, for a digest."""
+        if not isinstance(self.node, _Node):
+            return self.node
+        _unfold(self.node)
+        items = (self.node.items or {}) if depth else {}
+        parts = {key: Earlier(item).plain(depth - 1) for key, item in items.items()}
+        return [
+            type(self.node.value).__name__,
+            parts,
+            self.node.mark if isinstance(self.node.mark, set) else None,
+        ]
+
+
+def earlier_value(roots: list[Any], path: list[Any], key: Any) -> Any:
+    """The value that a place had in a snapshot."""
+    node = _node_at(roots, path)
+    if key is WHOLE:
+        return Earlier(node)
+    return Earlier(node.items[key]) if key in (node.items or ()) else GONE
+
+
+def _node_at(roots: list[Any], path: list[Any]) -> Any:
     node = roots[path[0]]
     for step in path[1:]:
         node = node.items[step]
-    return key in (node.items or ())
+    return node
+
+
+def has_place(roots: list[Any], path: list[Any], key: Any) -> bool:
+    """Whether the container at this path of a snapshot has this key."""
+    return key in (_node_at(roots, path).items or ())
 
 
 def paths_in(roots: list[Any]) -> dict[int, list[Any]]:

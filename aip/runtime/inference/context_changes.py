@@ -8,6 +8,7 @@ has the difference between the context at its start and at its end: the place of
     has outlived the earlier attempt       leaves it: it has the change, and perhaps later ones of other work
     got a value that cannot be recorded    stops
     has lost that field in an update       stops
+    is shared with another person or chat  has no value for it, and treats it as a global variable (`global_variables.py`)
 
 Calls that run together see each other's changes. If one of them runs again and changes a value that a neighbour's record has too,
 the change may be made twice or lost, and the work stops (`repeated_changes.py`). A record names as its neighbours all calls whose
@@ -22,24 +23,29 @@ import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from types import CellType, SimpleNamespace
+from types import CellType
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from ..errors import InvalidPayload
-from ..runtime.durable.turn_keys import Progress
-from ..runtime.transcripts import record_fit, typed_values
-from ..runtime.transcripts.transcript import StepsDiverged
+from ...errors import InvalidPayload
+from ..durable.arguments import digest_of
+from ..durable.turn_keys import Progress
+from ..transcripts import record_fit
+from ..transcripts.transcript import StepsDiverged
+from ..turns.object_forms import form_of, tree_of, value_of
 from .context_snapshots import (
     GONE,
     WHOLE,
+    Earlier,
     Place,
     differences,
-    form_of,
+    earlier_value,
     has_place,
-    is_authors,
     paths_in,
     snapshots,
+    unfold,
 )
+from .lent_lists import LentLists
 from .repeated_changes import Repeated, RepeatedChanges
 
 CHANGED_MAX = 16_384  # Objects that a process recognises as changed already.
@@ -48,7 +54,7 @@ _DATA = "keep data in the context, and make clients and connections where it is 
 _IN_TURN = "make that change after the call's waits and inner agents, or let the calls run in turn"
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, weakref_slot=True)
 class Call:
     """A call that runs now. Overlapping calls have recorded the places in `seen`, and replays have set `restored`."""
 
@@ -73,9 +79,12 @@ class Call:
 
 
 class ContextChanges:
-    """The changes of one attempt. `behind` gives `Code.behind`."""
+    """The changes of one attempt. `behind` gives `Code.behind`, and `party` names its person and its conversation."""
 
-    def __init__(self, behind: Callable[[], int] = lambda: 0) -> None:
+    def __init__(self, behind: Callable[[], int] = lambda: 0, party: str = "") -> None:
+        self._party = party
+        self.lent: list[Any] = []  # These are the `lent_fields` of the contexts.
+        self._lent_lists = LentLists(_digest)
         self._open: dict[Call, None] = {}
         # The calls that a crash now could make run again, with their last positions once they have ended.
         self._unwritten: dict[str, Call | int] = {}
@@ -104,6 +113,8 @@ class ContextChanges:
         call = Call(name, parent, roots, snapshots(roots, memo), progress)
         self._unwritten[name], self._open[call] = call, None
         progress.before_move = functools.partial(self._moves, call)
+        if name:
+            _RUNNING[call] = self._party
         self._watch(memo)
         return call
 
@@ -111,6 +122,7 @@ class ContextChanges:
         if call in self._open:
             memo = self._look()
             del self._open[call]
+            _RUNNING.pop(call, None)
             call.progress.before_move = None
             self._unwritten[call.name] = call.progress.position + 1
             self._watch(memo)
@@ -118,14 +130,15 @@ class ContextChanges:
     def written(self, call: Call) -> None:
         self._unwritten.pop(call.name, None)
 
-    def end(self, call: Call) -> dict[str, Any] | None:
-        """The record of a call's changes; None if it has made none."""
+    def end(self, call: Call, is_kept: bool = False) -> dict[str, Any] | None:
+        """The record of a call's changes; None if it has made none. With `is_kept` it is for the next turn of a chat."""
         self.drop(call)
         self._check()
         found = list(differences(call.before, snapshots(call.roots, {}), call.seen))
         if not found:
             self.written(call)  # No record can have a change of it.
             return None
+        unfold(call.before)
         self._number += 1
         own = {(id(owner), key): owner for _, owner, key, _ in found}
         self._made |= {place: one for place, one in own.items() if place not in call.restored}
@@ -137,14 +150,32 @@ class ContextChanges:
         is_alone = not set(self._open) - set(call.lineage())  # Else a neighbour may have added an attribute.
         known, around = paths_in(call.before), {one.name for one in call.lineage()}
         beside = (one for one in self._unwritten.items() if one[0] not in around)
+        in_use = {
+            at for other, party in _RUNNING.items() if party != self._party for at in other.watched_ids()
+        }
+        changes: list[dict[str, Any]] = []
+        for path, owner, key, value in found:
+            if _CHANGED.is_shared(owner, self._party, id(owner) in in_use):
+                changes += () if is_kept else [{"shown": shown_place(path, key), "is_shared": True}]
+                continue
+            is_original = is_alone and (id(owner), key) not in self._added
+            entries, new = self._without_given(call, path, owner, value)
+            changes.append(change := _recorded(path, owner, key, new, known, is_original) | entries)
+            if is_kept:
+                change |= {"was": _digest(earlier_value(call.before, path, key)), "now": _digest(value)}
         return {
             "number": self._number,
             "beside": {name: one if isinstance(one, int) else one.progress.position for name, one in beside},
-            "changes": [
-                _recorded(path, owner, key, value, known, is_alone and (id(owner), key) not in self._added)
-                for path, owner, key, value in found
-            ],
+            "changes": changes,
         }
+
+    def _without_given(
+        self, call: Call, path: list[Any], owner: Any, value: Any
+    ) -> tuple[dict[str, Any], Any]:
+        field = _at(call.roots, path[:2]) if len(path) > 1 and isinstance(owner, list) else None
+        if field is None or not any(field is lent for lent in self.lent):
+            return {}, value
+        return self._lent_lists.recorded(owner, earlier_value(call.before, path, WHOLE).items())
 
     def restore(
         self, record: dict[str, Any], roots: Sequence[Any], what: str, parent: Call | None = None
@@ -153,9 +184,11 @@ class ContextChanges:
         number, around = record["number"], [one.name for one in parent.lineage()] if parent else []
         self._number = max(self._number, number)
         self._look()
-        planned = [_planned(one, roots, what) for one in record["changes"]]
+        planned = [_planned(one, roots, what) for one in record["changes"] if "is_shared" not in one]
         for owner, key, change, value in filter(None, planned):
             place = id(owner), key
+            if "given" in change and (value := self._lent_lists.restored(owner, change, value)) is None:
+                raise _lost(what, change["shown"], "that list now begins with other items")
             if place in self._made:
                 raise _lost(
                     what, change["shown"], "a later call has changed that before the replay got to it"
@@ -203,7 +236,7 @@ class ContextChanges:
             running = {one for one in self._open if one.progress.may_run} or watched
             positions = {one.name: one.progress.position for one in watched if one in running}
             for path, owner, key, _ in differences(before, snapshots(roots, memo)) if positions else ():
-                self._repeated.add((id(owner), key), Repeated(_shown(path, key), owner, dict(positions)))
+                self._repeated.add((id(owner), key), Repeated(shown_place(path, key), owner, dict(positions)))
         self._behind = (behind := self._behind_now()) and max(behind, self._behind)
         return memo
 
@@ -212,44 +245,13 @@ class ContextChanges:
             raise _lost(self._shown[fault[0]], *fault[1:], _IN_TURN)
 
 
-def is_plain(kind: type) -> bool:
-    """Whether objects of this class are recorded by their attributes."""
-    if (kind.__module__, kind.__name__) in _SLOTTED or kind is SimpleNamespace:
-        return True
-    is_special = hasattr(kind, "model_construct") or typed_values.field_names(kind) is not None
-    return (
-        not is_special and all(is_authors(one.__module__) for one in kind.__mro__[:-1]) and kind is not object
-    )
-
-
-_SLOTTED = (("langgraph.types", "Send"), ("langgraph.store.base", "Item"))
-
-
 # Records ----------------------------------------------------------------------------------------------------------------
-
-
-def tree_of(value: Any) -> Any:
-    """A value with its types, as plain values. Raises `InvalidPayload`."""
-    return typed_values.tree_of(packed := typed_values.pack(value, is_plain)) or packed
-
-
-def is_recordable(value: Any) -> bool:
-    try:
-        tree_of(value)
-    except InvalidPayload:
-        return False
-    return True
-
-
-def value_of(tree: Any) -> Any:
-    """The value that `tree_of` was given. Raises `StepsDiverged`."""
-    return typed_values.unpack({typed_values.TYPED: [tree]}, is_plain)[0]
 
 
 def _recorded(
     path: list[Any], owner: Any, key: Any, value: Any, known: dict[int, list[Any]], is_original: bool
 ) -> dict[str, Any]:
-    change: dict[str, Any] = {"object": _CHANGED.token(owner), "shown": _shown(path, key)}
+    change: dict[str, Any] = {"object": _CHANGED.token(owner), "shown": shown_place(path, key)}
     try:
         change["path"] = tree_of(path)
         change |= {} if key is WHOLE else {"key": tree_of([key])}
@@ -266,6 +268,25 @@ def _recorded(
     except InvalidPayload as error:
         change["lost"] = f"its value {error.message}"
     return change
+
+
+def digest_at(change: dict[str, Any], roots: Sequence[Any]) -> str | None:
+    """The digest of the value at the place of a change; None if the changed object is still there, or no place is."""
+    try:
+        owner = _at(roots, value_of(change["path"]))
+        if _CHANGED.has(change["object"], owner):
+            return None
+        if "key" not in change:
+            return _digest(owner)
+        (key,) = value_of(change["key"])
+        return _digest(owner.get(key, GONE) if isinstance(owner, dict) else getattr(owner, key, GONE))
+    except (AttributeError, LookupError, TypeError, ValueError):
+        return None
+
+
+def _digest(value: Any) -> str:
+    taken = value if isinstance(value, Earlier) else Earlier(snapshots([value], {})[0])
+    return digest_of(taken.plain()).hex()
 
 
 def _is_field(owner: Any, key: Any) -> bool:
@@ -318,7 +339,7 @@ def _apply(owner: Any, key: Any, value: Any, is_gone: bool) -> None:
         object.__setattr__(owner, key, value)
 
 
-def _shown(path: list[Any], key: Any) -> str:
+def shown_place(path: list[Any], key: Any) -> str:
     names = [
         str(one)[:40] for one in (*path[1:], *(() if key is WHOLE else (key,))) if one != "cell_contents"
     ]
@@ -337,6 +358,15 @@ class _Changed:
     def __init__(self) -> None:
         self._objects: OrderedDict[int, tuple[Any, list[str]]] = OrderedDict()
         self._swept_at = 0
+        self._parties: dict[
+            int, str | None
+        ] = {}  # The party that has changed each object; None after a second one.
+
+    def is_shared(self, owner: Any, party: str, is_in_use: bool) -> bool:
+        self.token(owner)
+        if self._parties.setdefault(id(owner), party) != party or is_in_use:
+            self._parties[id(owner)] = None
+        return self._parties[id(owner)] is None
 
     def token(self, owner: Any) -> str:
         if id(owner) not in self._objects:
@@ -349,6 +379,7 @@ class _Changed:
             unused = [at for at, one in self._objects.items() if sys.getrefcount(one[0]) <= 2]
             for at in (*unused, *list(self._objects)[:-CHANGED_MAX]):
                 self._objects.pop(at, None)
+                self._parties.pop(at, None)
             self._swept_at = len(self._objects)
         self._objects.setdefault(id(owner), (owner, [os.urandom(8).hex()]))
 
@@ -357,3 +388,4 @@ class _Changed:
 
 
 _CHANGED = _Changed()
+_RUNNING: WeakKeyDictionary[Call, str] = WeakKeyDictionary()  # The calls of this process, with their parties.

@@ -20,9 +20,9 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from ..durable.introspection import TEXT_MODULES, by_class
 from ..transcripts.record_fit import is_authors_class
 from ..transcripts.typed_values import attributes_of
-from .introspection import TEXT_MODULES, by_class
 from .state_notes import Position
 from .state_values import ABSENT, IMMUTABLE, is_data_class
 

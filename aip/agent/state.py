@@ -1,0 +1,155 @@
+"""An agent's declared `State`, which `ctx.update` changes and `ctx.state` reads (rule 3). It is the agent's checkpoint.
+
+An update applies a function to a copy, and saves the copy. In durable work it is a step, and a crash may come between the save
+and the step's record. So the same write also holds the update's result under its key, and a repeated step gets that result.
+
+There is no way to set the state: other messages run during a wait, and reading and then setting would lose their changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ..errors import AIPError, UsageError
+from ..runtime import codec
+from ..runtime.durable.arguments import with_arguments
+from ..runtime.durable.explicit_steps import refuse_hidden_values
+from ..runtime.durable.state_marks import Memory, marked, memory_of
+from ..runtime.transcripts import typed_values
+
+if TYPE_CHECKING:
+    from .turn import Turn
+
+NAME_CHARS_MAX = 100
+
+
+async def read(turn: Turn) -> Any:
+    """A copy of the state. It has no update that is not saved."""
+    memory, lock = _memory(turn)
+    async with lock:
+        return _loaded(turn, memory.declared)
+
+
+async def update(
+    turn: Turn, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Any:
+    name = str(getattr(function, "__name__", "update"))[:NAME_CHARS_MAX]
+    what = f"update({name})"
+    if not callable(function) or inspect.iscoroutinefunction(function):
+        raise UsageError(
+            f"{what} takes a synchronous function that changes the state",
+            hint="write `update(Books.take, usd)`, and do all that waits in `ctx.step` before it",
+        )
+    refuse_hidden_values(what, function)
+    memory, lock = _memory(turn)
+    described = with_arguments(what, functools.partial(function, None), args, kwargs)
+    key = turn.keys.numbered(f"aip.update.{name}.{described.digest.hex()[:16]}")
+    branches = turn.keys.branches if turn.is_durable else None
+    mark = f"{branches.work}:{key}" if branches else ""
+
+    async def apply() -> Any:
+        async with lock:
+            if mark in memory.updates:
+                await _save(turn, memory, memory.declared)
+                return typed_values.unpack(memory.updates[mark])
+            state = _loaded(turn, memory.declared)
+            result = function(state, *args, **kwargs)
+            if result is not state and isinstance(result, type(state)):
+                raise UsageError(f"{what} has returned a new state", hint="change the state that it gets")
+            changed = _encoded(turn, state)
+            await _save(turn, memory, changed, {mark: typed_values.pack(result)} if mark else {})
+            return result
+
+    if not mark:
+        return await apply()
+    action = type(described)(apply)
+    action.digest, action.shown, action.__module__ = described.digest, described.shown, __name__
+    result = await turn.update(name, key, action)
+    if mark in memory.updates:  # The step is on record. Saving that now would race with the other branches.
+        del memory.updates[mark]
+        turn.keys.at_end = functools.partial(_save_again, turn)
+    return result
+
+
+async def _save(turn: Turn, memory: Memory, state: bytes | None, results: Mapping[str, Any] = {}) -> None:
+    """Save a state. After a cancellation the memory keeps it, since the journal may have it too."""
+    before = memory.declared
+    memory.updates.update(results)
+    try:
+        await turn.checkpoint(marked(turn.instance, msgspec.Raw(state or b"\xc0")))
+    except Exception:
+        memory.declared = before
+        for mark in results:
+            del memory.updates[mark]
+        raise
+
+
+async def _save_again(turn: Turn) -> None:
+    """Drop the results of finished updates from the checkpoint."""
+    memory, lock = _memory(turn)
+    async with lock:
+        with suppress(AIPError):  # The next update drops them.
+            await _save(turn, memory, memory.declared)
+
+
+def _memory(turn: Turn) -> tuple[Memory, asyncio.Lock]:
+    memory, kind = memory_of(turn.instance), type(turn.instance)
+    if memory.declared is None:
+        raise UsageError(
+            f"{kind.__name__} declares no State",
+            hint="write `State = Books` in the class, with a dataclass or a pydantic model whose fields have defaults",
+        )
+    memory.updating = memory.updating or asyncio.Lock()
+    return memory, memory.updating
+
+
+def check_checkpoint(turn: Turn) -> None:
+    """Refuse `ctx.checkpoint` where it would replace a declared state."""
+    kind = type(turn.instance)
+    if hasattr(kind, "State") and (turn.keys.is_explicit or memory_of(turn.instance).updating):
+        raise UsageError(
+            f"{kind.__name__} declares a State, which a checkpoint would replace",
+            hint="change it with `ctx.update`; an agent whose conversation AIP keeps in its checkpoint can have no State",
+        )
+
+
+@functools.lru_cache(1_024)
+def _adapter(state_class: type) -> Any:
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(state_class)
+
+
+def _loaded(turn: Turn, data: bytes | None) -> Any:
+    from pydantic import ValidationError
+
+    kind: Any = type(turn.instance)
+    saved = codec.decode(data or b"\xc0")
+    try:
+        # A field that an update has renamed must not begin again with its default.
+        return _adapter(kind.State).validate_python(
+            {} if saved is None else saved, extra="forbid", by_name=True
+        )
+    except ValidationError as error:
+        problems = [
+            f"{'.'.join(map(str, item['loc'])) or 'it'}: {item['msg']}" for item in error.errors()[:5]
+        ]
+        raise UsageError(
+            f"the state of {turn.agent} does not fit {kind.__name__}.State: {'; '.join(problems)}",
+            hint="give each field a default and a type that its values have; convert an older state in `on_upgrade`",
+        ) from None
+
+
+def _encoded(turn: Turn, state: Any) -> bytes:
+    """The state for its checkpoint. Raises `UsageError` if it could not be read again."""
+    kind: Any = type(turn.instance)
+    data = codec.encode(_adapter(kind.State).dump_python(state, round_trip=True, warnings=False))
+    _loaded(turn, data)
+    return data

@@ -1,0 +1,181 @@
+"""`aip plan upgrade`: moves a plan to `aip/v2`, and names the lines of its code at which `aip/v1` has guessed."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import re
+import stat
+import subprocess
+import sys
+from collections.abc import Iterator
+from functools import cache
+from itertools import islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ...errors import NotFound, UsageError
+from ..framework import text
+from ..framework.command import Command
+from ..framework.exit_code import ExitCode
+from ..framework.output import show_value
+from ..framework.session import Session
+from .check import PLAN, parse_file, read_file
+
+if TYPE_CHECKING:
+    from ...runtime.durable.rules import Guess
+    from ...storage.settings import Home
+
+TRANSCRIPTS_MAX = 2_000  # The latest ones of the plan are read.
+NO_TESTS = 5  # pytest exits with this code if it has found no test.
+
+
+@click.command(
+    "upgrade",
+    cls=Command,
+    examples="""
+    aip plan upgrade plan.yaml --dry-run
+    aip plan upgrade plan.yaml
+    aip plan upgrade plan.yaml --tests tests/agents -o json
+    """,
+)
+@click.argument("path", metavar="[PLAN]", type=PLAN, default="plan.yaml")
+@click.option("--dry-run", is_flag=True, help="Report everything, and leave the file as it is.")
+@click.option(
+    "--tests",
+    type=click.Path(exists=True, path_type=Path),
+    help="The tests to run; by default the plan's folder.",
+)
+@click.option("--no-tests", is_flag=True, help="Run no tests, and read only the recorded work.")
+def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_tests: bool) -> None:
+    """Move a plan from aip/v1 to aip/v2, and list the code that has to change with it.
+
+    The plan gets its former defaults spelled out. Before that, pytest runs the project's tests, and the plan's transcripts in
+    this data directory are read. Each line at which aip/v1 has guessed is listed with its cure. Exit code 1 if there is one.
+    """
+    from ...base.system.private_file import write_private
+    from ...orchestration.parse.plan_upgrade import upgraded
+
+    if tests is not None and no_tests:
+        raise UsageError("--tests and --no-tests contradict each other", hint="give only one of them")
+    plan, before = parse_file(path), read_file(path)
+    after, folder = upgraded(before, str(path)), path.resolve().parent
+    of_tests, outcome = ([], "not run") if no_tests else _of_tests(session, folder, tests)
+    logs = [] if session.is_remote else list(islice(_recorded(session.home, plan.name), TRANSCRIPTS_MAX))
+    found = sorted({*of_tests, *_without_known(of_tests, logs)}, key=_order)
+    is_written = after.text != before and not dry_run
+    if is_written:
+        if read_file(path) != before:
+            raise UsageError(
+                f"{path} has changed while the tests ran, and is left as it is", hint="try again"
+            )
+        write_private(path.resolve(), after.text, replace=True, mode=stat.S_IMODE(path.stat().st_mode))
+    result: dict[str, Any] = {
+        "plan": str(path),
+        "written": is_written,
+        "settings": after.settings,
+        "tests": outcome,
+        "transcripts": len(logs),
+        "guesses": [guess._asdict() for guess in found],
+        "inner_plans": sorted(
+            {task.plan for task in (*plan.tasks.values(), *plan.closing.values()) if task.plan}
+        ),
+    }
+    show_value(session, result, lambda: _render(session, result, plan.is_explicit))
+    click.get_current_context().exit(ExitCode.FAILED if found else ExitCode.OK)
+
+
+def _render(session: Session, result: dict[str, Any], was_explicit: bool) -> None:
+    done = (
+        "has aip/v2 already"
+        if was_explicit
+        else "now has aip/v2"
+        if result["written"]
+        else "would get aip/v2"
+    )
+    session.write(text.line(f"{result['plan']} {done}"))
+    for key, value in result["settings"].items():
+        session.write(text.line(f"  + {key}: {value if isinstance(value, str) else json.dumps(value)}"))
+    if result["settings"]:
+        session.write("These are its former defaults. Remove each one that it does not need.")
+    for inner in result["inner_plans"]:
+        session.write(text.line(f"{inner} has a version of its own: upgrade it too"))
+    for guess in result["guesses"]:
+        session.write(text.line(f"{guess['place'] or 'somewhere'}: {guess['text']}"))
+        session.write(text.line(f"  hint: {guess['cure']}"))
+    latest = "the latest " if result["transcripts"] == TRANSCRIPTS_MAX else ""
+    session.write(
+        f"{text.count(len(result['guesses']), 'place')} to change; tests: {result['tests']}; "
+        f"read {latest}{text.count(result['transcripts'], 'transcript')}. Code that neither has run is not checked."
+    )
+
+
+def _of_tests(session: Session, folder: Path, tests: Path | None) -> tuple[list[Guess], str]:
+    from ...runtime.durable.guesses import VARIABLE
+    from ...runtime.durable.rules import Guess
+
+    if importlib.util.find_spec("pytest") is None:
+        raise UsageError(
+            "pytest is not installed, so the tests cannot run", hint="install it, or give --no-tests"
+        )
+    session.say(f"running the tests in {tests or folder}")
+    with TemporaryDirectory(prefix="aip-upgrade-") as scratch:
+        (file := Path(scratch, "guesses")).touch()
+        ended = subprocess.run(  # noqa: S603 - the command is fixed
+            [sys.executable, "-m", "pytest", "-q", str(tests.resolve() if tests else folder)],
+            cwd=folder,
+            env={**os.environ, VARIABLE: str(file)},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            check=False,
+        )
+        found = [Guess(*json.loads(line)) for line in file.read_text(encoding="utf-8").splitlines()]
+    return found, {0: "passed", NO_TESTS: "none found"}.get(ended.returncode, "some failed")
+
+
+def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:
+    """The guesses in each transcript of a plan under `aip/v1`, the latest first."""
+    from aip.actors.records.run_spec import plan_name, read_spec
+
+    from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
+    from ...orchestration.stored_runs.transcripts import transcript_reader
+    from ...runtime.durable.rules import inference
+    from ...runtime.transcripts.transcript import Transcript, decode_entry
+
+    @cache
+    def is_of_plan(run: str) -> bool:
+        try:
+            return bool(run) and plan_name(read_spec(home, run)) == plan
+        except NotFound:
+            return False
+
+    reader = transcript_reader(home)
+    before: str | None = "" if home.state.is_dir() else None
+    while before is not None:
+        page = reader.transcripts(limit=LISTED_MAX, before=before)
+        for row in page["transcripts"]:
+            if is_of_plan(row["run"]) and (log := reader.log(row["id"])):
+                transcript, work = (
+                    Transcript(map(decode_entry, log.entries)),
+                    f"{row['agent']}.{row['capability']}",
+                )
+                if transcript.attempts and not transcript.attempts[0].is_explicit:
+                    yield list(inference().guesses_in(transcript, log.work.idempotency_key, work))
+        before = page["next"]
+
+
+def _without_known(of_tests: list[Guess], logs: list[list[Guess]]) -> Iterator[Guess]:
+    """The guesses of transcripts, except those that a test has found too."""
+    known = {(guess.place, guess.cure) for guess in of_tests} | {guess.text for guess in of_tests}
+    for guess in (guess for log in logs for guess in log):
+        if (guess.place, guess.cure) not in known and (":" in guess.place or guess.text not in known):
+            yield guess
+
+
+def _order(guess: Guess) -> tuple[str, int, str]:
+    found = re.fullmatch(r"(.*):([0-9]+)", guess.place)
+    return (found[1], int(found[2]), guess.text) if found else (guess.place, 0, guess.text)

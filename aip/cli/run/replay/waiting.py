@@ -1,0 +1,174 @@
+"""Plays the waiting work of a service back with one version of its code. `client/deployment/update_check.py` starts this program.
+
+The real recorder gets the stored entries, so its verdict is the one that the platform would reach. The first step that has no
+outcome on record ends a playback, and sleeps are skipped to get there. The code runs confined, as in `aip run replay`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NoReturn
+
+import msgspec
+
+from aip.actors.records.run_spec import Addresses
+
+from .... import testing
+from ....base.ids import name_in_plan, plain_type, type_of
+from ....client.deployment.build import LLM_AGENTS
+from ....client.deployment.update_check import Request, Verdict
+from ....errors import AIPError, Sleeping
+from ....orchestration.parse import parse
+from ....orchestration.stored_runs.transcripts import transcript_reader
+from ....runtime.guard.credential import Claims
+from ....runtime.state.checkpoint import CheckpointTable
+from ....runtime.transcripts.step_log import Log
+from ....runtime.transcripts.transcript import Transcript, Work, decode_entry
+from ....runtime.turns.agent_type import AgentType
+from ....runtime.waits import CANCEL, WAITS
+from ....storage.settings import Home
+from .attempt import (
+    AIP_PREFIX,
+    OutsideAgent,
+    RecordedEffects,
+    Replayed,
+    agent_types,
+    confined,
+    entries,
+    importable,
+)
+from .journal import StoredRun, recorded_effects
+
+WORK_TIMEOUT_S = 20.0
+
+
+class _StoredSteps:
+    """`Steps` that give one work its entries, and keep nothing. No step is made."""
+
+    def __init__(self, log: Log) -> None:
+        self._log = log
+        self.watch = self._wait  # The recorder calls this in place of making a step.
+
+    async def open(self, work: Work) -> tuple[int, Sequence[bytes]]:
+        return self._log.attempt + 1, self._log.entries
+
+    def append(self, *_: Any) -> asyncio.Future[None]:
+        (done := asyncio.get_running_loop().create_future()).set_result(None)
+        return done
+
+    async def _wait(self, *_: Any) -> NoReturn:
+        raise Sleeping("the playback has reached the end of its records")
+
+
+class _Playback:
+    """`running` has the addresses that the records name, and `version` the code."""
+
+    def __init__(self, running: StoredRun, version: StoredRun) -> None:
+        self._running, self._version = running, version
+        self._addresses = Addresses(running.spec, running.plan)
+        self._code = entries(version)
+
+    def _name_of(self, log: Log) -> str:
+        """The plan's name for the agent of a work. The address of a standing agent lacks it, and may have an older type."""
+        types, address = self._running.spec.types, log.work.agent
+        alike = (name for name, kind in types.items() if plain_type(kind) == plain_type(address))
+        return name_in_plan(address) or next(alike, "")
+
+    def is_sandboxed(self, log: Log) -> bool:
+        kind = self._version.spec.types.get(self._name_of(log))
+        return any(use.spec.is_sandboxed and kind in use.spec.types for use in self._version.spec.pools)
+
+    def _kinds(self, log: Log, scratch: Path) -> list[AgentType]:
+        """The agents of the version under the recorded types. Beside a sandbox, no unconfined code of the plan runs."""
+        spec, is_sandboxed = self._version.spec, self.is_sandboxed(log)
+        known = {kind.name: kind for kind in agent_types(self._version, scratch)}
+        names = {kind: name for name, kind in self._running.spec.types.items()}
+        names[type_of(log.work.agent)] = self._name_of(log)
+        kinds = []
+        for recorded, name in names.items():
+            kind = AgentType(recorded, "", cls=OutsideAgent)
+            if (new := spec.types.get(name)) is not None:
+                pool = next(use.spec for use in spec.pools if new in use.spec.types)
+                if (pool.is_sandboxed and is_sandboxed) or pool.types[new] in LLM_AGENTS:
+                    kind = AgentType(recorded, pool.types[new], config=pool.configs.get(new, {}))
+                elif not is_sandboxed:
+                    kind = replace(known[new], name=recorded)
+            kinds.append(kind)
+        return kinds
+
+    async def play(self, log: Log, checkpoints: CheckpointTable) -> Verdict:
+        work, first = log.work, Transcript(map(decode_entry, log.entries)).attempts[0]
+        attributes = tuple(
+            (name, tuple(value) if isinstance(value, list) else value)
+            for name, value in work.attributes.items()
+        )
+        claims = Claims(work.person, work.roles, attributes, work.tenant, expires_at=time.time() + 3_600)
+        fields = {
+            "run": work.run,
+            "tenant": work.tenant,
+            "idempotency_key": work.idempotency_key,
+            "labels": {name: value for name, value in work.labels.items() if name != CANCEL},
+            "credential": testing.CREDENTIALS.issue(claims) if work.person else "",
+        }
+        arguments: Any = msgspec.Raw(first.arguments or b"\x80")
+        with tempfile.TemporaryDirectory(prefix="aip-replay-") as scratch:
+            async with testing.platform(*self._kinds(log, Path(scratch)), skip_time=True) as platform:
+                for cell in platform.cells.values():
+                    cell.steps, cell.checkpoints = (
+                        _StoredSteps(log),
+                        RecordedEffects(platform.checkpoints, checkpoints, {}),
+                    )
+                platform.addresses.update(
+                    {name: self._addresses.of(name) for name in self._running.spec.types}
+                )
+                try:
+                    await platform.call_with(work.agent, work.capability, arguments, WORK_TIMEOUT_S, fields)
+                except WAITS:
+                    pass
+                except AIPError as error:
+                    return Verdict(work.id, error.code, error.message)
+        return Verdict(work.id)
+
+    def code_folders(self) -> Iterable[Path]:
+        return {folder for entry, folder in self._code.values() if not entry.startswith(AIP_PREFIX)}
+
+
+def main() -> None:
+    """Read a `Request` from the standard input, and write one line of JSON for each `Verdict`."""
+    request = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=Request)
+    results = os.fdopen(os.dup(1), "wb", buffering=0)
+    os.dup2(2, 1)  # The agents' own output must not mix with the verdicts.
+    home = Home(Path(request.home))
+    running = StoredRun.read(home, request.run)
+    plan = parse(request.version.plan_source, request.version.plan_file)
+    playback = _Playback(running, replace(running, spec=request.version, plan=plan))
+    reader, checkpoints = transcript_reader(home), recorded_effects(home)
+    logs = [log for id in request.works if (log := reader.log(id)) is not None]
+
+    async def play(chosen: list[Log], blocked: list[str]) -> Replayed:
+        for log in chosen:
+            results.write(msgspec.json.encode(await playback.play(log, checkpoints)) + b"\n")
+        return Replayed()
+
+    with contextlib.ExitStack() as importing:
+        for folder in playback.code_folders():
+            importing.enter_context(importable(folder))
+        for is_sandboxed in (
+            True,
+            False,
+        ):  # A sandbox confines its code itself, and is a program that has to start.
+            if chosen := [log for log in logs if playback.is_sandboxed(log) is is_sandboxed]:
+                confined(functools.partial(play, chosen), allows_side_effects=is_sandboxed)
+
+
+if __name__ == "__main__":
+    main()

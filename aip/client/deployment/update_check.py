@@ -1,0 +1,117 @@
+"""Plays the waiting work of a service back with the code of its update, before the platform gets that update.
+
+    with the new code    with the running code    the update
+    it reaches its wait                           goes on
+    it fails             it reaches its wait      is refused
+    it fails             it fails too             goes on, with a warning: a playback has no network, and no other agent's answers
+
+Each version runs in a process of its own (`cli/run/replay/waiting.py`).
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+
+import msgspec
+
+from aip.actors.records.run_spec import RunSpec, read_spec
+
+from ...compute.inspection import environment
+from ...orchestration.parse import parse
+from ...orchestration.stored_runs.index import RunIndex
+from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
+from ...orchestration.stored_runs.transcripts import transcript_reader
+from ...runtime.transcripts.transcript import StepsDiverged
+from ...storage.settings import Home
+
+PROGRAM = "aip.cli.run.replay.waiting"
+PLAYBACK_S_MAX = 120.0  # The work that one version has not played by then is counted in a warning.
+SEARCH_S_MAX = 30.0
+NAMED_MAX = 5
+
+
+class Request(msgspec.Struct, frozen=True):
+    home: str
+    run: str
+    version: RunSpec
+    works: list[str]
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """`code` is that of the error in which the playback of this work has ended, or ""."""
+
+    work: str
+    code: str = ""
+    message: str = ""
+
+
+def check_update(home: Home, update: RunSpec) -> list[str]:
+    """Return warnings. Raises `StepsDiverged` for an update under `aip/v2` that would stop work which waits."""
+    if not parse(update.plan_source, update.plan_file).is_explicit or not (run := _service(home, update)):
+        return []
+    works, is_whole = _waiting(home, run)
+    warnings = (
+        []
+        if is_whole
+        else [f"only the latest transcripts of {update.plan} were searched for work that waits"]
+    )
+    new = _played(home, run, update, list(works)) if works else {}
+    failed = [verdict for verdict in new.values() if verdict.code]
+    old = _played(home, run, read_spec(home, run), [verdict.work for verdict in failed]) if failed else {}
+    if stopped := [verdict for verdict in failed if verdict.work in old and not old[verdict.work].code]:
+        raise StepsDiverged(
+            f"the update is refused, since it would stop {len(stopped)} of the {len(works)} pieces of work that wait:"
+            + _listed(stopped, works),
+            hint="leave the steps of that capability as they are, and give new work a second capability; "
+            "or let this work end first, or cancel it: `aip transcript list --state waiting`",
+            works=[verdict.work for verdict in stopped[:1_000]],
+        )
+    if unknown := [*failed, *(Verdict(id, message="it was not played") for id in works if id not in new)]:
+        count = f"{len(unknown)} of the {len(works)} pieces of work that wait"
+        warnings.append(f"{count} could not be played back:{_listed(unknown, works)}")
+    return warnings
+
+
+def _service(home: Home, update: RunSpec) -> str:
+    """The run of the service that this update is for; "" if there is none."""
+    rows = (row for row in RunIndex(home).rows() if row["finished_at_s"] is None)
+    runs = (row["run"] for row in rows if (row["project"], row["plan"]) == (update.project, update.plan))
+    return next((run for run in runs if read_spec(home, run).serves), "")
+
+
+def _waiting(home: Home, run: str) -> tuple[dict[str, str], bool]:
+    """The agent and capability of each work that waits, by its id, and whether all transcripts were looked at."""
+    reader, until_s, works = transcript_reader(home), time.monotonic() + SEARCH_S_MAX, dict[str, str]()
+    before: str | None = ""
+    while before is not None and time.monotonic() < until_s:
+        page = reader.transcripts(run=run, state="waiting", limit=LISTED_MAX, before=before)
+        works |= {row["id"]: f"{row['agent']}.{row['capability']}" for row in page["transcripts"]}
+        before = page["next"]
+    return works, before is None
+
+
+def _played(home: Home, run: str, version: RunSpec, works: list[str]) -> dict[str, Verdict]:
+    command, request = [sys.executable, "-P", "-m", PROGRAM], Request(str(home.root), run, version, works)
+    try:
+        output = subprocess.run(  # noqa: S603 - the command is fixed
+            command,
+            input=msgspec.msgpack.encode(request),
+            capture_output=True,
+            env=environment(),
+            timeout=PLAYBACK_S_MAX,
+            check=False,
+        ).stdout
+    except subprocess.TimeoutExpired as expired:
+        output = expired.stdout or b""
+    verdicts = (msgspec.json.decode(line, type=Verdict) for line in output.split(b"\n")[:-1])
+    return {verdict.work: verdict for verdict in verdicts}
+
+
+def _listed(verdicts: Sequence[Verdict], works: dict[str, str]) -> str:
+    lines = [
+        f"\n  {verdict.work} ({works[verdict.work]}): {verdict.message}" for verdict in verdicts[:NAMED_MAX]
+    ]
+    return "".join(lines) + (f"\n  and {len(verdicts) - NAMED_MAX} more" if len(verdicts) > NAMED_MAX else "")

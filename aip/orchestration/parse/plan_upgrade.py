@@ -1,0 +1,104 @@
+"""Rewrites the text of an `aip/v1` plan as `aip/v2`, with the former defaults spelled out. Comments and layout stay. Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+from itertools import accumulate
+from typing import Any, NamedTuple
+
+from ...base.formats.text_file import marked_encoding
+from ...errors import PlanInvalid, UsageError
+from ...storage.settings import DEFAULT_LIMITS
+from . import vocabulary as v
+from .document import Node, read, text_of
+from .plan_file import parse
+
+FORMER_DEFAULTS = {"ungoverned": "allow", "untrusted": "allow", "repeat_framework_tools": ["*"]}
+FORMER_ROLE = "operator"
+_LINE = re.compile(
+    r"[^\r\n\x85\u2028\u2029]*(?:\r\n|[\r\n\x85\u2028\u2029]|\Z)"
+)  # These end a line for libyaml.
+_FLOW_MAP = re.compile(r"(&\S+\s+)?\{")
+
+
+class Upgraded(NamedTuple):
+    text: bytes
+    settings: dict[str, Any]  # The settings that were added, by their paths.
+
+
+def upgraded(data: bytes, file: str) -> Upgraded:
+    """Raises `PlanInvalid`, and `UsageError` for a layout in which the new text would mean something else."""
+    if (plan := parse(data, file)).is_explicit:
+        return Upgraded(data, {})
+    root, text = read(data, file, DEFAULT_LIMITS), text_of(data, file, DEFAULT_LIMITS)
+    editor = _Editor(text)
+    settings = {key: value for key, value in FORMER_DEFAULTS.items() if key not in root.value}
+    editor.add(root, settings, max(("apiVersion", "kind"), key=root.keys.__getitem__))
+    for trigger in plan.triggers:
+        if "role" not in trigger and "delivers" not in trigger:
+            editor.add(root.value["triggers"].value[trigger["name"]], {"role": FORMER_ROLE})
+            settings[f"triggers.{trigger['name']}.role"] = FORMER_ROLE
+    version = editor.offset(root.value["apiVersion"].line, root.value["apiVersion"].column)
+    if (start := text.find(v.FORMER_API_VERSION, version)) >= 0:
+        editor.edits[start] = len(v.FORMER_API_VERSION), v.API_VERSION
+    mark, encoding = marked_encoding(data)
+    result = Upgraded(mark + editor.edited().encode(encoding), settings)
+    if not _has_only(result, root, file):
+        added = ", ".join(f"{path}: {json.dumps(value)}" for path, value in settings.items())
+        raise UsageError(
+            f"{file} has a layout that this command cannot edit safely, and is unchanged",
+            hint=f"write apiVersion: {v.API_VERSION} by hand, and add {added or 'nothing else'}",
+        )
+    return result
+
+
+def _has_only(result: Upgraded, before: Node, file: str) -> bool:
+    """Whether the new text has the values of the old one, the new version and the added settings."""
+    expected = before.plain() | {"apiVersion": v.API_VERSION}
+    for path, value in result.settings.items():
+        *parents, key = path.split(".")
+        owner = expected
+        for parent in parents:
+            owner = owner[parent]
+        owner[key] = value
+    try:
+        return bool(read(result.text, file, DEFAULT_LIMITS).plain() == expected)
+    except PlanInvalid:
+        return False
+
+
+class _Editor:
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._starts = [0, *accumulate(map(len, _LINE.findall(text)))]
+        self._newline = "\r\n" if "\r\n" in text else "\n"
+        self.edits: dict[int, tuple[int, str]] = {}  # By offset: the length to remove, and the new text.
+
+    def offset(self, line: int, column: int) -> int:
+        return self._starts[line - 1] + column - 1
+
+    def add(self, node: Node, entries: dict[str, Any], after: str = "") -> None:
+        """Add entries to a map: below the line of the key `after`, and else before its first key."""
+        line, column = node.keys[after] if after else min(node.keys.values())
+        start, indent = self.offset(line, column), " " * (column - 1)
+        is_json = self._text[start] == '"'
+        written = [
+            f"{json.dumps(key) if is_json else key}: {value if isinstance(value, str) and not is_json else json.dumps(value)}"
+            for key, value in entries.items()
+        ]
+        if _FLOW_MAP.match(self._text, self.offset(node.line, node.column)):
+            self.edits[start] = 0, "".join(f"{entry}, " for entry in written)
+        elif after:
+            end = self._starts[line - 1] + len(
+                self._text[self._starts[line - 1] : self._starts[line]].rstrip("\r\n")
+            )
+            self.edits[end] = 0, "".join(f"{self._newline}{indent}{entry}" for entry in written)
+        else:
+            self.edits[start] = 0, "".join(f"{entry}{self._newline}{indent}" for entry in written)
+
+    def edited(self) -> str:
+        text = self._text
+        for start, (length, new) in sorted(self.edits.items(), reverse=True):
+            text = text[:start] + new + text[start + length :]
+        return text

@@ -1,0 +1,130 @@
+"""The arguments of a step, an effect or an update: their record for people, and the digest by which a replay compares them."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import inspect
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from enum import Enum
+from itertools import islice
+from numbers import Number
+from types import ModuleType
+from typing import Any
+
+from ...errors import InvalidPayload, UsageError
+from .. import codec
+from ..transcripts import typed_values
+from ..transcripts.transcript import SHOWN_BYTES_MAX
+from .introspection import TEXT_MODULES, by_class
+
+DIGEST_BYTES = 16
+# These two limits hold for a digest of limited length.
+TEXT_CHARS_MAX = 2**16  # Of each end of a text.
+DEPTH_MAX = 12
+
+Parts = Callable[[Any], Iterable[Any]]
+
+
+class WithArguments(functools.partial[Any]):
+    """The function of a step with the arguments that `ctx.step` or `ctx.effect` was given for it."""
+
+    digest: bytes
+    shown: bytes
+
+
+def with_arguments(
+    what: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> WithArguments:
+    """Raises `UsageError`, and `InvalidPayload` for an argument that cannot be recorded."""
+    with contextlib.suppress(ValueError):  # Some built-in functions have no signature.
+        try:
+            inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
+        except TypeError as error:
+            raise UsageError(f"{what}: the arguments do not fit its function: {error}") from None
+    shown: dict[str, Any] = {}
+    for name, value in (*enumerate(args, 1), *kwargs.items()):
+        try:
+            if not is_of_turn(value):
+                packed = typed_values.pack(value)
+                tree = typed_values.tree_of(packed)
+                shown[str(name)] = packed if tree is None else typed_values.without_types(tree)
+        except InvalidPayload as error:
+            raise InvalidPayload(
+                f"{what}: argument {name} {error.message}",
+                hint="pass data, such as an id or a dataclass, and bind a client with functools.partial",
+            ) from None
+    bound = WithArguments(function, *args, **kwargs)
+    bound.__module__ = getattr(function, "__module__", "")
+    bound.digest = digest_of([*args, dict(kwargs)])
+    bound.shown = b"\xc0"
+    with contextlib.suppress(InvalidPayload):
+        if len(data := codec.encode(shown)) <= SHOWN_BYTES_MAX:
+            bound.shown = data
+    return bound
+
+
+def is_of_turn(value: Any) -> bool:
+    """Whether this is an agent or a context, which is neither recorded nor compared."""
+    return _is_of_aip(type(value))
+
+
+@by_class
+def _is_of_aip(kind: type) -> bool:
+    return any(str(base.__module__).startswith("aip.agent") for base in kind.__mro__)
+
+
+def is_text(kind: type) -> bool:
+    return str(kind.__module__).partition(".")[0] in TEXT_MODULES
+
+
+def digest_of(
+    value: Any,
+    words_max: int | None = None,
+    size_bytes: int = DIGEST_BYTES,
+    parts_of_other: Parts = lambda _: (),
+) -> bytes:
+    """A digest of data, the same in every process. Ledgers hold it for 90 days, so it must not change."""
+    try:
+        words = _words(value, DEPTH_MAX if words_max else 200, words_max, parts_of_other)
+        text = "\0".join(islice(words, words_max))
+    except Exception:  # noqa: BLE001 - a thread changes it, or one of its methods raises
+        text = type(value).__qualname__
+    return hashlib.sha256(text.encode(errors="backslashreplace")).digest()[:size_bytes]
+
+
+def _words(value: Any, depth: int, most: int | None, parts_of_other: Parts) -> Iterator[str]:
+    kind = type(value)
+    if isinstance(value, str | bytes | bytearray):
+        is_whole = most is None or len(value) <= 2 * TEXT_CHARS_MAX
+        yield f"{len(value)} {value if is_whole else (value[:TEXT_CHARS_MAX], value[-TEXT_CHARS_MAX:])!r}"
+    elif kind is int:
+        yield hex(value)
+    elif value is None or isinstance(value, Number | Enum) or is_text(kind):
+        yield str(value)
+    elif not depth or isinstance(value, type | ModuleType) or _is_of_aip(kind):
+        yield ""
+    elif isinstance(value, set | frozenset):
+        yield str(len(value))
+        if most is None or len(value) <= most:
+            items = (_words(item, depth - 1, most, parts_of_other) for item in list(value))
+            yield from sorted("".join(islice(words, most)) for words in items)
+    else:
+        yield kind.__name__
+        parts = _parts_of_data(value, most)
+        for part in parts_of_other(value) if parts is None else parts:
+            yield from _words(part, depth - 1, most, parts_of_other)
+
+
+def _parts_of_data(value: Any, most: int | None) -> Iterable[Any] | None:
+    kind = type(value)
+    if isinstance(value, dict):  # The order of keys may be that of a set.
+        pairs = sorted(islice(value.items(), most), key=lambda pair: repr(pair[0]))
+        return [len(value), *(part for pair in pairs for part in pair)]
+    if isinstance(value, list | tuple | deque | range) or kind.__name__ in ("Row", "Record"):  # Of databases.
+        return [len(value), *islice(value, most)]
+    if (fields := getattr(kind, "__pydantic_fields__", None) or typed_values.field_names(kind)) is None:
+        return None
+    return [*(getattr(value, name, None) for name in fields), getattr(value, "__pydantic_extra__", None)]

@@ -1,0 +1,105 @@
+"""`Service` and `Kept`, with which an author declares the attributes of an agent and the fields of a context (rule 3).
+
+A replay runs a durable method again while other messages change its agent. So under `aip/v2` the method's own code may use only
+the methods of its agent, its `config`, the attributes of its class, and declared services. The functions of its steps see all.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from types import MemberDescriptorType
+from typing import Annotated, Any, TypeVar, get_args, get_origin
+
+from ...errors import UsageError
+from .guesses import DECLARE_STATE, callers_line
+
+T = TypeVar("T")
+
+SERVICE, KEPT = "aip.Service", "aip.Kept"
+Service = Annotated[T, SERVICE]
+"""Declares a client, a connection or shared data, which AIP neither records nor restores: `bank: aip.Service[Bank]`."""
+Kept = Annotated[T, KEPT]
+"""Declares a field of the context of an `agent_of` that lasts from one turn of a chat to the next: `cart: aip.Kept[Cart]`."""
+
+_MARKED = "__aip_guards_attributes__"
+
+
+def declared(kind: Any, mark: str) -> frozenset[str]:
+    """The attributes that a class or its bases annotate with `SERVICE` or `KEPT`."""
+    return _declared(kind, mark)
+
+
+@functools.lru_cache(4_096)
+def _declared(kind: type, mark: str) -> frozenset[str]:
+    marks = {
+        name: _marks_of(annotation, getattr(sys.modules.get(base.__module__), "__dict__", {}))
+        for base in reversed(kind.__mro__)
+        for name, annotation in _annotations(base).items()
+    }
+    return frozenset(name for name in marks if mark in marks[name])
+
+
+def _annotations(kind: type) -> dict[str, Any]:
+    if sys.version_info >= (3, 14):  # There a name that only a type checker imports would raise.
+        import annotationlib
+
+        return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
+    return inspect.get_annotations(kind)
+
+
+def _marks_of(annotation: Any, namespace: dict[str, Any]) -> list[Any]:
+    """The marks of an annotation, also within a union. Of a text only the name before its bracket is looked up."""
+    if isinstance(annotation := getattr(annotation, "__forward_arg__", annotation), str):
+        first, *rest = annotation.strip("'\"").partition("[")[0].strip().split(".")
+        annotation = functools.reduce(
+            lambda owner, name: getattr(owner, name, None), rest, namespace.get(first)
+        )
+    if get_origin(annotation) is Annotated:
+        return [mark for mark in annotation.__metadata__ if isinstance(mark, str)]
+    members = get_args(annotation) if type(None) in get_args(annotation) else ()
+    return [mark for member in members for mark in _marks_of(member, namespace)]
+
+
+def guard_attributes(kind: Any, is_durable_code: Callable[[object], bool]) -> None:
+    """Have the agents of a class refuse their undeclared attributes while `is_durable_code` holds for them."""
+    if _MARKED in vars(kind):
+        return
+    plain_get, plain_set, plain_delete = kind.__getattribute__, kind.__setattr__, kind.__delattr__
+    per_agent = (MemberDescriptorType, functools.cached_property)
+    held = {name for name in dir(kind) if isinstance(inspect.getattr_static(kind, name), per_agent)}
+
+    def check(agent: object, name: str) -> None:
+        if name == "config" or not is_durable_code(agent) or name in declared(type(agent), SERVICE):
+            return
+        # AIP's base classes and the guard of a subclass use attributes of their own.
+        if not str(sys._getframe(2).f_globals.get("__name__")).startswith("aip."):
+            raise UsageError(
+                f"{callers_line()}: durable code uses self.{name}, which other messages may change before its replay",
+                hint=DECLARE_STATE,
+            )
+
+    def get(self: object, name: str) -> Any:
+        if name in held or name == "__dict__" or name in object.__getattribute__(self, "__dict__"):
+            check(self, name)
+        return plain_get(self, name)
+
+    def put(self: object, name: str, value: Any) -> None:
+        check(self, name)
+        plain_set(self, name, value)
+
+    def delete(self: object, name: str) -> None:
+        check(self, name)
+        plain_delete(self, name)
+
+    kind.__getattribute__, kind.__setattr__, kind.__delattr__ = get, put, delete
+    setattr(kind, _MARKED, True)
+
+
+def checkpoint_refusal() -> UsageError:
+    return UsageError(
+        f"{callers_line()}: durable code calls ctx.checkpoint, and its replay would save an outdated state",
+        hint="declare the agent's `State`, and change it with `await ctx.update(function, *arguments)`",
+    )

@@ -1,0 +1,176 @@
+"""`StepRules` of `aip/v2`: a step is known by its branch, its name, its order and its arguments. No source is read.
+
+A function that got its values in another way could stand for another item in a replay, so such a function is refused.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from types import CellType, FrameType, FunctionType, ModuleType
+from typing import Any, Protocol
+
+from ...errors import AIPError, InvalidPayload, UsageError
+from .. import codec
+from ..current_turn import current_turn
+from ..transcripts import typed_values
+from ..transcripts.transcript import Origin, Values
+from .arguments import WithArguments, digest_of, is_of_turn
+from .guesses import GIVE_ARGUMENTS, callers_line
+from .keyless import KEYLESS, KeylessKeys, equal_effect
+from .rules import Action, Line, Perform, where
+
+NO_ARGUMENTS = digest_of([{}])
+
+
+class Keys(Protocol):
+    """The part of `TurnKeys` that these rules use."""
+
+    key: str
+    refusal: AIPError | None
+
+    @property
+    def code(self) -> object: ...
+    def scope(self) -> Any: ...
+    def count_effect(self, name: str) -> int: ...
+
+
+class ExplicitSteps:
+    def __init__(self, keys: Keys) -> None:
+        self._keys = keys
+        self._keyless = KeylessKeys(keys.key)  # The recorder has those of durable work.
+
+    def check(self, what: str, function: Action) -> None:
+        refuse_hidden_values(what, function)
+
+    async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
+        keys = self._keys
+        key = self._key_of(name, self.fingerprint(action))
+        if keys.code is not None:
+            return await perform(key)
+        if keys.refusal is None and self._keyless.is_taken(key):
+            keys.refusal = equal_effect(name, callers_line())
+        if keys.refusal is not None:
+            raise keys.refusal
+        number = keys.count_effect(name)
+        return await self._holding(key, lambda taken: perform(f"{taken}#{number}"))
+
+    async def call(
+        self,
+        target: str | None,
+        capability: str,
+        arguments: Mapping[str, Any],
+        send: Callable[[str], Awaitable[Any]],
+    ) -> Any:
+        try:
+            key = self._key_of(f"{target}.{capability}", digest_of(codec.decode(codec.encode(arguments))))
+        except (
+            InvalidPayload
+        ):  # The call reports it, or the platform's limit on payloads is higher than the default.
+            key = self._key_of(f"{target}.{capability}", digest_of(arguments))
+        return await (send(key) if self._keys.code is not None else self._holding(key, send))
+
+    def _key_of(self, name: str, arguments: bytes) -> str:
+        digest = hashlib.sha256(name.encode(errors="backslashreplace") + b"\0" + arguments).hexdigest()[:16]
+        return ":".join(filter(None, (self._keys.key, self._keys.scope().of_effects, KEYLESS + digest)))
+
+    async def _holding(self, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:
+        taken = self._keyless.take(key)
+        try:
+            return await send(taken)
+        except BaseException:
+            self._keyless.release(taken)
+            raise
+
+    async def unrecorded(self, name: str, action: Action, key: str, record: Perform) -> Any:
+        return await record(action)
+
+    def fingerprint(self, action: Any) -> bytes:
+        if isinstance(action, WithArguments):
+            return action.digest
+        return NO_ARGUMENTS if callable(action) else digest_of(action)
+
+    def values(self, action: Any, lines: Sequence[Line], started_by: Sequence[Line]) -> Values | None:
+        """The line is only for messages."""
+        given = self.fingerprint(action) if callable(action) and not _is_aips(action) else b""
+        return Values(where(lines or started_by), given=given) if given or lines or started_by else None
+
+    def site(self, frames: Sequence[FrameType]) -> int:
+        return 0
+
+    def handled(self, frames: Sequence[FrameType]) -> Iterable[str]:
+        return ()
+
+    def running(self, action: Action | None, origin: Origin) -> contextlib.AbstractContextManager[object]:
+        return contextlib.nullcontext()
+
+    def wants_map(self, value: Any, origin: Origin, lines: Sequence[Line], is_declared: bool) -> bool:
+        return is_declared and bool(origin.values and origin.values.given)
+
+    def hint_for(self, error: BaseException) -> str:
+        return ""
+
+
+def _is_aips(function: Any) -> bool:
+    return str(getattr(function, "__module__", "")).startswith("aip.")
+
+
+def refuse_hidden_values(what: str, function: Any) -> None:
+    if not _is_aips(function) and (hidden := hidden_values(function)):
+        raise UsageError(
+            f"{callers_line()}: {what} gets its values from {hidden}, which a replay cannot compare",
+            hint=f"{GIVE_ARGUMENTS}; a client may be a declared service, or be bound with functools.partial",
+        )
+
+
+def hidden_values(function: Any) -> str:
+    """Say where a function has values that are no arguments, or return "".
+
+    That concerns the local variables of a lambda or of a function within a method of the agent, and the data of a `partial`.
+    """
+    while isinstance(function, functools.partial):
+        bound = () if isinstance(function, WithArguments) else (*function.args, *function.keywords.values())
+        if any(map(_is_data, bound)):
+            return "the data in a functools.partial"
+        function = function.func
+    names = sorted(_local_variables(function, set()))
+    return f"the local variable{'s' * (len(names) > 1)} {', '.join(names)}" if names else ""
+
+
+def _is_data(value: Any) -> bool:
+    try:
+        typed_values.pack(value)
+    except InvalidPayload:
+        return False
+    return True
+
+
+def _local_variables(function: Any, seen: set[FunctionType]) -> Iterable[str]:
+    if not isinstance(function, FunctionType) or function in seen or not _is_inline(function):
+        return
+    seen.add(function)
+    code, defaults = function.__code__, function.__defaults__ or ()
+    held = {
+        **dict(zip(reversed(code.co_varnames[: code.co_argcount]), reversed(defaults), strict=False)),
+        **(function.__kwdefaults__ or {}),
+    }
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        held[name] = None if cell == CellType() else cell.cell_contents
+    for name, value in held.items():
+        if isinstance(value, FunctionType):
+            yield from _local_variables(value, seen)
+        elif not (is_of_turn(value) or isinstance(value, type | ModuleType)):
+            yield name
+
+
+def _is_inline(function: FunctionType) -> bool:
+    name = function.__code__.co_qualname
+    if "<" not in name or _is_aips(function):
+        return False
+    agent = getattr(current_turn(), "instance", None)
+    owners = (f"{base.__qualname__}." for base in type(agent).__mro__)
+    return name.endswith("<lambda>") or any(
+        name.startswith(owner) and "<locals>" in name[len(owner) :] for owner in owners
+    )

@@ -1,0 +1,60 @@
+"""Reports each line at which `aip/v1` does what `aip/v2` would refuse or lose, while `aip plan upgrade` runs tests."""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import sys
+from types import FrameType
+
+from .introspection import is_authors
+from .rules import where
+
+VARIABLE = "AIP_GUESSES_FILE"  # This names the file, which gets one JSON array for each guess.
+
+GIVE_A_KEY = "give it key=ctx.key(…): one key for all tries, and another for each effect that is to happen"
+GIVE_ARGUMENTS = "name the function, and pass its values as arguments"
+DECLARE_HANDLING = "write `with ctx.handling(ERROR):` around the `try`"
+READ_ATTRIBUTES = 'read its attributes, or set step_results = "plain" in the class'
+DECLARE_STATE = (
+    "keep data in a `State` and change it with `ctx.update`; annotate a client as `aip.Service[…]`"
+)
+CALL_OWN = "write `await ctx.call_own(NAME, {…})`"
+RAISE_FAILED = "raise aip.EffectFailed where nothing was done; any other exception is never tried again"
+DECLARE_FIELD = (
+    "keep what changes in a field of the context, and annotate clients and shared data as `aip.Service[…]`"
+)
+DECLARE_KEPT = "annotate the field as `aip.Kept[…]` if it is to last"
+
+
+def equal_effect_text(name: str) -> str:
+    return f"the source decides whether the equal effect {name!r} is a retry"
+
+
+def is_collecting() -> bool:
+    return _file() is not None
+
+
+@functools.cache
+def _file() -> str | None:
+    return os.environ.get(VARIABLE) or None
+
+
+def note_guess(place: str, text: str, cure: str) -> None:
+    if is_collecting():
+        _write(place, text, cure)
+
+
+@functools.lru_cache(4_096)  # A loop reports its line once.
+def _write(*guess: str) -> None:
+    with open(_file() or os.devnull, "a", encoding="utf-8") as file:
+        file.write(json.dumps(guess) + "\n")
+
+
+def callers_line() -> str:
+    """The innermost line of the author's among the callers, as `file.py:12`; "" if there is none."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and not is_authors(frame, ""):
+        frame = frame.f_back
+    return where([(frame, frame.f_lasti)] if frame else [])

@@ -1,0 +1,50 @@
+"""The rules of `aip/v1`, which infer from source, frames and closures what `aip/v2` has the author declare. It is frozen.
+
+Released programs depend on each of its guesses, so correct only what loses or repeats an act, and prefer a stop. It stands behind
+the three interfaces of `durable/rules.py`, and no other module imports it.
+
+    step_rules.py       which step or effect this is: `effects.py`, `repeats.py`, `values.py`, `fingerprints.py`, `source.py`
+    state_view.py       an agent's attributes under replay: the other `state_*.py`
+    context_rules.py    the changes of a framework's calls: `context_*.py`, `shared_values.py`, `global_variables.py`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from ...agent import Context
+    from ..durable.rules import ContextRules, Guess, StateRules, StepRules, Stop
+    from ..durable.turn_keys import TurnKeys
+    from ..transcripts.transcript import StateRecords, Transcript
+
+
+def steps(keys: TurnKeys) -> StepRules:
+    from .step_rules import InferredSteps
+
+    return InferredSteps(keys)
+
+
+def state(
+    agent: object,
+    records: StateRecords,
+    write: Callable[[bytes], None],
+    current: Callable[[], Any],
+    stopped: Callable[[], Stop],
+) -> StateRules:
+    from .state_view import StateView
+
+    return StateView(agent, records, write, current, stopped)
+
+
+def contexts(ctx: Context) -> ContextRules:
+    from .context_rules import InferredContexts
+
+    return InferredContexts(ctx)
+
+
+def guesses_in(transcript: Transcript, work_key: str, work: str) -> Iterable[Guess]:
+    from . import recorded_guesses
+
+    return recorded_guesses.guesses_in(transcript, work_key, work)

@@ -1,0 +1,236 @@
+"""Idempotency keys within one turn, for effects that name none.
+
+    the first effect of a name      has the key of the turn
+    each further one                has that key and its number: KEY#2, KEY#3, …
+    the very same one again         has the key of one that has failed or is in doubt; after a success `repeats.py` decides
+    another after one in doubt      is in doubt too, until the outcome of that one is known (E3)
+
+The numbers follow the order in which the effects start, within their scope (`durable/turn_keys.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import sys
+from collections import Counter
+from collections.abc import Awaitable, Sequence
+from dataclasses import astuple, dataclass, field, replace
+from types import FrameType
+from typing import Any
+
+from ...errors import AIPError, EffectInDoubt
+from ..durable.guesses import GIVE_A_KEY, equal_effect_text, note_guess
+from ..durable.introspection import frames_of, module_of, waiting_frames
+from ..durable.rules import Action, Perform, where
+from ..durable.turn_keys import History, TurnKeys, Unsettled
+from ..transcripts.transcript import StepsDiverged
+from ..transcripts.typed_values import BY, ITEM, VALUE
+from .fingerprints import fingerprint, numbers_of, parts_of
+
+GUESSED_RETRIES_MAX = 100  # A loop that goes on for longer waits for the effect that it does not get.
+
+_log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
+
+
+@dataclass(slots=True)
+class _Effect:
+    """An effect of this turn, under the key that its place gives it."""
+
+    key: str
+    parts: Any  # Its code and its values.
+    state: str = "begun"  # Or done, failed, doubt.
+    callers: Callers | None = None  # When it was last asked for.
+    history: History = field(default_factory=History)  # That of the turn, until then.
+    guessed_retries: int = 0  # Equal effects that have got its result though nothing had raised.
+    # The counters of its callers then, and the lengths of their containers.
+    numbers: dict[FrameType, dict[str, int]] = field(default_factory=dict)
+    repeated_in: FrameType | None = None  # The frame that has made it the repetition of an equal one.
+
+
+@dataclass(frozen=True, slots=True)
+class Callers:
+    """The lines that ask for an effect, the innermost first. Equal `rounds` mean tasks that were started together."""
+
+    lines: Sequence[tuple[FrameType, int]]
+    tasks: tuple[object, ...] = ()
+    rounds: tuple[object, ...] = ()
+
+    def is_beside(self, other: Callers) -> bool:
+        apart = (
+            at for at, pair in enumerate(zip(self.tasks, other.tasks, strict=False)) if pair[0] != pair[1]
+        )
+        return (at := next(apart, None)) is not None and self.rounds[at] == other.rounds[at]
+
+
+@dataclass(slots=True)
+class _Effects:
+    """The keyless effects of one name in one scope."""
+
+    count: int = 0
+    by_fingerprint: dict[bytes, list[_Effect]] = field(default_factory=dict)
+    unsettled: Unsettled = field(default_factory=Unsettled)
+
+
+class NumberedEffects:
+    """The keyless effects of one turn."""
+
+    def __init__(self, keys: TurnKeys) -> None:
+        self._keys = keys
+        self._effects: dict[tuple[str, str], _Effects] = {}  # By scope and name.
+        self._lent: Counter[tuple[str, bytes]] = Counter()  # Effects whose results others have got.
+
+    async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
+        """Have an effect performed under the key of its place; "" stands for the key of the turn."""
+
+        if self._keys.refusal is not None:
+            raise self._keys.refusal
+        scope, callers = self._keys.scope().name, self._callers()
+        before, parts = self._effects.setdefault((scope, name), _Effects()), parts_of(action)
+        alike = before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), [])
+        ended = (one for one in reversed(alike) if one.state != "begun")
+        effect, refusal, repeated_in = (
+            next((one for one in ended if _is_alike(one.parts, parts)), None),
+            None,
+            None,
+        )
+        if effect is not None and effect.state == "done":
+            verdict, repeated_in = self._verdict(effect, callers)
+            note_guess(
+                where(callers.lines),
+                equal_effect_text(name),
+                GIVE_A_KEY,
+            )
+            refusal = _unsure(name, callers) if verdict == "unknown" else None
+            effect = effect if verdict == "retry" else None
+        if refusal is not None and self._keys.branches is None:
+            self._keys.refusal = refusal
+            raise refusal
+        if effect is None and before.unsettled.keys and not callable(action):
+            # The gateway refuses another request under that key.
+            effect = _Effect(next(iter(before.unsettled.keys)), parts)
+        if effect is None or effect.state == "done":
+            before.count += 1  # Also for a retry, which earlier versions performed under this number.
+        if effect is None:
+            key = f"{self._keys.key}:{scope}" if scope else self._keys.key if before.count > 1 else ""
+            effect = _Effect(
+                f"{key}#{before.count}" if before.count > 1 else key, parts, repeated_in=repeated_in
+            )
+            self._keys.made.add(effect.key)
+            if refusal is not None and self._keys.branches is not None:
+                self._keys.branches.refuse(effect.key, refusal)
+            if (
+                self._keys.code is None and not idempotent
+            ):  # Durable work checks when the effect is not replayed.
+                await before.unsettled.check(perform)
+            alike.append(effect)
+        elif effect.state == "done":
+            _log.warning(
+                "effect %r was done already, and this is taken for its retry, which gets that result; "
+                "to do it again, give each one its own key=",
+                name,
+            )
+        effect.callers, effect.history = callers, replace(self._keys.history)
+        effect.numbers = {frame: numbers_of(frame) for frame, _ in callers.lines}
+        before.unsettled.keys.pop(effect.key, None)
+        was_done, effect.state = effect.state == "done", "done" if effect.state == "done" else "begun"
+        try:
+            result = await perform(effect.key)
+        except BaseException as error:
+            if not was_done:
+                has_ended = isinstance(error, Exception) and not isinstance(error, EffectInDoubt)
+                effect.state = "failed" if has_ended else "doubt"
+                if not has_ended:
+                    before.unsettled.keys[effect.key] = None
+            raise
+        finally:  # The function may have changed its own values, such as a list of receipts.
+            before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), []).append(effect)
+        effect.state = "done"
+        return result
+
+    def _callers(self) -> Callers:
+
+        task, own = asyncio.current_task(), self._keys.task
+        frames = list(frames_of(task, sys._getframe(1)))
+        is_apart = self._keys.branches is None and own is not None and own is not task
+        frames += reversed(list(waiting_frames(own))) if is_apart and own else ()
+        lines = [(one, one.f_lasti) for one in frames if not module_of(one).startswith(("aip.", "asyncio."))]
+        if self._keys.branches is not None:
+            started_by, path, born = self._keys.branches.position()
+            return Callers([*lines, *started_by], path, born)
+        return Callers(lines, (task,), (getattr(own, "_fut_waiter", None),)) if is_apart else Callers(lines)
+
+    def _verdict(self, done: _Effect, callers: Callers) -> tuple[str, FrameType | None]:
+        """Whether an effect that equals a finished one is a `retry`, is meant `again`, or that is `unknown`."""
+
+        from .repeats import Between, judge
+
+        assert done.callers is not None
+        between = self._keys.history.since(done.history)
+        if callers.is_beside(done.callers):  # Only durable work knows the tasks between these and the turn's.
+            return "unknown" if between.failures and self._keys.branches is None else "again", None
+        verdict, frame = judge(
+            done.callers.lines, callers.lines, Between(*map(bool, astuple(between))), done.numbers
+        )
+        done.guessed_retries += verdict == "retry" and not between.failures
+        if verdict == "retry" and done.guessed_retries > GUESSED_RETRIES_MAX:
+            return "unknown", frame
+        is_one_of_several = done.repeated_in is not None and all(
+            one is not done.repeated_in for one, _ in callers.lines
+        )
+        return "unknown" if verdict == "retry" and is_one_of_several else verdict, frame
+
+    async def checked(self, name: str, action: Action, perform: Perform) -> Any:
+        """Perform a keyless effect of work that records no steps. Its number must not give it the result of another item."""
+
+        from .values import values_of
+
+        own, values = fingerprint(action), values_of(action, self._callers().lines)
+        told = values.held.replace(values.items, b"")  # A retry loop has other items too, and equal values.
+        mark = {BY: own, ITEM: [values.items, told]} if values.is_in_loop else {BY: own}
+
+        def begin() -> Any:
+            if self._lent[name, own] > 0:
+                raise StepsDiverged(
+                    f"an earlier attempt has done effect {name!r} with these values, at another place of its order",
+                    hint="give each effect its own key=, or mark the capability durable=True",
+                    outcome_unknown=False,
+                )
+            result = action()
+            return marked(result) if inspect.isawaitable(result) else {**mark, VALUE: result}
+
+        async def marked(result: Awaitable[Any]) -> Any:
+            return {**mark, VALUE: await result}
+
+        async def on_loop() -> Any:
+            return await begin()
+
+        result = await perform(on_loop if inspect.iscoroutinefunction(action) else begin)
+        items, held = result.get(ITEM, (values.items, b"")) if type(result) is dict else (values.items, b"")
+        if items != values.items and held != told:
+            self._keys.refusal = StepsDiverged(
+                f"{values.where}: an earlier attempt has done effect {name!r} for another item at this place of the loop",
+                hint="give each effect its own key=, or mark the capability durable=True and read the items in `ctx.step`",
+            )
+            raise self._keys.refusal
+        if type(result) is dict and result.get(BY, own) != own:
+            self._lent[name, result[BY]] += 1
+            self._lent[name, own] -= 1
+        return result
+
+
+def _unsure(name: str, callers: Callers) -> AIPError:
+
+    return StepsDiverged(
+        f"{where(callers.lines)}: effect {name[:200]!r} was done already with the same function and values, and AIP "
+        "cannot tell whether this is its retry or a further one; give it a key=",
+        hint="one key= for all tries of an effect, and another for each that is to happen: key=f'{customer}-{month}'",
+    )
+
+
+def _is_alike(one: Any, other: Any) -> bool:
+    try:
+        return bool(one == other)
+    except (TypeError, ValueError):  # Arrays and frames have no truth value.
+        return False

@@ -1,0 +1,130 @@
+"""Tells the functions of steps apart by their code and their closures, and finds the errors that a `try` names."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import sys
+from collections import deque
+from collections.abc import Iterator, Mapping
+from enum import Enum
+from itertools import islice
+from types import CodeType, FrameType, MethodType
+from typing import Any
+
+from ...errors import AIPError
+from ..durable.introspection import CODE_BYTES, CODES_MAX, TEXT_MODULES, guarded_lines
+from ..transcripts.transcript import ENDS_THE_ATTEMPT
+
+VALUES_MAX = 200  # Of one variable that are read for a fingerprint.
+TEXT_CHARS_MAX = 4_096  # Of each end of a text.
+DEPTH_MAX = 6
+
+_WRAPPERS = "aip.agent.method_calls"
+_CONTAINERS = (list, dict, set, deque)
+
+
+def numbers_of(frame: FrameType) -> dict[str, int]:
+    """The counters among the variables of a frame, and under `len(NAME)` the length of each container."""
+    variables = frame.f_locals.items()
+    lengths = {f"len({name})": len(value) for name, value in variables if type(value) in _CONTAINERS}
+    return {name: value for name, value in variables if type(value) is int} | lengths
+
+
+def fingerprint(action: Any, *, with_attributes: bool = False) -> bytes:
+    """A digest of a function and one of the values that it was given, the same in every process.
+
+    A lambda or an inner function is known by its names and constants, any other by its name: its body may be edited. Objects
+    other than data count by their class, and `with_attributes` by those of their attributes that the function names.
+    """
+    code, values = parts_of(action)
+    if str(getattr(action, "__module__", "")).startswith("aip.") and not with_attributes:
+        code, values = None, []  # AIP's own steps are known by their names.
+    if isinstance(code, CodeType) and with_attributes:
+        held = (getattr(one, "__dict__", {}) for one in tuple(values))
+        values += [one[name] for one in held for name in code.co_names if name in one]
+    told = ["\0".join(islice(_words(one, DEPTH_MAX), VALUES_MAX)) for one in values]
+    return _digest(_code_name(code)) + _digest("\1".join(told))
+
+
+def parts_of(action: Any) -> tuple[Any, list[Any]]:
+    """The code of a function and the values that it was given; of a request, None and the request."""
+    if isinstance(action, Mapping):
+        return None, [dict(action)]
+    if isinstance(action, functools.partial):
+        code, values = parts_of(action.func)
+        return code, [*values, *action.args, action.keywords]
+    if not isinstance(getattr(action, "__code__", None), CodeType):
+        return action, []
+    # AIP's wrapper of a guarded capability is no part of the function.
+    if hasattr(action, "__wrapped__") and getattr(action, "__globals__", {}).get("__name__") == _WRAPPERS:
+        inner, owner = action.__wrapped__, getattr(action, "__self__", None)
+        return parts_of(inner if owner is None else MethodType(inner, owner))
+    values = [getattr(action, "__self__", None), *(action.__defaults__ or ()), action.__kwdefaults__]
+    for cell in action.__closure__ or ():
+        with contextlib.suppress(ValueError):  # The variable has no value yet.
+            values.append(cell.cell_contents)
+    return action.__code__, values
+
+
+def _digest(text: str) -> bytes:
+    return hashlib.sha256(text.encode(errors="replace")).digest()[:CODE_BYTES]
+
+
+def _code_name(code: Any) -> str:
+    if not isinstance(code, CodeType):
+        return str(getattr(code, "__qualname__", type(code).__qualname__))
+    if "<" not in code.co_qualname:
+        return code.co_qualname
+    return repr([code.co_names, *(list(_words(one, DEPTH_MAX)) for one in code.co_consts if one is not None)])
+
+
+def _words(value: Any, depth: int) -> Iterator[str]:
+    kind = type(value)
+    if isinstance(value, str | bytes):
+        yield f"{len(value)} {value[:TEXT_CHARS_MAX]!r} {value[TEXT_CHARS_MAX:][-TEXT_CHARS_MAX:]!r}"
+    elif isinstance(value, int):
+        yield hex(value)
+    elif isinstance(value, float | Enum) or kind.__module__.partition(".")[0] in TEXT_MODULES:
+        yield str(value)
+    elif kind is CodeType:
+        yield _code_name(value)
+    elif not depth:
+        return
+    elif isinstance(value, set | frozenset) and len(value) <= VALUES_MAX:
+        yield from sorted("".join(_words(one, 1)) for one in list(value))
+    else:
+        yield kind.__name__
+        for one in _items(value):
+            yield from _words(one, depth - 1)
+
+
+def _items(value: Any) -> list[Any]:
+    kind = type(value)
+    if isinstance(value, dict | list | tuple):
+        return [len(value), *islice(value.items() if isinstance(value, dict) else value, VALUES_MAX)]
+    if kind.__name__ in ("function", "method", "partial"):
+        code, values = parts_of(value)
+        return [_code_name(code), *values]
+    for fields in ("__pydantic_fields__", "__dataclass_fields__", "__struct_fields__"):
+        if hasattr(kind, fields):
+            return [getattr(value, name, None) for name in getattr(kind, fields)]
+    return []
+
+
+def handled(frame: FrameType) -> list[str]:
+    """The codes of `ENDS_THE_ATTEMPT` that an `except` or `suppress` around the current line names, and does not raise again."""
+    found = _handlers(frame.f_code, frame.f_code.co_filename)
+    return [code for lines, code in found if frame.f_lineno in lines]
+
+
+@functools.lru_cache(CODES_MAX)
+def _handlers(function: CodeType, file: str) -> list[tuple[range, str]]:
+    kinds = (one for one in AIPError.by_code.values() if one.__name__ in function.co_names)
+    codes = {one.__name__: one.code for one in kinds if issubclass(one, ENDS_THE_ATTEMPT)}
+    if not codes:
+        return []
+    if (guarded := guarded_lines(function, file)) is None:
+        return [(range(sys.maxsize), code) for code in codes.values()]
+    return [(lines, codes[name]) for lines, names in guarded for name in names & codes.keys()]

@@ -1,0 +1,68 @@
+"""Keeps the changes to the context of an `agent_of` from one turn of a conversation to the next.
+
+A kept change stands for the value that the application's function had given for its place. The function may load that value.
+
+    the function now gives     the change
+    the same value             is made again
+    the changed value          is dropped, since the application has saved it
+    any other                  is dropped, and the turn stops: either value may be the right one
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from ..durable.declarations import KEPT, declared
+from ..durable.guesses import DECLARE_KEPT, is_collecting, note_guess
+from ..transcripts.transcript import StepsDiverged
+from ..turns.context_data import put
+from ..turns.object_forms import value_of
+from .context_changes import ContextChanges, digest_at
+from .context_guesses import line_of
+
+
+def resume(changes: ContextChanges, context: Any, state: dict[str, Any], turn: str) -> Callable[[], None]:
+    fresh = changes.begin("", [context], None)
+    is_retry = state.get("turn") == turn
+    before = state.get("before" if is_retry else "after") or {}
+    if "changes" in before:
+        before = before if is_retry else _still_due(before, context, state, turn)
+        changes.restore(before, [context], "an earlier turn of this conversation")
+    for name, tree in before.get("kept", {}).items():  # The earlier turns had the rules of `aip/v2`.
+        put(context, name, value_of(tree)[0])
+
+    def keep() -> None:
+        after = changes.end(fresh, is_kept=True)
+        if _values(after) != _values(state.get("after")):
+            state.update(turn=turn, before=before, after=after)
+        for change in _values(after) if is_collecting() else ():
+            if (name := change["shown"].partition(".")[0]) not in declared(type(context), KEPT):
+                note_guess(
+                    line_of(type(context)), f"{name} is kept for the next turn of a chat", DECLARE_KEPT
+                )
+
+    return keep
+
+
+def _still_due(record: dict[str, Any], context: Any, state: dict[str, Any], turn: str) -> dict[str, Any]:
+    due, contested = [], []
+    for change in record["changes"]:
+        if "was" not in change or (now := digest_at(change, [context])) in (change["was"], None):
+            due.append(change)
+        elif now != change["now"]:
+            contested.append(change["shown"])
+    if len(due) < len(record["changes"]):
+        record = {**record, "changes": due}
+        state.update(turn=turn, before=record, after=record)
+    if contested:
+        raise StepsDiverged(
+            f"an earlier turn of this conversation has changed {', '.join(contested[:5])} in the context, "
+            "and the application has changed that since",
+            hint="send the message again, which then has the application's value; under aip/v2 only `aip.Kept` fields are kept",
+        )
+    return record
+
+
+def _values(record: dict[str, Any] | None) -> list[dict[str, Any]]:
+    return [{**change, "object": ""} for change in record.get("changes", ())] if record else []

@@ -1,0 +1,214 @@
+"""Compares, records and restores the fields of a framework's context under `aip/v2` (`adapters/declared_context.py`). Pure.
+
+The code around a run may hold an object of the context, such as its cart. So a replay changes in place each object that the call
+has changed in place. A record names those as a nested list of pairs, `[[KEY, INNER], …]`; None stands for a replaced value.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import is_dataclass
+from typing import Any, NamedTuple
+
+from ...errors import InvalidPayload
+from .. import codec
+from ..durable.arguments import is_of_turn
+from ..durable.declarations import SERVICE, declared
+from .object_forms import attributes_of, form_of, is_plain, tree_of
+
+FIELD_BYTES_MAX = 256 * 1024
+DEPTH_MAX = 64
+WHOLE = ""  # This names the only field of a context that has none, such as a list.
+_COLLECTIONS = (list, set, deque, bytearray)
+
+InPlace = list[Any] | None
+
+
+class Picture(NamedTuple):
+    """A value at one moment: the pictures of its `parts` if it is a container, and else its `content`."""
+
+    value: Any
+    parts: dict[Any, Picture] | None = None
+    content: Any = None
+
+
+def is_constant(value: Any) -> bool:
+    return form_of(type(value)) == "scalar" or is_of_turn(value)
+
+
+def is_frozen(value: Any) -> bool:
+    options = getattr(value, "__dataclass_params__", None)
+    is_frozen_model = hasattr(value, "model_construct") and type(value).model_config.get("frozen")
+    return isinstance(value, tuple) or bool(options and options.frozen) or bool(is_frozen_model)
+
+
+def _has_attributes(value: Any) -> bool:
+    is_class = isinstance(value, type)
+    return not is_class and (
+        is_dataclass(value) or hasattr(type(value), "model_construct") or is_plain(type(value))
+    )
+
+
+def _parts(value: Any) -> dict[Any, Any] | None:
+    if isinstance(value, dict):
+        return dict(value)
+    if isinstance(value, list | tuple | deque):
+        return dict(zip(getattr(value, "_fields", range(len(value))), value, strict=False))
+    return attributes_of(value) if _has_attributes(value) else None
+
+
+def fields(context: Any) -> dict[Any, Any]:
+    """The recorded fields of a context, by name."""
+    parts, services = (
+        None if isinstance(context, _COLLECTIONS) else _parts(context),
+        declared(type(context), SERVICE),
+    )
+    found = {WHOLE: context} if parts is None else parts
+    return {name: value for name, value in found.items() if name not in services and not is_of_turn(value)}
+
+
+def shown(context: Any, name: Any) -> str:
+    kind = type(context).__name__
+    return f"the context {kind}" if name == WHOLE else f"the field {kind}.{str(name)[:80]}"
+
+
+def pictures(context: Any) -> dict[Any, Picture]:
+    return {name: picture(context, name, value) for name, value in fields(context).items()}
+
+
+def picture(context: Any, name: Any, value: Any) -> Picture:
+    """Raises `InvalidPayload` for a field that cannot be recorded, as soon as it has seen too much of one."""
+    room = FIELD_BYTES_MAX
+
+    def of(part: Any, depth: int) -> Picture:
+        nonlocal room
+        room -= 1 + (len(part) if isinstance(part, str | bytes | set | bytearray) else 1)
+        if room < 0:
+            raise InvalidPayload(_too_large())
+        if form_of(type(part)) == "scalar":
+            return Picture(part, content=part)
+        if depth > DEPTH_MAX:
+            raise InvalidPayload(f"contains itself, or is nested more than {DEPTH_MAX} deep")
+        if declared(type(part), SERVICE):
+            raise InvalidPayload(
+                f"holds a {type(part).__name__}, and only the context's own fields can be services"
+            )
+        if (parts := _parts(part)) is None:
+            return Picture(part, content=set(part) if isinstance(part, set) else tree_of([part]))
+        room -= sum(len(key) for key in parts if isinstance(key, str))
+        return Picture(part, {key: of(inner, depth + 1) for key, inner in parts.items()})
+
+    try:
+        return of(value, 0)
+    except InvalidPayload as error:
+        raise InvalidPayload(f"{shown(context, name)} {error.message}") from None
+
+
+def recorded(context: Any, name: Any, value: Any) -> Any:
+    """The value of a field with its types. Raises `InvalidPayload`."""
+    picture(context, name, value)
+    try:
+        codec.encode(tree := tree_of([value]))
+    except InvalidPayload as error:
+        raise InvalidPayload(f"{shown(context, name)} {error.message}") from None
+    return tree
+
+
+def _too_large() -> str:
+    return f"has more than {FIELD_BYTES_MAX // 1024} KiB, and would be recorded after each change"
+
+
+def can_change(taken: Picture) -> bool:
+    if taken.parts is None:
+        return form_of(type(taken.value)) != "scalar"
+    return not is_frozen(taken.value) or any(map(can_change, taken.parts.values()))
+
+
+def is_unchanged(old: Picture, new: Picture) -> bool:
+    if old.parts is None or new.parts is None:
+        is_same = old.content is new.content or old.content == new.content
+        return old.parts is new.parts and type(old.value) is type(new.value) and is_same
+    is_same = old.value is new.value and list(old.parts) == list(new.parts)
+    return is_same and all(map(is_unchanged, old.parts.values(), new.parts.values()))
+
+
+def in_place(old: Picture | None, new: Picture) -> InPlace:
+    """The objects that have kept their identity. A list's items are not among them: a replay may have others at their places."""
+    if (
+        old is None
+        or old.value is not new.value
+        or (new.parts is None and not isinstance(new.value, _COLLECTIONS))
+    ):
+        return None
+    before, parts = old.parts or {}, {} if isinstance(new.value, _COLLECTIONS) else new.parts or {}
+    changed = (key for key in parts if key in before and not is_unchanged(before[key], parts[key]))
+    return [[key, inner] for key in changed if (inner := in_place(before[key], parts[key])) is not None]
+
+
+def changed_objects(old: Picture | None, new: Picture | None) -> Iterator[Any]:
+    """The objects that were changed in place, with those around them."""
+    if old and new and old.value is new.value and not is_unchanged(old, new):
+        yield new.value
+        before = {id(part.value): part for part in (old.parts or {}).values()}
+        for part in (new.parts or {}).values():
+            yield from changed_objects(before.get(id(part.value)), part)
+
+
+def objects_at(value: Any, kept: InPlace) -> Iterator[Any]:
+    """The objects that `merged` changes."""
+    if kept is not None and not is_constant(value):
+        yield value
+        parts = _parts(value) or {}
+        for key, inner in kept:
+            yield from objects_at(parts.get(key), inner)
+
+
+def merged(current: Any, value: Any, kept: InPlace) -> Any:
+    """Return the recorded `value`, or `current` after it was made equal to that."""
+    if kept is None or type(current) is not type(value):
+        return current if _is_equal(current, value) else value
+    if isinstance(current, set):
+        current.clear()
+        current.update(value)
+    elif isinstance(current, list | deque | bytearray):
+        items = [*map(merged, current, value, [None] * len(value)), *list(value)[len(current) :]]
+        current.clear()
+        current.extend(items)
+    else:
+        old, new, inner = _parts(current) or {}, _parts(value) or {}, dict(kept)
+        parts = {
+            key: merged(old[key], part, inner.get(key)) if key in old else part for key, part in new.items()
+        }
+        if isinstance(current, dict):  # The order of its keys is restored too.
+            current.clear()
+            current.update(parts)
+            return current
+        for key in (key for key in parts if parts[key] is not old.get(key, old)):
+            if isinstance(current, tuple):
+                return value
+            put(current, key, parts[key])
+    return current
+
+
+def _is_equal(current: Any, value: Any) -> bool:
+    try:
+        return type(current) is type(value) and bool(tree_of([current]) == tree_of([value]))
+    except InvalidPayload:
+        return False
+
+
+def put(owner: Any, key: Any, value: Any) -> None:
+    if isinstance(owner, dict):
+        owner[key] = value
+    elif hasattr(owner, "model_construct") and not is_frozen(owner):
+        setattr(owner, key, value)
+    else:
+        object.__setattr__(owner, key, value)
+
+
+def remove(owner: Any, key: Any) -> None:
+    if isinstance(owner, dict):
+        owner.pop(key, None)
+    elif hasattr(owner, key):
+        delattr(owner, key)

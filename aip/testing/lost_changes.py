@@ -1,0 +1,56 @@
+"""Warns of the changes that a replay under `aip/v2` would lose. The watchers of `aip/v1` find them during `check_replay`."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ..runtime.durable.declarations import SERVICE, declared
+from ..runtime.durable.rules import CodeOf
+from ..runtime.durable.turn_keys import Progress
+from ..runtime.inference.context_changes import Call, shown_place
+from ..runtime.inference.context_snapshots import differences, paths_in, snapshots
+from ..runtime.inference.global_variables import WatchedVariables
+from ..runtime.inference.shared_values import GlobalsOf, closure_of
+from .world import LostChange
+
+
+class LostChanges:
+    """Watches the tools, nodes and callbacks of one run. The parts of the `world` stand for what outlives a process."""
+
+    def __init__(self, world: Sequence[Any]) -> None:
+        self._world = world
+        self._found: dict[str, None] = {}
+
+    def watch(self, what: str, roots: Sequence[Any], contexts: Sequence[Any]) -> Callable[[], None]:
+        """Begin to watch a call, and return the function that ends this."""
+        reached = [
+            value for root in roots for value in (closure_of(root.holder) if type(root) is CodeOf else [root])
+        ]
+        services = {
+            name: getattr(owner, name, None) for owner in contexts for name in declared(type(owner), SERVICE)
+        }
+        kept = [*self._world, *contexts]
+        watched = [*kept, services, *(value for value in reached if type(value) is not GlobalsOf)]
+        before = snapshots(watched, {})
+        code = [value.code for value in reached if type(value) is GlobalsOf]
+        variables = WatchedVariables(code, Call("", None, watched, before, Progress()))
+
+        def end() -> None:
+            safe = paths_in(before[: len(kept)])
+            changed = differences(before, snapshots(watched, {}))
+            places = [shown_place(path, key) for path, owner, key, _ in changed if id(owner) not in safe]
+            places += [f"the global variable {name}" for name in variables.changed()]
+            self._found |= dict.fromkeys(f"{what} changes {place}" for place in places)
+
+        return end
+
+    def warn(self) -> None:
+        for change in self._found:
+            warnings.warn(
+                f"{change}, and a replay in another process would not have that change. Keep it in a field of the "
+                "context or in a database; if it stands for a database in this test, name it in `world=`",
+                LostChange,
+                stacklevel=4,
+            )

@@ -1,0 +1,213 @@
+"""Under aip/v1 a context never gives a wrong amount in silence, and never carries one person's data to another."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import pickle
+import random
+import sqlite3
+import types
+from dataclasses import dataclass
+
+import pydantic_ai
+import pytest
+from pydantic import BaseModel
+from pydantic_ai.ui import StateDeps
+from vendor_kit import running, vendors
+
+import aip
+from aip.adapters.pydantic_ai import agent_of
+from aip.runtime.guard.conversations import conversation_key
+from aip.runtime.inference import context_snapshots
+from aip.runtime.inference.context_changes import ContextChanges
+from aip.runtime.transcripts.transcript import StepsDiverged
+from aip.testing import ScriptedModel, configured, platform, tool_call
+
+store = types.SimpleNamespace()
+
+
+@pytest.fixture(autouse=True)
+def vendor(monkeypatch):
+    vars(store).update(usd=100, paid=[], tickets=[])
+    with vendors(monkeypatch):
+        yield
+
+
+@dataclass
+class Deps:
+    usd: int = 0
+    tickets: list | None = None
+    db: aip.Service[sqlite3.Connection | None] = None
+
+
+async def spend(ctx: pydantic_ai.RunContext[Deps], usd: int) -> str:
+    if usd > ctx.deps.usd:
+        return "too little money"
+    store.usd = ctx.deps.usd = ctx.deps.usd - usd
+    store.paid.append(usd)
+    return "spent"
+
+
+async def report(ctx: pydantic_ai.RunContext[Deps], text: str) -> str:
+    ctx.deps.tickets.append(text)
+    return "noted"
+
+
+def desk(*calls):
+    agent = pydantic_ai.Agent(deps_type=Deps, tools=[spend, report])
+    kind = agent_of(agent, context=lambda ctx: Deps(store.usd, store.tickets))
+    script = (entry for call in calls for entry in (call, "Done."))
+    return platform(configured(kind, "desk"), ScriptedModel("writer", *script))
+
+
+def say(p, chat="one"):
+    return p.call(f"desk/{conversation_key('user:test', chat)}", "ask_stream", prompt="Hello.", history=[])
+
+
+async def test_a_kept_balance_stops_one_turn_if_the_application_has_changed_it():
+    async with desk(tool_call("spend", usd=30), tool_call("spend", usd=50)) as p:
+        await say(p)
+        store.usd -= 60
+        with pytest.raises(StepsDiverged, match="has changed usd in the context, and the application"):
+            await say(p)
+        await say(p)
+    assert (store.paid, store.usd) == ([30], 10)
+
+
+async def test_a_balance_that_the_tool_has_saved_stops_nothing():
+    async with desk(*(tool_call("spend", usd=usd) for usd in (30, 20, 10))) as p:
+        for _ in range(3):
+            await say(p)
+    assert (store.paid, store.usd) == ([30, 20, 10], 40)
+
+
+async def test_a_shared_list_is_neither_recorded_nor_kept_for_another_chat():
+    async with desk(
+        tool_call("report", text="diagnosis"), tool_call("report", text="lamp"), tool_call("spend", usd=1)
+    ) as p:
+        await say(p, "bob")
+        await say(p, "ada")
+        store.tickets = ["lamp"]
+        await say(p, "ada")
+        hers = [pickle.dumps(log) for log in p.steps.table.logs.values() if b"lamp" in pickle.dumps(log)]
+    assert store.tickets == ["lamp"]
+    assert hers
+    assert not any(b"diagnosis" in log for log in hers)
+
+
+async def test_the_items_that_a_list_had_before_are_not_recorded_with_an_added_one():
+    store.tickets = ["diagnosis"]
+    async with desk(tool_call("report", text="lamp")) as p:
+        await say(p, "ada")
+        assert b"diagnosis" not in pickle.dumps((p.steps.table.logs, p.checkpoints.table.snapshot()))
+
+
+def across_an_approval(program, tmp_path, *calls, **options):
+    (tmp_path / "rules.yaml").write_text(
+        "rules: [{capability: charge, then: approval}]\nuntrusted: {trusted: [app.*]}"
+    )
+    model = ScriptedModel("writer", *map(tool_call, calls), "Over.", serves=["*"])
+    return platform(running(program), model, policy=tmp_path, approver=lambda _: True, **options)
+
+
+class Cart(BaseModel):
+    usd: int = 100
+
+
+@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
+async def test_the_state_of_state_deps_is_restored(version, tmp_path):
+    async def coupon(ctx: pydantic_ai.RunContext[object]) -> int:
+        ctx.deps.state.usd -= 30
+        return 30
+
+    async def charge(ctx: pydantic_ai.RunContext[object]) -> None:
+        store.paid.append(ctx.deps.state.usd)
+
+    async def program(ctx):
+        await pydantic_ai.Agent("openai:gpt-4o", tools=[coupon, charge]).run("Go.", deps=StateDeps(Cart()))
+
+    async with across_an_approval(program, tmp_path, "coupon", "charge", api_version=version) as p:
+        await p.call("app/a", "durable")
+    assert store.paid == [70]
+
+
+@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
+@pytest.mark.parametrize("commits", [True, False])
+async def test_a_replay_stops_after_a_tool_that_has_left_its_transaction_open(version, commits, tmp_path):
+    async def book(ctx: pydantic_ai.RunContext[Deps]) -> None:
+        ctx.deps.db.execute("insert into book values ('return')")
+
+    async def commit(ctx: pydantic_ai.RunContext[Deps]) -> None:
+        ctx.deps.db.commit()
+
+    async def charge() -> None:
+        store.paid.append(1)
+
+    async def program(ctx):
+        with contextlib.closing(sqlite3.connect(tmp_path / "db")) as db, db:
+            db.execute("create table if not exists book (what)")
+            await pydantic_ai.Agent("openai:gpt-4o", tools=[book, commit, charge]).run(
+                "Go.", deps=Deps(db=db)
+            )
+
+    calls = "book", *["commit"] * commits, "charge"
+    async with across_an_approval(program, tmp_path, *calls, api_version=version) as p:
+        with (
+            contextlib.nullcontext() if commits else pytest.raises(StepsDiverged, match="tool book has left")
+        ):
+            await p.call("app/a", "durable")
+    assert store.paid == [1] * commits
+
+
+@pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
+async def test_a_replay_stops_if_it_adds_the_question_to_its_own_history_again(version, tmp_path):
+    import agents
+
+    history = []
+
+    async def program(ctx):
+        history.append({"role": "user", "content": "Pay."})
+        tool = agents.function_tool(lambda: store.paid.append(1), name_override="charge")
+        await agents.Runner.run(agents.Agent(name="shop", model="gpt-4o", tools=[tool]), list(history))
+
+    async with across_an_approval(program, tmp_path, "charge", api_version=version) as p:
+        with pytest.raises(StepsDiverged):
+            await p.call("app/a", "durable")
+    assert store.paid == []
+
+
+def test_a_declared_service_is_not_looked_at():
+    (picture,) = context_snapshots.snapshots([Deps(db=[1, 2, 3])], {})
+    assert list(picture.items) == ["usd", "tickets"]
+
+
+def test_an_unchanged_catalogue_gets_no_nodes():
+    context = {"catalogue": [{"usd": number} for number in range(5_000)]}
+    changes = ContextChanges()
+    call = changes.begin("price", [context], None)
+    assert changes.end(call) is None
+    assert call.before[0].items["catalogue"].items is None
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_change_within_a_large_container_is_restored(seed, monkeypatch):
+    monkeypatch.setattr(context_snapshots, "FOLDED_ITEMS_MIN", 100)
+    rng = random.Random(seed)
+    rows = [{"usd": number, "tags": ["a", {"b": {1}}]} for number in range(150)]
+    context = {"catalogue": rows if seed % 2 else dict(enumerate(rows)), "chosen": None}
+    rebuilt, changes = copy.deepcopy(context), ContextChanges()
+    call = changes.begin("tool", [context], None)
+    edits = [
+        lambda row: row.update(usd=-1),
+        lambda row: row["tags"].append("c"),
+        lambda row: row["tags"][1]["b"].add(2),
+        lambda row: row.pop("usd", None),
+        lambda row: context["catalogue"].pop(rng.randrange(100)),
+        lambda row: context["catalogue"].__setitem__(7, {"usd": 0}),
+        lambda row: context.update(chosen=row),
+    ]
+    for edit in rng.sample(edits, rng.randint(1, 3)):
+        edit(rng.choice(rows[100:]))
+    ContextChanges().restore(changes.end(call), [rebuilt], "tool")
+    assert rebuilt == context
