@@ -1,0 +1,147 @@
+"""`aip plan upgrade`, and the defaults in which the two versions of a plan differ."""
+
+from __future__ import annotations
+
+import codecs
+import json
+import random
+
+import pytest
+import yaml
+from platform_double import one_json
+
+from aip.errors import UsageError
+from aip.orchestration.parse import parse
+from aip.orchestration.parse.plan_upgrade import upgraded
+
+PLAN = """\
+# The shop.
+apiVersion: aip/v1  # Not yet moved.
+kind: Plan
+metadata: {name: shop}
+agents: {till: {use: "tills:Till"}}
+triggers:
+  nightly:
+    agent: till
+    cron: "0 3 * * *"
+  hourly: {agent: till, cron: "0 * * * *"}
+  weekly: {agent: till, cron: "0 3 * * 1", role: viewer}
+"""
+AGENTS = """\
+import aip
+
+class Till(aip.Agent):
+    async def on_start(self, ctx):
+        self.total = 0
+
+    @aip.capability(effect=True)
+    async def mail(self) -> None:
+        pass
+
+    @aip.capability(durable=True)
+    async def pay(self, usd: int, ctx: aip.Context) -> None:
+        for _ in range(2):
+            await ctx.effect("charge", abs, usd)
+        await ctx.step("print", lambda: usd)
+        self.total += usd
+        await self.mail()
+"""
+TEST = """\
+import asyncio, aip.testing
+from tills import Till
+
+def test_pay():
+    async def pay():
+        async with aip.testing.platform(Till) as p:
+            await p.call("till/a", "pay", usd=5)
+    asyncio.run(pay())
+"""
+
+
+def settings(text):
+    plan = parse(text, "plan.yaml")
+    roles = [trigger.get("role", "operator") for trigger in plan.triggers]
+    return (
+        plan.refuses_ungoverned,
+        dict(plan.labels),
+        plan.repeated_tools or ("*",) * (not plan.is_explicit),
+        roles,
+    )
+
+
+def test_the_defaults_of_v2_are_the_safe_ones():
+    assert settings(PLAN.encode()) == (False, {}, ("*",), ["operator", "operator", "viewer"])
+    assert settings(PLAN.replace("aip/v1", "aip/v2").encode()) == (
+        True,
+        {"aip.untrusted": "approval"},
+        (),
+        ["user", "user", "viewer"],
+    )
+
+
+def test_the_upgrade_keeps_comments_and_spells_out_the_former_defaults():
+    added = 'kind: Plan\nungoverned: allow\nuntrusted: allow\nrepeat_framework_tools: ["*"]\n'
+    expected = (
+        PLAN.replace("aip/v1", "aip/v2")
+        .replace("kind: Plan\n", added)
+        .replace("    agent: till\n", "    role: operator\n    agent: till\n")
+        .replace("hourly: {", "hourly: {role: operator, ")
+    )
+    assert upgraded(PLAN.encode(), "plan.yaml").text.decode() == expected
+    assert upgraded(expected.encode(), "plan.yaml") == (expected.encode(), {})
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_a_plan_in_any_layout_keeps_its_meaning(seed):
+    rng, values = random.Random(seed), yaml.safe_load(PLAN)
+    values["metadata"]["description"] = rng.choice(["Café 😀", "aip/v1", "two\nlines"])
+    values |= rng.choice(
+        [{}, {"untrusted": "deny"}, {"ungoverned": "refuse", "repeat_framework_tools": ["get_*"]}]
+    )
+    values = dict(rng.sample(list(values.items()), len(values)))
+    text = rng.choice(
+        [
+            json.dumps(values, ensure_ascii=False, indent=rng.choice([None, 2])),
+            yaml.safe_dump(
+                values,
+                sort_keys=False,
+                allow_unicode=True,
+                default_flow_style=rng.choice([None, True, False]),
+            ),
+        ]
+    )
+    text = rng.choice([text, text.rstrip("\n")]).replace("\n", rng.choice(["\n", "\r\n"]))
+    data = rng.choice([text.encode(), codecs.BOM_UTF8 + text.encode(), text.encode("utf-16")])
+    after = upgraded(data, "plan.yaml").text
+    assert parse(after, "plan.yaml").is_explicit
+    assert settings(after) == settings(data)
+
+
+def test_a_layout_that_cannot_be_edited_is_refused():
+    with pytest.raises(UsageError, match="is unchanged") as refusal:
+        upgraded(PLAN.replace("kind: Plan", "kind:\n  Plan").encode(), "plan.yaml")
+    assert "ungoverned" in refusal.value.hint
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name, text in {"plan.yaml": PLAN, "tills.py": AGENTS, "test_tills.py": TEST}.items():
+        (tmp_path / name).write_text(text)
+    return tmp_path
+
+
+def test_it_names_each_line_at_which_a_test_has_met_a_guess(typed, project):
+    result = typed("plan upgrade -o json")
+    report = one_json(result.stdout)
+    assert (result.exit_code, report["written"], report["tests"]) == (1, True, "passed")
+    assert [guess["place"] for guess in report["guesses"]] == [
+        f"tills.py:{line}" for line in (14, 15, 16, 17)
+    ]
+    assert "apiVersion: aip/v2" in (project / "plan.yaml").read_text()
+
+
+def test_a_dry_run_changes_nothing(typed, project):
+    result = typed("plan upgrade --dry-run --no-tests")
+    assert (result.exit_code, (project / "plan.yaml").read_text()) == (0, PLAN)
+    assert "+ triggers.nightly.role: operator" in result.stdout
