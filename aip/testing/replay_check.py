@@ -23,11 +23,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from ..errors import AIPError
+from ..errors import AIPError, EffectInDoubt
 from ..models.scripted import ScriptedModel
 from ..runtime import codec
 from ..runtime.durable.rules import WatchCall
 from ..runtime.durable.state_marks import split
+from ..runtime.turns.repeated_tools import HELD_TOOLS
 from ..runtime.waits import DIVERGED
 from .clock import LOOK_EVERY_S
 from .local_platform import Work
@@ -66,10 +67,15 @@ async def check(call: Work, world: Any, reset: Callable[[], object] | None) -> N
         for point in range(1, first.points + 1):
             for is_crash in (True, False):
                 seen = await runs.run(Interruption(point, is_crash))
-                if found := expected.differences(seen):
+                if not _holds_tool(seen) and (found := expected.differences(seen)):
                     how = "a crash of" if is_crash else "a replay on the same instance of"
                     raise _failure(call, f"with {how} {seen.interrupted or call.target}", found, REPLAY_CURE)
         await runs.restore()
+
+
+def _holds_tool(seen: Seen) -> bool:
+    """Whether the interruption has cut off a framework's tool that is an effect. A person then decides, which is safe."""
+    return isinstance(seen.error, EffectInDoubt) and HELD_TOOLS in seen.error.details
 
 
 def _failure(call: Work, when: str, differences: list[str], cure: str) -> AssertionError:

@@ -220,6 +220,17 @@ async def test_check_replay_warns_of_a_change_outside_the_context_and_the_world(
             await p.check_replay("app/a", "durable")
 
 
+async def test_check_replay_takes_a_held_tool_for_safe(tmp_path):
+    async def research() -> str:
+        return (await pydantic_ai.Agent("openai:gpt-4o").run("Look it up.")).output
+
+    async def program(ctx):
+        return (await pydantic_ai.Agent("openai:gpt-4o", tools=[research]).run("Go.")).output
+
+    async with shop(program, tmp_path, tool_call("research"), "Found.", "Over.") as p:
+        assert await p.check_replay("app/a", "durable") == "Over."
+
+
 @dataclass
 class Chat:
     cart: aip.Kept[Cart] = field(default_factory=Cart)

@@ -31,6 +31,7 @@ from .turn import CellTurn, person_detail
 
 KEY = "repeat_framework_tools"
 REPEATED = "tool.repeated"
+HELD_TOOLS = "tools"  # This detail of an `EffectInDoubt` names the tools that are held.
 BEGUN = "aip.tools"  # The effect that marks work without records.
 HAPPENED = "done"  # The model reads this if the person gives no result.
 
@@ -58,7 +59,9 @@ async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str 
             raise _would_repeat(held, counted)
         return _as_text(codec.decode(grant.result or b"\xc0"))
     if grant.status == "doubt" or not repeat.was_asked_about:
-        raise await report(ledger, _doubt(turn, asked, repeat.key, name, bool(counted)))
+        error = await report(ledger, _doubt(turn, asked, repeat.key, name, bool(counted)))
+        error.details[HELD_TOOLS] = held
+        raise error
     # The person has said that it did not happen.
     await ledger.end_effect(turn.agent, incarnation, repeat.key, None)
     return None
