@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import json
 import os
 import tempfile
@@ -18,6 +19,7 @@ from ..runtime import codec
 from ..runtime.durable.blocked_io import Watch, watching
 from ..runtime.durable.playback import Player, checked_transcript, is_of_older_release
 from ..runtime.durable.recorder import Asked
+from ..runtime.terms import V2
 from ..runtime.turns.agent_type import AgentType
 from .harness import configured, platform
 
@@ -51,6 +53,9 @@ async def play(
     """
     saved = _read(transcript)
     kind = agent if isinstance(agent, AgentType) else configured(agent)
+    if any(attempt.get("api_version") == V2 for attempt in saved.get("attempts", ())):
+        kind = copy.copy(kind)
+        kind.is_explicit = True  # The records of a framework's context are those of its version.
     cls, address = kind.load(), f"{kind.name}/any"
     if unknown := sorted(set(live) - cls.capabilities.keys()):
         raise UsageError(f"live: {cls.__name__} has no capability {unknown[0]!r}")

@@ -21,11 +21,12 @@ from vendor_kit import running, vendors
 import aip
 from aip.adapters.pydantic_ai import agent_of
 from aip.errors import AIPError, EffectInDoubt, UsageError
+from aip.orchestration.stored_runs.transcript_view import view
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.transcripts.transcript import StepsDiverged
 from aip.runtime.turns import context_data
 from aip.runtime.turns.object_forms import tree_of, value_of
-from aip.testing import LostChange, ScriptedModel, configured, platform, tool_call
+from aip.testing import LostChange, ScriptedModel, configured, platform, play, tool_call
 
 ledger: list = []
 
@@ -229,6 +230,17 @@ async def test_check_replay_takes_a_held_tool_for_safe(tmp_path):
 
     async with shop(program, tmp_path, tool_call("research"), "Found.", "Over.") as p:
         assert await p.check_replay("app/a", "durable") == "Over."
+
+
+async def test_a_saved_transcript_is_played_under_its_own_version(tmp_path):
+    async def program(ctx):
+        await with_pydantic(Deps(cart := Cart()))
+        return cart.usd
+
+    async with shop(program, tmp_path, tool_call("coupon", usd=30), "Over.") as p:
+        await p.call("app/a", "durable")
+        (log,) = p.steps.table.logs.values()
+    assert await play(running(program), view(log, whole=True)) == 70
 
 
 @dataclass

@@ -117,6 +117,16 @@ def test_a_plan_in_any_layout_keeps_its_meaning(seed):
     assert settings(after) == settings(data)
 
 
+def test_a_task_that_runs_a_plan_is_retried_under_v2_only_if_it_says_so():
+    tasks = "tasks: {silent: {plan: ./a.yaml}, asking: {plan: ./a.yaml, retry: {attempts: 2}}}\n"
+    text = f"apiVersion: aip/v1\nkind: Plan\nmetadata: {{name: outer}}\n{tasks}".encode()
+    versions = text, text.replace(b"v1", b"v2"), upgraded(text, "plan.yaml").text
+    attempts = [
+        [task.retry.attempts for task in parse(data, "plan.yaml").tasks.values()] for data in versions
+    ]
+    assert attempts == [[3, 2], [1, 2], [3, 2]]
+
+
 def test_a_layout_that_cannot_be_edited_is_refused():
     with pytest.raises(UsageError, match="is unchanged") as refusal:
         upgraded(PLAN.replace("kind: Plan", "kind:\n  Plan").encode(), "plan.yaml")

@@ -108,6 +108,11 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     closing_drafts = _drafts(reader, found, "finally", base, agents)
     tasks = {name: _linked(reader, draft, drafts, inputs) for name, draft in drafts.items()}
     closing = _linked_closing(reader, closing_drafts, drafts, inputs)
+    if is_explicit:
+        tasks, closing = (
+            _without_implied_retries(found, "tasks", tasks),
+            _without_implied_retries(found, "finally", closing),
+        )
     _refuse_cycle(reader, tasks)
     _refuse_cycle(reader, closing)
     _refuse_unused_labels(reader, found, limits, [*tasks.values(), *closing.values()])
@@ -145,6 +150,16 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
 
         plan = with_triggers(plan, found)
     return plan
+
+
+def _without_implied_retries(plan: Section, key: str, tasks: dict[str, TaskSpec]) -> dict[str, TaskSpec]:
+    """A further attempt at a task with `plan` is another run, which repeats its effects. So the task must ask for that."""
+    return {
+        name: replace(task, retry=replace(task.retry, attempts=1))
+        if task.plan is not None and "retry" not in plan[key].value[name].keys
+        else task
+        for name, task in tasks.items()
+    }
 
 
 # Sections

@@ -39,6 +39,15 @@ def upgraded(data: bytes, file: str) -> Upgraded:
         if "role" not in trigger and "delivers" not in trigger:
             editor.add(root.value["triggers"].value[trigger["name"]], {"role": FORMER_ROLE})
             settings[f"triggers.{trigger['name']}.role"] = FORMER_ROLE
+    for section, tasks in (("tasks", plan.tasks), ("finally", plan.closing)):
+        for name, task in tasks.items():
+            if (
+                task.plan
+                and task.retry.attempts > 1
+                and "retry" not in (node := root.value[section].value[name]).keys
+            ):
+                editor.add(node, {"retry": {"attempts": task.retry.attempts}})
+                settings[f"{section}.{name}.retry"] = {"attempts": task.retry.attempts}
     version = editor.offset(root.value["apiVersion"].line, root.value["apiVersion"].column)
     if (start := text.find(v.FORMER_API_VERSION, version)) >= 0:
         editor.edits[start] = len(v.FORMER_API_VERSION), v.API_VERSION

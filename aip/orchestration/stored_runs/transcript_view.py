@@ -14,6 +14,7 @@ from ...errors import ApprovalDenied, ApprovalNeeded, ErrorRecord, InputNeeded, 
 from ...runtime import codec
 from ...runtime.guard.approval import Grants
 from ...runtime.guard.correction import corrections
+from ...runtime.terms import V1, V2
 from ...runtime.transcripts import lifetime
 from ...runtime.transcripts.index import agent_name
 from ...runtime.transcripts.step_log import Log
@@ -125,6 +126,7 @@ def _attempt(transcript: Transcript, index: int) -> Json:
         "name": attempt.name,
         "is_retry": attempt.is_retry,
         "has_frameworks": attempt.has_frameworks,
+        "api_version": V2 if transcript.attempts[0].is_explicit else V1,
         "started_at_s": attempt.at_s,
         "ended_at_s": outcome.at_s if outcome else None,
         "state": outcome.state if outcome else without,
