@@ -75,7 +75,9 @@ class DeclaredContexts:
         before = state.get("before" if state.get("turn") == turn else "after") or {}
         if "changes" in before and names:  # The earlier turns had the rules of `aip/v1`.
             own = [change for change in before["changes"] if change["shown"].partition(".")[0] in names]
-            inference().contexts(self._ctx).resume(context, {"after": {**before, "changes": own}}, turn)
+            inference().contexts(self._ctx).resume(
+                context, {"turn": turn, "before": {**before, "changes": own}}, turn
+            )
         for name in before.get("kept", {}).keys() & names:
             data.put(context, name, value_of(before["kept"][name])[0])
 

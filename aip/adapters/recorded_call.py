@@ -4,7 +4,7 @@
     [READ, MORE]          the same with any of: `value` (the result with its types), `raised` (an exception), `lost` (why the
                           result has no record), `used` (tokens and money), `sent` (what a tool has written to the state of its
                           graph, beside its result), `json` (a small `value` of the author's classes as plain values, for
-                          rules), `is_in_transaction` (`open_transactions.py`), `raised_within` (`raised_tools.py`), and its
+                          rules), `uncommitted` (`open_transactions.py`), `raised_within` (`raised_tools.py`), and its
                           changes: `fields` under `aip/v2` (`declared_context.py`), `context` and `globals` under `aip/v1`
     None                  the call runs again in a replay, and the calls within it are replayed
 
@@ -73,7 +73,7 @@ class RecordedCall:
         self.failure: Exception | None = None
         self.is_tool = is_tool
         self._run, self._as_read, self._is_recorded = run, as_read, is_recorded
-        self.what, self._transaction = what, transaction
+        self.what, self._transaction, self._rows_before = what, transaction, 0
 
     def lineage(self) -> Iterator[RecordedCall]:
         call: RecordedCall | None = self
@@ -85,6 +85,7 @@ class RecordedCall:
         """Run the call, and return its record."""
         if self._is_recorded:
             self.changes.begin()
+            self._rows_before = self._transaction.changes()
         token = _RUNNING.set(self)
         try:
             self.results.append(await self._run())
@@ -134,7 +135,7 @@ class RecordedCall:
 
     def _restore(self, more: dict[str, Any], skipped: Callable[[dict[str, Any]], None]) -> None:
         self.changes.restore(more)
-        self._transaction.skipped(self.what if "is_in_transaction" in more else "")
+        self._transaction.skipped(self.what, more.get("uncommitted", 0))
         if "sent" in more:
             if "lost" in more["sent"]:
                 raise StepsDiverged(
@@ -149,7 +150,7 @@ class RecordedCall:
         more |= {
             "used": dict(self.used),
             "raised_within": self.raised,
-            "is_in_transaction": self._transaction.is_open(),
+            "uncommitted": self._transaction.left_open(self._rows_before),
         }
         try:
             more["sent"] = self.sent and {"value": tree_of(self.sent)}

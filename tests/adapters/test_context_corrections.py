@@ -134,7 +134,10 @@ async def test_the_state_of_state_deps_is_restored(version, tmp_path):
 
 @pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
 @pytest.mark.parametrize("commits", [True, False])
-async def test_a_replay_stops_after_a_tool_that_has_left_its_transaction_open(version, commits, tmp_path):
+@pytest.mark.parametrize("begins", ["select 1", "insert into book values ('visit')"])
+async def test_a_replay_stops_after_a_tool_that_has_left_its_transaction_open(
+    version, commits, begins, tmp_path
+):
     async def book(ctx: pydantic_ai.RunContext[Deps]) -> None:
         ctx.deps.db.execute("insert into book values ('return')")
 
@@ -147,6 +150,7 @@ async def test_a_replay_stops_after_a_tool_that_has_left_its_transaction_open(ve
     async def program(ctx):
         with contextlib.closing(sqlite3.connect(tmp_path / "db")) as db, db:
             db.execute("create table if not exists book (what)")
+            db.execute(begins)
             await pydantic_ai.Agent("openai:gpt-4o", tools=[book, commit, charge]).run(
                 "Go.", deps=Deps(db=db)
             )
