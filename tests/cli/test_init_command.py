@@ -44,6 +44,8 @@ def test_a_template_is_a_valid_plan_and_passes_its_own_test(
     checked = typed("plan check desk/plan.yaml")
     assert checked.exit_code == 0, checked.stderr
     [test] = [one for name, one in runpy.run_path("desk/test_agents.py").items() if name.startswith("test_")]
+    sys.modules.pop("agents")
+    sys.path.remove(str(tmp_path / "desk"))  # The test finds its agents through the plan, from any folder.
     test()
 
 

@@ -1,12 +1,19 @@
+from pydantic import BaseModel
+
 import aip
 
 
+class Items(BaseModel):
+    names: list[str] = []
+
+    def add(self, name: str) -> str:
+        self.names.append(name)
+        return ", ".join(self.names)
+
+
 class Cart(aip.Agent):
-    async def on_start(self, ctx: aip.Context) -> None:
-        self.items: list[str] = ctx.restored or []
+    State = Items
 
     @aip.capability
     async def add(self, item: str, ctx: aip.Context) -> str:
-        self.items.append(item)
-        await ctx.checkpoint(self.items)
-        return ", ".join(self.items)
+        return await ctx.update(Items.add, item)
