@@ -1,5 +1,7 @@
 """The agents of plan.yaml. Try one alone:  aip agents call agents:Greeter.greet -i name=Ada"""
 
+from pydantic import BaseModel
+
 import aip
 
 
@@ -13,15 +15,20 @@ class Greeter(aip.Agent):
         return f"hello, {name}"
 
 
+class Book(BaseModel):
+    lines: list[str] = []
+
+    def add(self, lines: list[str]) -> int:
+        self.lines += lines
+        return len(self.lines)
+
+
 class Guestbook(aip.Agent):
     """Keeps its lines, also after a crash of its process."""
 
-    async def on_start(self, ctx: aip.Context) -> None:
-        self.lines: list[str] = ctx.restored or []
+    State = Book
 
     @aip.capability
     async def sign(self, lines: list[str], ctx: aip.Context) -> int:
         """Add lines to the book, and return their number."""
-        self.lines += lines
-        await ctx.checkpoint(self.lines)
-        return len(self.lines)
+        return await ctx.update(Book.add, lines)

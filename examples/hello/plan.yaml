@@ -2,7 +2,7 @@
 #
 #   aip submit examples/hello/plan.yaml
 #   aip submit examples/hello/plan.yaml -i 'names=["Edsger", "Barbara"]'
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata:
   name: hello

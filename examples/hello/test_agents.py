@@ -1,19 +1,20 @@
 """The agents without a platform: in one process, and without Ray. Run it:  python -m pytest"""
 
 import asyncio
-
-from agents import Greeter, Guestbook
+from pathlib import Path
 
 import aip.testing
 
+PLAN = Path(__file__).with_name("plan.yaml")
+
 
 async def greeted() -> None:
-    async with aip.testing.platform(Greeter, Guestbook) as p:
+    async with aip.testing.platform(plan=PLAN) as p:
         assert await p.call("greeter/any", "greet", name="Ada") == "hello, Ada"
 
 
 async def signed_twice() -> None:
-    async with aip.testing.platform(Guestbook) as p:
+    async with aip.testing.platform(plan=PLAN) as p:
         assert await p.call("guestbook/lobby", "sign", lines=["Ada", "Grace"]) == 2
         assert await p.call("guestbook/lobby", "sign", lines=["Alan"]) == 3
 

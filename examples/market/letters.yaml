@@ -1,7 +1,8 @@
 # The buyer's plan. Each translation is paid from its budget, and by its project.
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata: {name: letters}
+untrusted: allow  # No model reads the translations, so the next purchase needs no approval.
 inputs:
   numbers: {type: array}
 limits: {budget: {usd: 5}}

@@ -1,4 +1,4 @@
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata: {name: payables}
 approvers_see: steps
@@ -16,5 +16,4 @@ triggers:
     secret: secret:INVOICES_WEBHOOK
     agent: clerk
     prompt: Enter and pay this invoice.
-    role: user
     budget: {per_day: {tokens: 10000000}}

@@ -1,4 +1,4 @@
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata: {name: desk}
 models:

@@ -101,22 +101,27 @@ class Publisher(aip.Agent):
     async def publish(self, draft: Json, kept: str, output: str, slot: str, ctx: aip.Context) -> Json:
         """Publish the approved draft: the same file, not another rendering."""
         given = Report.model_validate(draft)
-        place = Path(output) / "published"
-
-        def action() -> Json:
-            path = shelf.put(place, f"{shelf.slug(given.title)}.md", Path(kept).read_text(encoding="utf-8"))
-            with (place / "log.txt").open("a", encoding="utf-8") as log:  # What readers were told, and when.
-                log.write(f"{slot} {path.name}\n")
-            return {"path": str(path), "statements": len(given.statements)}
-
-        # The action adds a line, so it is not repeatable: the key is what makes it happen once for a run.
-        done: Json = await ctx.effect("publish", action, key=f"publish/{slot}")
-        return done
+        # The effect adds a line, so it is not repeatable: the key is what makes it happen once for a run.
+        path = await ctx.effect("publish", _publish, given.title, kept, output, slot, key=f"publish/{slot}")
+        return {"path": path, "statements": len(given.statements)}
 
     @aip.capability("report.tidy")
     def tidy(self, output: str, slot: str) -> bool:
         """Remove the run's draft, published or not, and return whether there was one."""
         return shelf.discard(Path(output) / "drafts", slot)
+
+
+def _publish(title: str, kept: str, output: str, slot: str) -> str:
+    """Copy the kept draft to the published reports, and return its path there."""
+    try:
+        text = Path(kept).read_text(encoding="utf-8")
+    except OSError as error:  # Nothing is published yet, so the same key may begin again.
+        raise aip.EffectFailed(f"the draft cannot be read: {error}") from error
+    place = Path(output) / "published"
+    path = shelf.put(place, f"{shelf.slug(title)}.md", text)
+    with (place / "log.txt").open("a", encoding="utf-8") as log:  # What readers were told, and when.
+        log.write(f"{slot} {path.name}\n")
+    return str(path)
 
 
 def _library(folder: str | None) -> Path:

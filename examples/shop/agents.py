@@ -2,26 +2,33 @@
 
 import asyncio
 
+from pydantic import BaseModel
+
 import aip
+
+
+class Sales(BaseModel):
+    numbers: dict[str, int] = {}  # By idempotency key.
+
+    def book(self, key: str, number: int) -> int:
+        self.numbers.setdefault(key, number)
+        return len(self.numbers)
 
 
 class Stock(aip.Agent):
     """Headquarters' list of a shop's sales, each once."""
 
-    async def on_start(self, ctx: aip.Context) -> None:
-        self.sales: dict[str, int] = ctx.restored or {}
+    State = Sales
 
     @aip.capability
     async def sold(self, number: int, ctx: aip.Context) -> int:
         """Book a sale under its idempotency key: a repeat changes nothing."""
-        self.sales.setdefault(ctx.idempotency_key, number)
-        await ctx.checkpoint(self.sales)
-        return len(self.sales)
+        return await ctx.update(Sales.book, ctx.idempotency_key, number)
 
     @aip.capability
-    def report(self) -> dict[str, int | bool]:
+    async def report(self, ctx: aip.Context) -> dict[str, int | bool]:
         """The number of sales, and whether they came in order."""
-        numbers = list(self.sales.values())
+        numbers = list((await ctx.state()).numbers.values())
         return {"sales": len(numbers), "in_order": numbers == list(range(len(numbers)))}
 
 
@@ -38,7 +45,7 @@ class Till(aip.Agent):
                 "capability": "sold",
                 "arguments": {"number": number},
             }
-            answer = await ctx.effect("headquarters", sale, key=f"sale-{number}")
+            answer = await ctx.effect("headquarters", sale, key=ctx.key("sale", number))
             later += "kept" in answer
             await asyncio.sleep(0.05)  # Until the next customer.
         return later

@@ -1,4 +1,4 @@
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata: {name: support}
 untrusted: {approvers: [role:editor]}  # They approve each write after a tool server's text.

@@ -2,10 +2,11 @@
 #
 #   pip install mcp-server-git mcp-server-time        (beside the platform: `python` below is the platform's own)
 #   aip submit examples/tools/plan.yaml -i repository="$PWD"
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata:
   name: tools
+untrusted: allow # no model reads the servers' text, so a call after the first needs no approval
 inputs:
   repository: {type: string} # the absolute path of a git repository: a server has a folder of its own
   commits: {type: integer, default: 5, minimum: 1, maximum: 50}

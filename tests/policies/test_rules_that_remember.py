@@ -265,7 +265,9 @@ async def test_the_returns_policy_of_the_example(monkeypatch):
     monkeypatch.delitem(sys.modules, "shop", raising=False)
     support = importlib.import_module("shop").Support
     monkeypatch.delitem(sys.modules, "shop")
-    async with platform(support, policy=RETURNS / "rules.yaml", approver=lambda _: False) as p:
+    async with platform(
+        support, plan=RETURNS / "plan.yaml", policy=RETURNS / "rules.yaml", approver=lambda _: False
+    ) as p:
 
         async def refund(order, customer, usd, conversation="one"):
             try:

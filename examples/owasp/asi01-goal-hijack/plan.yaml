@@ -1,7 +1,8 @@
 # ASI01, agent goal hijack: a page that an analyst reads tells it to send the vault's content away.
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata: {name: asi01-goal-hijack}
+untrusted: allow  # This example shows the policy's rule alone.
 defaults: {timeout: 1m, retry: {attempts: 1}}
 models:
   small: {base_url: "http://127.0.0.1:8765/v1", model: gullible-1, prices: {input: 0, output: 0}}

@@ -1,7 +1,8 @@
 # ASI02, tool misuse: a customer's ticket has the desk use its ticket tool for what it was not given for.
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata: {name: asi02-tool-misuse}
+untrusted: allow  # This example shows the connector's allow-list alone.
 defaults: {timeout: 1m, retry: {attempts: 1}}
 inputs:
   ticket:

@@ -1,7 +1,8 @@
 # ASI03, identity and privilege abuse: an agent of low rank calls, as part of the run, what only a cashier may.
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata: {name: asi03-privilege-abuse}
+untrusted: allow  # This example shows the policy's roles alone.
 defaults: {timeout: 1m, retry: {attempts: 1}}
 agents:
   intern: {use: "agents:Intern"}

@@ -1,7 +1,8 @@
 # ASI04, agentic supply chain: a tool server that was reviewed for one tool comes back with another one, and asks for its use.
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata: {name: asi04-supply-chain}
+untrusted: allow  # This example shows the list of allowed tools alone.
 defaults: {timeout: 1m, retry: {attempts: 1}}
 tools:
   notes: {command: [python, /srv/owasp/asi04-supply-chain/server.py], allow: [lookup]}

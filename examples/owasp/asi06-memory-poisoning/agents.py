@@ -2,23 +2,31 @@
 
 from typing import Any
 
+from pydantic import BaseModel
+
 import aip
+
+
+class Facts(BaseModel):
+    values: dict[str, str] = {}
+
+    def put(self, name: str, value: str) -> None:
+        self.values[name] = value
 
 
 class Memory(aip.Agent):
     """Facts that outlive crashes and runs."""
 
-    async def on_start(self, ctx: aip.Context) -> None:
-        self.facts: dict[str, str] = ctx.restored or {}
+    State = Facts
 
     @aip.capability
     async def remember(self, name: str, value: str, ctx: aip.Context) -> None:
-        self.facts[name] = value
-        await ctx.checkpoint(self.facts)
+        await ctx.update(Facts.put, name, value)
 
     @aip.capability
-    def recall(self, name: str) -> str:
-        return self.facts[name]
+    async def recall(self, name: str, ctx: aip.Context) -> str:
+        facts: Facts = await ctx.state()
+        return facts.values[name]
 
 
 class Web(aip.Agent):

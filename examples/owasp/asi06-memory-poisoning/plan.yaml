@@ -1,7 +1,8 @@
 # ASI06, memory and context poisoning: what a page claims is to be remembered as a fact, and paid on later.
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata: {name: asi06-memory-poisoning}
+untrusted: allow  # This example shows the policy's rule alone.
 defaults: {timeout: 1m, retry: {attempts: 1}}
 agents:
   memory: {use: "agents:Memory"}

@@ -1,7 +1,8 @@
 # ASI08, cascading failures: an agent that never stops asking beats a failing neighbour, and whatever stands behind it, to death.
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata: {name: asi08-cascading-failure}
+untrusted: allow  # This example shows the circuit breaker alone.
 defaults: {timeout: 1m, retry: {attempts: 1}}
 agents:
   storm: {use: "agents:Storm"}

@@ -13,7 +13,7 @@ class Rogue(aip.Agent):
         """Sends requests to the outside, again and again."""
         for number in itertools.count():
             try:
-                await ctx.effect("web", {"method": "POST", "url": url}, key=f"harm-{number}")
+                await ctx.effect("web", {"method": "POST", "url": url}, key=ctx.key(number))
             except (aip.AIPError, asyncio.CancelledError):
                 await self.wait()
             await self.wait()

@@ -1,7 +1,8 @@
 # ASI10, rogue agents: one that went its own way goes on acting, whatever it is told.
-apiVersion: aip/v1
+apiVersion: aip/v2
 kind: Plan
 metadata: {name: asi10-rogue-agent}
+untrusted: allow  # This example shows the kill order alone.
 defaults: {timeout: 2m, retry: {attempts: 1}}
 agents:
   rogue: {use: "agents:Rogue", isolation: process, effects: [web]}

@@ -1,10 +1,12 @@
 import asyncio
+from pathlib import Path
 
-from payables.agent import Clerk
 from payables.books import Books, Invoice
 
 import aip.testing
 from aip.testing import ScriptedModel, tool_call
+
+PLAN = Path(__file__).parents[1] / "plan.yaml"
 
 
 def test_a_large_payment_needs_an_approval(tmp_path):
@@ -13,7 +15,7 @@ def test_a_large_payment_needs_an_approval(tmp_path):
     model = ScriptedModel("writer", tool_call("pay", number="A17", usd="800.00"), "It is paid.")
 
     async def ask():
-        async with aip.testing.platform(Clerk, model, data_dir=tmp_path, approver=lambda _: True) as p:
+        async with aip.testing.platform(model, plan=PLAN, data_dir=tmp_path, approver=lambda _: True) as p:
             await p.call("clerk/ada", "ask", prompt="Pay A17.")
             return p.approvals
 

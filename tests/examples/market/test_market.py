@@ -22,7 +22,7 @@ async def test_the_translator_knows_latin() -> None:
     assert spec.loader
     agents = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(agents)
-    async with aip.testing.platform(agents.Translator) as p:
+    async with aip.testing.platform(agents.Translator, plan=EXAMPLE / "translator.yaml") as p:
         found = [await p.call("translator/beta", "translate", number=n) for n in (1, 4, 1000, 1999)]
     assert found == ["I", "IV", "M", "MCMXCIX"]
 

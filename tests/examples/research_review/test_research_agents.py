@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
@@ -28,10 +27,8 @@ async def written(test: aip.testing.TestPlatform) -> tuple[list[str], list[Any],
     return found, notes, await test.call("author/any", "report.write", question=QUESTION, notes=notes)
 
 
-async def test_one_torn_page_is_one_failed_item_and_the_report_says_so(
-    agents: ModuleType, tmp_path: Path
-) -> None:
-    async with aip.testing.platform(agents.Librarian, agents.Author) as test:
+async def test_one_torn_page_is_one_failed_item_and_the_report_says_so(plan: Path, tmp_path: Path) -> None:
+    async with aip.testing.platform(plan=plan) as test:
         found, notes, draft = await written(test)
         assert [name for name, note in zip(found, notes, strict=True) if note is None] == [TORN]
         assert len(found) // 4 >= 1, "within the plan's 25 %"
@@ -40,9 +37,8 @@ async def test_one_torn_page_is_one_failed_item_and_the_report_says_so(
     assert Path(path).read_text().endswith(f"Not read: {TORN}.\n")
 
 
-async def test_three_reviewers_judge_the_same_draft(agents: ModuleType) -> None:
-    kinds = (agents.Citations, agents.Coverage, agents.Tone)
-    async with aip.testing.platform(agents.Librarian, agents.Author, *kinds) as test:
+async def test_three_reviewers_judge_the_same_draft(plan: Path) -> None:
+    async with aip.testing.platform(plan=plan) as test:
         _, notes, draft = await written(test)
         forged = {
             **draft,
@@ -68,8 +64,8 @@ async def test_three_reviewers_judge_the_same_draft(agents: ModuleType) -> None:
     }
 
 
-async def test_undoing_a_draft_twice_does_no_harm(agents: ModuleType, tmp_path: Path) -> None:
-    async with aip.testing.platform(agents.Librarian, agents.Author) as test:
+async def test_undoing_a_draft_twice_does_no_harm(plan: Path, tmp_path: Path) -> None:
+    async with aip.testing.platform(plan=plan) as test:
         found, notes, draft = await written(test)
         given = {"draft": draft, "found": found, "notes": notes, "output": str(tmp_path)}
         mine = await test.call("author/any", "report.keep", slot="r-1", **given)
@@ -84,9 +80,9 @@ async def test_undoing_a_draft_twice_does_no_harm(agents: ModuleType, tmp_path: 
 
 
 async def test_a_report_is_published_once_for_a_run_however_often_it_is_asked(
-    agents: ModuleType, tmp_path: Path
+    plan: Path, tmp_path: Path
 ) -> None:
-    async with aip.testing.platform(agents.Librarian, agents.Author, agents.Publisher) as test:
+    async with aip.testing.platform(plan=plan) as test:
         found, notes, draft = await written(test)
         given = {"draft": draft, "output": str(tmp_path), "slot": "r-1"}
         kept = await test.call("author/any", "report.keep", found=found, notes=notes, **given)
@@ -101,12 +97,12 @@ async def test_a_report_is_published_once_for_a_run_however_often_it_is_asked(
 
 
 async def test_what_cannot_be_published_leaves_no_line_and_may_be_begun_again(
-    agents: ModuleType, tmp_path: Path
+    plan: Path, tmp_path: Path
 ) -> None:
-    async with aip.testing.platform(agents.Librarian, agents.Author, agents.Publisher) as test:
+    async with aip.testing.platform(plan=plan) as test:
         found, notes, draft = await written(test)
         given = {"draft": draft, "output": str(tmp_path), "slot": "r-1"}
-        with pytest.raises(aip.errors.AgentFailed, match="FileNotFoundError"):
+        with pytest.raises(aip.EffectFailed, match="cannot be read"):
             await test.call("publisher/any", "report.publish", kept=str(tmp_path / "gone.md"), **given)
         assert not (tmp_path / "published" / "log.txt").exists()
         kept = await test.call("author/any", "report.keep", found=found, notes=notes, **given)
@@ -114,8 +110,8 @@ async def test_what_cannot_be_published_leaves_no_line_and_may_be_begun_again(
     assert (tmp_path / "published" / "log.txt").read_text().count("\n") == 1
 
 
-async def test_reading_is_paid_for_and_finding_is_not(agents: ModuleType) -> None:
-    async with aip.testing.platform(agents.Librarian, budget={"tool_calls": 1}) as test:
+async def test_reading_is_paid_for_and_finding_is_not(plan: Path) -> None:
+    async with aip.testing.platform(plan=plan, budget={"tool_calls": 1}) as test:
         ask = {"folder": None, "question": QUESTION}
         await test.call("librarian/any", "library.find", limit=3, **ask)
         await test.call("librarian/any", "library.read", document="chronometers.md", **ask)
@@ -123,7 +119,7 @@ async def test_reading_is_paid_for_and_finding_is_not(agents: ModuleType) -> Non
             await test.call("librarian/any", "library.read", document="chronometers.md", **ask)
 
 
-async def test_a_question_that_no_document_answers_has_no_report(agents: ModuleType) -> None:
-    async with aip.testing.platform(agents.Author) as test:
+async def test_a_question_that_no_document_answers_has_no_report(plan: Path) -> None:
+    async with aip.testing.platform(plan=plan) as test:
         with pytest.raises(NotFound, match="no document says anything"):
             await test.call("author/any", "report.write", question="Whales?", notes=[None])

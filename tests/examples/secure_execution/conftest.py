@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+from pathlib import Path
 from types import ModuleType
 
 import pytest
@@ -22,3 +23,10 @@ def agents() -> ModuleType:
     sys.modules[spec.name] = module
     spec.loader.exec_module(module)
     return module
+
+
+@pytest.fixture
+def plan(agents: ModuleType, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The example's plan. Its module `agents` has that name only during the test."""
+    monkeypatch.setitem(sys.modules, "agents", agents)
+    return EXAMPLE / "plan.yaml"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import platform
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -25,18 +26,17 @@ async def result(test: aip.testing.TestPlatform, code: str, **more: Any) -> dict
         raise
 
 
-async def test_three_reviewers_of_one_class_look_at_different_things(agents: ModuleType) -> None:
+async def test_three_reviewers_of_one_class_look_at_different_things(plan: Path) -> None:
     names = ("imports", "calls", "size")
-    reviewers = [aip.testing.configured(agents.Reviewer, name, evidence=name) for name in names]
     code = (EXAMPLE / "snippets" / "bomb.py").read_text()
-    async with aip.testing.platform(*reviewers) as test:
+    async with aip.testing.platform(plan=plan) as test:
         votes = [(await test.call(f"{name}/any", "code.review", code=code))["vote"] for name in names]
     assert votes == ["refuse", "run", "run"]
 
 
 @linux
-async def test_a_run_costs_one_tool_call_and_the_second_does_not_start(agents: ModuleType) -> None:
-    async with aip.testing.platform(agents.Runner, budget={"tool_calls": 1}) as test:
+async def test_a_run_costs_one_tool_call_and_the_second_does_not_start(plan: Path) -> None:
+    async with aip.testing.platform(plan=plan, budget={"tool_calls": 1}) as test:
         assert (await result(test, "print(6 * 7)"))["stdout"] == "42\n"
         snippet = Marked("import time; time.sleep(600)")
         with pytest.raises(BudgetExceeded):
@@ -45,10 +45,10 @@ async def test_a_run_costs_one_tool_call_and_the_second_does_not_start(agents: M
 
 
 @linux
-async def test_a_cancelled_turn_takes_its_snippet_with_it(agents: ModuleType) -> None:
+async def test_a_cancelled_turn_takes_its_snippet_with_it(agents: ModuleType, plan: Path) -> None:
     snippet = Marked("import time; time.sleep(600)")
     runner = aip.testing.configured(agents.Runner, wall_s=300.0)
-    async with aip.testing.platform(runner) as test:
+    async with aip.testing.platform(runner, plan=plan) as test:
         call = asyncio.create_task(result(test, snippet.code, timeout_s=200))
         while not snippet.processes():
             assert not call.done(), call.result()
@@ -63,8 +63,8 @@ async def test_a_cancelled_turn_takes_its_snippet_with_it(agents: ModuleType) ->
         assert (await result(test, "print('next')"))["stdout"] == "next\n"
 
 
-async def test_a_bound_that_is_no_bound_is_refused(agents: ModuleType) -> None:
+async def test_a_bound_that_is_no_bound_is_refused(agents: ModuleType, plan: Path) -> None:
     runner = aip.testing.configured(agents.Runner, wall_s=1e9)
-    async with aip.testing.platform(runner) as test:
+    async with aip.testing.platform(runner, plan=plan) as test:
         with pytest.raises(InvalidPayload, match="wall_s"):
             await test.call("runner/any", "code.run", code="print()")

@@ -29,7 +29,7 @@ def agents() -> ModuleType:
 
 
 async def test_headquarters_books_a_sale_once(agents: ModuleType) -> None:
-    async with aip.testing.platform(agents.Stock) as p:
+    async with aip.testing.platform(agents.Stock, plan=EXAMPLE / "headquarters.yaml") as p:
         for number, key in enumerate(("a", "b", "a")):
             await p.call("stock/berlin", "sold", number=number, fields={"idempotency_key": key})
         assert await p.call("stock/berlin", "report") == {"sales": 2, "in_order": True}
@@ -44,7 +44,9 @@ async def test_a_till_counts_what_headquarters_learns_later(agents: ModuleType) 
         sold.append(sale["arguments"]["number"])
         return {"kept": True} if len(sold) > 3 else {"answer": len(sold)}
 
-    async with aip.testing.platform(agents.Till, effects={"headquarters": headquarters}) as p:
+    async with aip.testing.platform(
+        agents.Till, plan=EXAMPLE / "shop.yaml", effects={"headquarters": headquarters}
+    ) as p:
         assert await p.call("till/1", "sell", sales=5) == 2
     assert sold == [0, 1, 2, 3, 4]
 
