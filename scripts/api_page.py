@@ -42,7 +42,8 @@ INTERNAL = {
 CLIENTS = ("AsyncPlatform", "RemotePlatform")  # Their methods are described at `Platform`.
 # Only the routes of `opa.app` call those of a server, and deepagents defines those of a backend.
 WITHOUT_METHODS = (*CLIENTS, "Server", "WorkspaceBackend")
-WITHOUT_SOURCE = {"aip.adapters.deepagents.share"}  # Objects, which their neighbour's docstring describes.
+# These are objects and aliases of types, which the text of another entry describes.
+WITHOUT_SOURCE = {"aip.adapters.deepagents.share", "aip.Kept", "aip.Service"}
 MADE_BY_RUNTIME = (
     "AgentRef",
     "ChatAPI",

@@ -12,7 +12,7 @@ from contextlib import ExitStack, asynccontextmanager
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Literal
+from typing import Any
 
 from ..agent import agent_of, type_name
 from ..errors import UsageError
@@ -29,7 +29,7 @@ from .folders import with_folder_agents
 from .local_platform import CREDENTIALS, Approver, LocalPlatform, Work
 from .memories import keep_memories
 from .ports import Outside
-from .settings import Settings
+from .settings import NOT_GIVEN, Settings
 
 
 class TestPlatform(LocalPlatform):
@@ -108,7 +108,7 @@ async def platform(
     policy: str | os.PathLike[str] | None = None,
     data_dir: str | os.PathLike[str] | None = None,
     skip_time: bool = False,
-    ungoverned: Literal["allow", "refuse"] | None = None,
+    ungoverned: str = NOT_GIVEN,
     repeat_framework_tools: Sequence[str] | None = None,
     memory_home: str | os.PathLike[str] | None = None,
 ) -> AsyncIterator[TestPlatform]:
@@ -130,14 +130,15 @@ async def platform(
         policy: The path of rules or of a bundle to enforce.
         data_dir: The `ctx.data_dir` of all agents; by default a temporary folder.
         skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
-        ungoverned: As in a plan: whether agents may send requests to vendors past the guard.
+        ungoverned: As in a plan: whether agents may send requests to vendors past the guard. By default the plan or the
+            version decides.
         repeat_framework_tools: As in a plan: the tools of frameworks that are safe to repeat.
         memory_home: The data directory in which `Memory` reads and writes. By default it is a temporary folder of this
             platform, or `AIP_HOME` if that is set to a folder in which no real platform has run.
     """
     if isinstance(repeat_framework_tools, str):
         raise UsageError(f"repeat_framework_tools={repeat_framework_tools!r}: write a list of names")
-    if ungoverned not in ("allow", "refuse", None):
+    if ungoverned not in ("allow", "refuse"):
         raise UsageError(f"ungoverned={ungoverned!r}: write allow or refuse")
     if api_version is not None and (plan is not None or api_version not in API_VERSIONS):
         raise UsageError(
@@ -170,7 +171,9 @@ async def platform(
         for kind in kinds:
             kind.data_dir = kind.data_dir or data
             kind.is_explicit |= settings.is_explicit
-            kind.refuses_ungoverned |= ungoverned == "refuse" if ungoverned else settings.refuses_ungoverned
+            kind.refuses_ungoverned |= (
+                settings.refuses_ungoverned if ungoverned is NOT_GIVEN else ungoverned == "refuse"
+            )
             kind.repeated_tools = kind.repeated_tools if repeated is None else repeated
         if policy is None and settings.untrusted:
             from ..governance.policy.rollout import shipped
@@ -180,6 +183,7 @@ async def platform(
             kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver, policy, skip_time
         )
         running.labels = {PLAN_SETTING: settings.untrusted} if settings.untrusted else {}
+        running.is_service = settings.is_service
         running.closing.enter_context(opening.pop_all())
     keep_memories(
         kinds, memory_home, lambda: running.closing.enter_context(TemporaryDirectory(prefix="aip-memory-"))

@@ -103,6 +103,7 @@ class LocalPlatform:
             )
             checks = [self.policy.check, *checks]
         self.approver = approver
+        self.is_service = False
         self.addresses: dict[str, str] = {}  # By name, for agents that are not `NAME/any`.
         self.labels: dict[str, str] = {}  # Each call of the test has these labels of its plan.
         self.approvals: list[Asked] = []  # Those that the approver was asked for.
@@ -202,6 +203,7 @@ class LocalPlatform:
             "run": RUN,
             "tenant": project_of(target),
             "answers": encode_answers(self.answers),
+            **({"conversation": f"{RUN}/{target}"} if self.is_service else {}),
             **fields,
         }
         given = fields.get("labels", ())

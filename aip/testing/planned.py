@@ -27,7 +27,12 @@ def opened(path: Path, given: Sequence[AgentType]) -> Iterator[tuple[list[AgentT
     sys.path.insert(0, str(folder))
     try:
         settings = Settings(
-            plan.is_explicit, plan.refuses_ungoverned, untrusted, plan.repeated_tools, _budget_of(plan)
+            plan.is_explicit,
+            plan.refuses_ungoverned,
+            untrusted,
+            plan.repeated_tools,
+            _budget_of(plan),
+            bool(plan.serves),
         )
         yield _kinds_of(plan, folder, given), settings
     finally:

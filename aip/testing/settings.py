@@ -8,13 +8,23 @@ from typing import NamedTuple
 from ..runtime.terms import V2
 
 
+class _Default(str):
+    """An argument that the caller has left out. It equals the default that earlier releases show."""
+
+    __slots__ = ()
+
+
+NOT_GIVEN = _Default("allow")
+
+
 class Settings(NamedTuple):
     is_explicit: bool = False
     refuses_ungoverned: bool = False
     untrusted: str = ""  # This is the value of the label `PLAN_SETTING`.
     repeated_tools: tuple[str, ...] | None = None
     budget: Mapping[str, int] | None = None
+    is_service: bool = False  # Then each address is a conversation of its own.
 
     @classmethod
     def of_version(cls, api_version: str | None) -> Settings:
-        return cls(True, True, "approval") if api_version == V2 else cls()
+        return cls(True, True, "approval", is_service=True) if api_version == V2 else cls()

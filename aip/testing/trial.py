@@ -92,7 +92,7 @@ class Trial(LocalPlatform):
         self.steps.table.restore(of.steps.table.snapshot())
         self.clock.skipped_s = of.clock.skipped_s
         self.files |= of.files
-        self.labels = of.labels
+        self.labels, self.is_service = of.labels, of.is_service
         self.seen = Seen()
         self.saved: set[str] = set()  # Agents that have written a checkpoint.
         self._results, self._interruption = steps, interruption

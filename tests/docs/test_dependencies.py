@@ -98,7 +98,7 @@ def provider_of(module: str) -> str:
 @cache
 def imported() -> dict[str, set[str]]:
     """The product's files by the distributions that they import."""
-    ours = {"aip", "actors", *sys.stdlib_module_names}
+    ours = {"aip", "actors", "annotationlib", *sys.stdlib_module_names}
     found = defaultdict(set)
     for path in [*(ROOT / "aip").rglob("*.py"), *(ROOT / "actors").rglob("*.py")]:
         for module in imports_of(path.read_text()):
@@ -113,6 +113,7 @@ def test_each_import_is_required_or_in_an_extra_of_its_file() -> None:
     allowed["pydantic-evals"] = (
         "aip/orchestration/rehearsals/",
     )  # Only for an evaluator, which has imported it.
+    allowed["pytest"] = ("aip/cli/plan/upgrade.py",)  # It runs the tests of the user's project.
     allowed["pillow-heif"] = ("aip/documents/formats/picture.py",)  # Only if the user has installed it.
     allowed["deepagents"] = ("aip/adapters/deepagents.py",)  # Only the author of a deep agent imports it.
     allowed["langchain-core"] += allowed["deepagents"]

@@ -99,7 +99,9 @@ def test_an_update_is_refused_if_it_would_stop_waiting_work(platform, service, t
     (tmp_path / "accounts.py").write_text(
         AGENTS.replace('"charge", charge, usd', '"charge", charge, usd + 1')
     )
-    with pytest.raises(StepsDiverged, match=r"would stop 1 of the 1 .*\n.*account\.close") as refusal:
+    with pytest.raises(
+        StepsDiverged, match=r"would stop work that waits \(1 of 1\):\n  account\.close"
+    ) as refusal:
         platform.submit(tmp_path / "plan.yaml", {}, update=True)
     assert "second capability" in refusal.value.hint
     (tmp_path / "accounts.py").write_text(AGENTS.replace("refunded {usd}", "paid back {usd}"))

@@ -25,7 +25,7 @@ def call_of(function: Any) -> dict[str, Any]:
     defaults = {
         one.name: one.default
         for one in inspect.signature(function).parameters.values()
-        if one.default is None or type(one.default) in (bool, int, float, str)
+        if one.default is None or isinstance(one.default, bool | int | float | str)
     }
     return {"parameters": signature(function), "defaults": defaults}
 

@@ -29,6 +29,10 @@ class Till(aip.Agent):
         return await ctx.effect("charge", abs, 1)
 
     @aip.capability
+    async def once(self, ctx: aip.Context) -> int:
+        return await ctx.effect("charge", abs, 1)
+
+    @aip.capability
     async def spend(self, ctx: aip.Context) -> None:
         async with ctx.reserve(tokens=600) as held:
             held.settle(tokens=600)
@@ -67,6 +71,7 @@ async def test_the_version_of_the_plan_decides(plan):
             await p.call("cashier/a", "twice")
         with pytest.raises(ApprovalNeeded):
             await p.call("cashier/a", "obey")
+        assert await p.call("cashier/b", "once") == 1
         p.approver = lambda asked: True
         assert await p.call("cashier/a", "obey") == 1
 

@@ -40,7 +40,7 @@ NO_TESTS = 5  # pytest exits with this code if it has found no test.
     examples="""
     aip plan upgrade plan.yaml --dry-run
     aip plan upgrade plan.yaml
-    aip plan upgrade plan.yaml --tests tests/agents -o json
+    aip plan upgrade plan.yaml --no-tests -o json
     """,
 )
 @click.argument("path", metavar="[PLAN]", type=PLAN, default="plan.yaml")

@@ -63,15 +63,15 @@ def check_update(home: Home, update: RunSpec) -> list[str]:
     old = _played(home, run, read_spec(home, run), [verdict.work for verdict in failed]) if failed else {}
     if stopped := [verdict for verdict in failed if verdict.work in old and not old[verdict.work].code]:
         raise StepsDiverged(
-            f"the update is refused, since it would stop {len(stopped)} of the {len(works)} pieces of work that wait:"
+            f"the update is refused, since it would stop work that waits ({len(stopped)} of {len(works)}):"
             + _listed(stopped, works),
             hint="leave the steps of that capability as they are, and give new work a second capability; "
             "or let this work end first, or cancel it: `aip transcript list --state waiting`",
             works=[verdict.work for verdict in stopped[:1_000]],
         )
     if unknown := [*failed, *(Verdict(id, message="it was not played") for id in works if id not in new)]:
-        count = f"{len(unknown)} of the {len(works)} pieces of work that wait"
-        warnings.append(f"{count} could not be played back:{_listed(unknown, works)}")
+        count = f"{len(unknown)} of {len(works)}"
+        warnings.append(f"work that waits could not be played back ({count}):{_listed(unknown, works)}")
     return warnings
 
 
@@ -112,6 +112,8 @@ def _played(home: Home, run: str, version: RunSpec, works: list[str]) -> dict[st
 
 def _listed(verdicts: Sequence[Verdict], works: dict[str, str]) -> str:
     lines = [
-        f"\n  {verdict.work} ({works[verdict.work]}): {verdict.message}" for verdict in verdicts[:NAMED_MAX]
+        f"\n  {works[verdict.work]}: {verdict.message}"
+        + ("" if verdict.work in verdict.message else f" ({verdict.work})")
+        for verdict in verdicts[:NAMED_MAX]
     ]
     return "".join(lines) + (f"\n  and {len(verdicts) - NAMED_MAX} more" if len(verdicts) > NAMED_MAX else "")

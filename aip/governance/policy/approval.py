@@ -22,6 +22,7 @@ from ...runtime import codec, waits
 from ...runtime.guard.approval import QUESTION_CHARS_MAX
 from ...runtime.waits import Asked
 from .decision import PolicyError
+from .rules import WRITE_RULE
 
 KIND = "approval"
 APPROVERS_MAX = 64  # Persons and roles that one question names.
@@ -85,7 +86,8 @@ def approval_needed(
     )
     return waits.approval_needed(
         asked,
-        f"policy: this needs the approval of {who}",
+        f"policy: this needs the approval of {who}"
+        + (", since its conversation has read untrusted text" if read.rule == WRITE_RULE else ""),
         hint=f"the run asks for it: `aip approve {run}`"
         if run
         else "`aip approve` lists your pending approvals",

@@ -27,6 +27,9 @@ class Divergence:
                 raise StepsDiverged(refusal[0], hint=refusal[-1], work=self._id)
             if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
                 raise self.error(other, asked)
+            # The earlier code may have made the same change to an attribute, and the state may have it.
+            if asked.kind == "update" and not records.is_explicit and (other := records.ahead(slot.asked)):
+                raise self.error(other, asked)
             if slot.asked.family.startswith(LIKE) and (other := records.unasked_model(slot.asked, LIKE)):
                 self._check_input(records, other, asked)
             if (

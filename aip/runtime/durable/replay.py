@@ -170,6 +170,19 @@ class Records:
             self._agreed[branch] = max(step.begun_place, place), max(step.begun.number, number)
         return step
 
+    def ahead(self, asked: Identity) -> Step | None:
+        """The first record that the branch of this step has yet to reach."""
+        branch, steps = (
+            asked.origin.branch,
+            (step for family in self._families.values() for step in family.values()),
+        )
+        later = (
+            step
+            for step in steps
+            if step.begun.branch == branch and step.begun_place > self._reached.get(branch, 0)
+        )
+        return min(later, key=lambda step: step.begun_place, default=None)
+
     def lent(self, asked: Identity) -> Step | None:
         """This step's own record, if rule 3 has given it to another."""
         found = self._lent.get((asked.family, asked.digest, _held(asked.origin.values)))
