@@ -167,7 +167,7 @@ class Context:
             Refused: A kill order, policy, budget or circuit breaker forbids the call.
             Undelivered: No answer came, as with `DeadlineExceeded` and `AgentLost`. The work may have happened.
         """
-        turn, given = self._turn, arguments or {}
+        turn, given = _unbroken(self._turn), arguments or {}
         try:
             if idempotency_key or not turn.is_explicit or _has_no_effects(target, capability):
                 return await turn.call(target, capability, given, timeout_s, idempotency_key)
@@ -186,7 +186,7 @@ class Context:
         It passes the guard, and is charged, limited in time and traced. It has the rest of this turn's time, or the capability's
         `timeout_s`. `idempotency_key` is as for `call`.
         """
-        turn, given = self._turn, arguments or {}
+        turn, given = _unbroken(self._turn), arguments or {}
         with turn.keys.counting():
             if idempotency_key or not turn.is_explicit:
                 return await turn.call_own(
@@ -198,7 +198,7 @@ class Context:
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
         """Send and do not wait for an answer: at most once (docs/reference/semantics.md, D2)."""
-        await self._turn.tell(target, capability, arguments or {})
+        await _unbroken(self._turn).tell(target, capability, arguments or {})
 
     async def send(
         self,
@@ -242,8 +242,8 @@ class Context:
             QueueFull: Too many messages or timers wait. Nothing was accepted.
         """
         if at is None and after is None and every is None and not (key or cron or timezone):
-            return await self._turn.send(target, message, capability)
-        return await self._turn.send(
+            return await _unbroken(self._turn).send(target, message, capability)
+        return await _unbroken(self._turn).send(
             target, message, capability, timer_of(at, after, every, key, cron, timezone)
         )
 
@@ -262,7 +262,7 @@ class Context:
         timeout_s: float | None = None,
     ) -> AsyncIterator[Any]:
         """Iterate over the parts of an answer as they come, otherwise as `call`. Close the iterator to cancel it."""
-        return self._turn.stream(target, capability, arguments or {}, timeout_s)
+        return _unbroken(self._turn).stream(target, capability, arguments or {}, timeout_s)
 
     @overload
     async def step(
@@ -328,7 +328,7 @@ class Context:
         from .state import update
 
         with self._turn.keys.counting():
-            return cast(T, await update(self._turn, function, args, kwargs))
+            return cast(T, await update(_unbroken(self._turn), function, args, kwargs))
 
     async def state(self) -> Any:
         """A copy of the agent's `State`. In durable work this is a step, so a replay gets the same one."""
@@ -663,7 +663,7 @@ class Context:
             Refused: A kill order or the policy forbids the effect, or the plan does not grant the connector.
             InvalidPayload: An argument cannot be recorded.
         """
-        keys = self._turn.keys
+        keys = _unbroken(self._turn).keys
         if callable(action):
             action = _bound(keys, f"effect({name!r})", action, args, kwargs)
         elif args or kwargs:
@@ -843,6 +843,13 @@ class Context:
         `await ctx.tool("notes").resources.read(uri="notes://ada")` reads one of its resources.
         """
         return AgentRef(self, f"tools.{name}")
+
+
+def _unbroken(turn: Turn) -> Turn:
+    """Keep a turn from acting after it has broken a rule of `aip/v2`. The recorder does that for durable work."""
+    if turn.is_explicit and not turn.is_durable and turn.keys.misuse is not None:
+        raise turn.keys.misuse
+    return turn
 
 
 def _bound(

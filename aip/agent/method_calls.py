@@ -168,7 +168,8 @@ class _Call:
                 f"{name} is called as a method, past its effect or its approval",
             )
             if turn.is_explicit:
-                raise UsageError(f"{place}: {text}", hint=f"write `await ctx.call_own({name!r}, {{…}})`")
+                hint = f"write `await ctx.call_own({name!r}, {{…}})`"
+                raise turn.keys.broken(UsageError(f"{place}: {text}", hint=hint))
             guesses.note_guess(place, f"{name} is called as a method", guesses.CALL_OWN)
         return call
 

@@ -21,6 +21,7 @@ from ..errors import AIPError, UsageError
 from ..runtime import codec
 from ..runtime.durable.arguments import with_arguments
 from ..runtime.durable.explicit_steps import refuse_hidden_values
+from ..runtime.durable.guesses import callers_line
 from ..runtime.durable.state_marks import Memory, marked, memory_of
 from ..runtime.transcripts import typed_values
 
@@ -47,7 +48,7 @@ async def update(
             f"{what} takes a synchronous function that changes the state",
             hint="write `update(Books.take, usd)`, and do all that waits in `ctx.step` before it",
         )
-    refuse_hidden_values(what, function)
+    refuse_hidden_values(turn.keys, what, function)
     memory, lock = _memory(turn)
     described = with_arguments(what, functools.partial(function, None), args, kwargs)
     key = turn.keys.numbered(f"aip.update.{name}.{described.digest.hex()[:16]}")
@@ -114,10 +115,11 @@ def check_checkpoint(turn: Turn) -> None:
     """Refuse `ctx.checkpoint` where it would replace a declared state."""
     kind = type(turn.instance)
     if hasattr(kind, "State") and (turn.keys.is_explicit or memory_of(turn.instance).updating):
-        raise UsageError(
-            f"{kind.__name__} declares a State, which a checkpoint would replace",
+        error = UsageError(
+            f"{callers_line()}: {kind.__name__} declares a State, which a checkpoint would replace",
             hint="change it with `ctx.update`; an agent whose conversation AIP keeps in its checkpoint can have no State",
         )
+        raise turn.keys.broken(error)
 
 
 @functools.lru_cache(1_024)

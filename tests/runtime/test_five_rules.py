@@ -109,6 +109,35 @@ async def test_a_function_that_hides_its_values_is_refused(form):
     assert book == []
 
 
+@pytest.mark.parametrize("capability", ["work", "plain"])
+@pytest.mark.parametrize("fault", ["lambda", "equal effect", "equal call"])
+async def test_code_that_swallows_a_refusal_does_not_act_again(fault, capability):
+    async def program(ctx):
+        item = "a"
+        for _ in range(2):
+            if fault == "equal call":
+                act = ctx.call("till", "pay", {"usd": 5})
+            else:
+                act = ctx.effect("charge", *([lambda: note(item)] if fault == "lambda" else [note, 5]))
+            await asyncio.gather(act, return_exceptions=True)
+        await ctx.effect("ship", note, "goods", key=ctx.key("ship"))
+
+    async with desks(Till) as p:
+        with pytest.raises((StepsDiverged, UsageError), match=r"test_five_rules.py:\d+: "):
+            await attempt(p, program, capability=capability)
+    assert book == ([] if fault == "lambda" else [5])
+
+
+async def test_a_swallowed_refusal_is_no_success():
+    async def program(ctx):
+        await asyncio.gather(ctx.effect("charge", functools.partial(note, "a")), return_exceptions=True)
+        return "paid"
+
+    async with desks() as p:
+        with pytest.raises(UsageError, match="which a replay cannot compare"):
+            await attempt(p, program)
+
+
 class Till(aip.Agent):
     @aip.capability(effect=True)
     async def pay(self, usd: int) -> int:
@@ -153,6 +182,30 @@ async def test_an_effect_that_has_raised_runs_again_only_on_a_persons_word():
         p.resolve_effect(doubt.value.details["doubt"], True, "paid")
         assert await attempt(p, program) == "paid"
     assert book == ["70 USD"]
+
+
+@dataclass
+class Invoice:
+    number: int
+    error: type = ValueError
+
+    def pay(self):
+        note(self.number)
+        raise self.error("the mail has bounced")
+
+
+@pytest.mark.parametrize("capability", ["work", "plain"])
+@pytest.mark.parametrize(("error", "tried"), [(ValueError, [1]), (aip.EffectFailed, [1, 2])])
+async def test_the_method_of_another_object_does_not_pass_for_a_retry(error, tried, capability):
+    async def program(ctx):
+        for invoice in (Invoice(1, error), Invoice(2)):
+            await asyncio.gather(ctx.effect("pay", invoice.pay), return_exceptions=True)
+        await ctx.effect("pay", Invoice(3).pay)
+
+    async with desks() as p:
+        with pytest.raises(StepsDiverged, match="effect 'pay' equals an earlier one"):
+            await attempt(p, program, capability=capability)
+    assert book == tried
 
 
 async def test_an_uncaught_exception_of_an_effect_is_not_retryable():
@@ -279,6 +332,11 @@ class Account(aip.Agent, api_version="aip/v2"):
             await self.refund(5)
         return await ctx.step("count", self.count), await ctx.call_own("refund", {"usd": 5})
 
+    @aip.capability(durable=True)
+    async def hide(self, how: str, ctx: aip.Context) -> None:
+        await asyncio.gather(self.misuse(how, ctx), return_exceptions=True)
+        await ctx.effect("pay", note, 1)
+
     def count(self):
         self.visits += 1
         return self.visits
@@ -325,6 +383,8 @@ async def test_durable_code_is_refused_what_it_has_not_declared(how, said):
     async with desks_of_any_version(Account) as p:
         with pytest.raises(UsageError, match=said):
             await p.call("account/a", "misuse", how=how)
+        with pytest.raises(StepsDiverged, match=rf"test_five_rules.py:\d+: .*{said}"):
+            await p.call("account/a", "hide", how=how)
         assert book == []
         assert await p.call("account/a", "misuse", how="") == [1, 5]
 

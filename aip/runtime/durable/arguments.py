@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from itertools import islice
 from numbers import Number
-from types import ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 from ...errors import InvalidPayload, UsageError
 from .. import codec
 from ..transcripts import typed_values
 from ..transcripts.transcript import SHOWN_BYTES_MAX
-from .introspection import TEXT_MODULES, by_class
+from .introspection import CODES_MAX, TEXT_MODULES, by_class
 
 DIGEST_BYTES = 16
 # These two limits hold for a digest of limited length.
@@ -26,6 +26,8 @@ TEXT_CHARS_MAX = 2**16  # Of each end of a text.
 DEPTH_MAX = 12
 
 Parts = Callable[[Any], Iterable[Any]]
+
+_FITTING: set[tuple[Any, ...]] = set()  # These shapes of calls are known to fit (`_shape`).
 
 
 class WithArguments(functools.partial[Any]):
@@ -39,11 +41,14 @@ def with_arguments(
     what: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> WithArguments:
     """Raises `UsageError`, and `InvalidPayload` for an argument that cannot be recorded."""
-    with contextlib.suppress(ValueError):  # Some built-in functions have no signature.
-        try:
-            inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
-        except TypeError as error:
-            raise UsageError(f"{what}: the arguments do not fit its function: {error}") from None
+    if (shape := _shape(function, len(args), tuple(kwargs))) not in _FITTING:
+        with contextlib.suppress(ValueError):  # Some built-in functions have no signature.
+            try:
+                inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
+            except TypeError as error:
+                raise UsageError(f"{what}: the arguments do not fit its function: {error}") from None
+        if shape and len(_FITTING) < CODES_MAX:
+            _FITTING.add(shape)
     shown: dict[str, Any] = {}
     for name, value in (*enumerate(args, 1), *kwargs.items()):
         try:
@@ -64,6 +69,15 @@ def with_arguments(
         if len(data := codec.encode(shown)) <= SHOWN_BYTES_MAX:
             bound.shown = data
     return bound
+
+
+def _shape(function: Any, count: int, names: tuple[str, ...]) -> tuple[Any, ...]:
+    """All that decides whether a call fits a plain function or method; () for any other callable."""
+    if type(function) is MethodType:
+        function, count = function.__func__, count + 1
+    if type(function) is not FunctionType or hasattr(function, "__signature__"):
+        return ()
+    return function.__code__, len(function.__defaults__ or ()), *(function.__kwdefaults__ or ()), count, names
 
 
 def is_of_turn(value: Any) -> bool:
@@ -102,6 +116,10 @@ def _words(value: Any, depth: int, most: int | None, parts_of_other: Parts) -> I
         yield f"{len(value)} {value if is_whole else (value[:TEXT_CHARS_MAX], value[-TEXT_CHARS_MAX:])!r}"
     elif kind is int:
         yield hex(value)
+    elif depth and (kind is list or kind is dict):  # The most common ones skip the slow checks below.
+        yield kind.__name__
+        for part in _parts_of_data(value, most) or ():
+            yield from _words(part, depth - 1, most, parts_of_other)
     elif value is None or isinstance(value, Number | Enum) or is_text(kind):
         yield str(value)
     elif not depth or isinstance(value, type | ModuleType) or _is_of_aip(kind):

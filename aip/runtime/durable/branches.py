@@ -162,7 +162,7 @@ class Branches:
     def origin(self, key: str | None = None, action: Any = None, is_timer: bool = False) -> Origin:
         """The origin of the step that the calling code asks for, under this idempotency key and with this function or request."""
         branch = self._current()
-        tree, frames, rules = branch.tree, self._own_frames(sys._getframe(1)), self.keys.rules
+        tree, frames, rules = branch.tree, self._asking_frames(sys._getframe(1)), self.keys.rules
         self._serial += 1
         self.activity += 1
         if not is_timer:  # Their number depends on the time.
@@ -173,6 +173,7 @@ class Branches:
         if (state := _own_state()) is not None:
             state.asks(lines)
         refusal = self._refusals.pop(key, None) or self._misfit or (self._state and self._state.refusal)
+        refusal = refusal or self.keys.misuse
         return Origin(
             self._serial,
             tree.serial,
@@ -208,7 +209,7 @@ class Branches:
     ) -> Awaitable[None] | None:
         """Make the checkpoint of the capability's own code a step; None for any other."""
         if _is_declaring(self._agent):
-            raise checkpoint_refusal()
+            raise self.keys.broken(checkpoint_refusal())
         if (view := _own_state()) is not None and guesses.is_collecting():
             guesses.note_guess(
                 guesses.callers_line(), "durable code calls ctx.checkpoint", guesses.DECLARE_STATE
@@ -262,6 +263,8 @@ class Branches:
         """Raise what keeps the capability's answer from counting."""
         if self._misfit is not None:
             raise self._misfit
+        if self.keys.misuse is not None:
+            raise self.keys.misuse
         if self._state is not None:
             self._state.flush()
             if self._state.refusal is not None:
@@ -274,6 +277,15 @@ class Branches:
 
     def _own_frames(self, caller: FrameType | None) -> list[FrameType]:
         return [one for one in frames_of(asyncio.current_task(), caller) if is_authors(one, self.package)]
+
+    def _asking_frames(self, caller: FrameType | None) -> list[FrameType]:
+        """The author's frames that ask for a step. `aip/v2` needs only the innermost, for its messages."""
+        if not self.keys.is_explicit:
+            return self._own_frames(caller)
+        for frame in frames_of(asyncio.current_task(), caller):
+            if not module_of(frame).startswith("aip.") and is_authors(frame, self.package):
+                return [frame]
+        return []
 
     async def ask(
         self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
@@ -310,7 +322,7 @@ class Branches:
             self._misfit = self._misfit or misfit
             raise
         lines, is_plain = (
-            _lines(self._own_frames(sys._getframe())),
+            _lines(self._asking_frames(sys._getframe())),
             getattr(self._agent, "step_results", "") == "plain",
         )
         return (

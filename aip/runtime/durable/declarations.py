@@ -14,7 +14,9 @@ from types import MemberDescriptorType
 from typing import Annotated, Any, TypeVar, get_args, get_origin
 
 from ...errors import UsageError
+from ..current_turn import current_turn
 from .guesses import DECLARE_STATE, callers_line
+from .introspection import is_authors, module_of
 
 T = TypeVar("T")
 
@@ -75,11 +77,14 @@ def guard_attributes(kind: Any, is_durable_code: Callable[[object], bool]) -> No
         if name == "config" or not is_durable_code(agent) or name in declared(type(agent), SERVICE):
             return
         # AIP's base classes and the guard of a subclass use attributes of their own.
-        if not str(sys._getframe(2).f_globals.get("__name__")).startswith("aip."):
-            raise UsageError(
+        if not module_of(user := sys._getframe(2)).startswith("aip."):
+            error = UsageError(
                 f"{callers_line()}: durable code uses self.{name}, which other messages may change before its replay",
                 hint=DECLARE_STATE,
             )
+            # A library may only probe the agent, and go on without the attribute.
+            is_meant = is_authors(user, type(agent).__module__.partition(".")[0])
+            raise current_turn().keys.broken(error) if is_meant else error
 
     def get(self: object, name: str) -> Any:
         if name in held or name == "__dict__" or name in object.__getattribute__(self, "__dict__"):

@@ -12,15 +12,16 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from types import CellType, FrameType, FunctionType, ModuleType
 from typing import Any, Protocol
 
-from ...errors import AIPError, InvalidPayload, UsageError
+from ...errors import AIPError, EffectFailed, InvalidPayload, UsageError
 from .. import codec
 from ..current_turn import current_turn
 from ..transcripts import typed_values
-from ..transcripts.transcript import Origin, Values
+from ..transcripts.transcript import Origin, StepsDiverged, Values
 from .arguments import WithArguments, digest_of, is_of_turn
 from .guesses import GIVE_ARGUMENTS, callers_line
-from .keyless import KEYLESS, KeylessKeys, equal_effect
+from .keyless import KEYLESS, KeylessKeys, at_line, equal_effect
 from .rules import Action, Line, Perform, where
+from .turn_keys import Local
 
 NO_ARGUMENTS = digest_of([{}])
 
@@ -30,9 +31,11 @@ class Keys(Protocol):
 
     key: str
     refusal: AIPError | None
+    branches: Local | None
 
     @property
     def code(self) -> object: ...
+    def broken(self, error: AIPError) -> AIPError: ...
     def scope(self) -> Any: ...
     def count_effect(self, name: str) -> int: ...
 
@@ -41,17 +44,35 @@ class ExplicitSteps:
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
         self._keyless = KeylessKeys(keys.key)  # The recorder has those of durable work.
+        self._open: dict[
+            str, Any
+        ] = {}  # The action of each keyless effect that runs, or may have acted, by its key.
 
     def check(self, what: str, function: Action) -> None:
-        refuse_hidden_values(what, function)
+        refuse_hidden_values(self._keys, what, function)
 
     async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
+        keys, key = self._keys, self._key_of(name, self.fingerprint(action))
+        # `first.pay` and `second.pay` have one key. The second must not pass for a retry, and get the outcome of the first.
+        if not _is_same_function(self._open.setdefault(key, action), action):
+            stop = equal_effect(name, callers_line())
+            if keys.branches is None:
+                raise keys.broken(stop)
+            keys.branches.refuse(key, stop)
+        try:
+            result = await self._keyless_effect(name, key, perform)
+        except EffectFailed:
+            self._open.pop(key, None)
+            raise
+        self._open.pop(key, None)
+        return result
+
+    async def _keyless_effect(self, name: str, key: str, perform: Perform) -> Any:
         keys = self._keys
-        key = self._key_of(name, self.fingerprint(action))
         if keys.code is not None:
             return await perform(key)
         if keys.refusal is None and self._keyless.is_taken(key):
-            keys.refusal = equal_effect(name, callers_line())
+            keys.broken(equal_effect(name, callers_line()))
         if keys.refusal is not None:
             raise keys.refusal
         number = keys.count_effect(name)
@@ -80,8 +101,10 @@ class ExplicitSteps:
         taken = self._keyless.take(key)
         try:
             return await send(taken)
-        except BaseException:
+        except BaseException as error:
             self._keyless.release(taken)
+            if isinstance(error, StepsDiverged):
+                raise self._keys.broken(at_line(error, taken, callers_line())) from None
             raise
 
     async def unrecorded(self, name: str, action: Action, key: str, record: Perform) -> Any:
@@ -113,16 +136,32 @@ class ExplicitSteps:
         return ""
 
 
+def _is_same_function(first: Any, second: Any) -> bool:
+    """Whether two actions of one attempt run the same code for the same objects. Requests to connectors do."""
+    if first is second or not (callable(first) and callable(second)):
+        return True
+    return _parts_of(first) == _parts_of(second)
+
+
+def _parts_of(function: Any) -> list[object]:
+    parts: list[object] = []
+    while isinstance(function, functools.partial):
+        parts += [id(value) for value in (*function.args, *function.keywords.values()) if not _is_data(value)]
+        function = function.func
+    return [*parts, function.__code__ if isinstance(function, FunctionType) else function]
+
+
 def _is_aips(function: Any) -> bool:
     return str(getattr(function, "__module__", "")).startswith("aip.")
 
 
-def refuse_hidden_values(what: str, function: Any) -> None:
+def refuse_hidden_values(keys: Keys, what: str, function: Any) -> None:
     if not _is_aips(function) and (hidden := hidden_values(function)):
-        raise UsageError(
+        error = UsageError(
             f"{callers_line()}: {what} gets its values from {hidden}, which a replay cannot compare",
             hint=f"{GIVE_ARGUMENTS}; a client may be a declared service, or be bound with functools.partial",
         )
+        raise keys.broken(error)
 
 
 def hidden_values(function: Any) -> str:

@@ -8,7 +8,8 @@ import os
 import sys
 from types import FrameType
 
-from .introspection import is_authors
+from ..current_turn import current_turn
+from .introspection import is_authors, module_of, waiting_frames
 from .rules import where
 
 VARIABLE = "AIP_GUESSES_FILE"  # This names the file, which gets one JSON array for each guess.
@@ -56,5 +57,17 @@ def callers_line() -> str:
     """The innermost line of the author's among the callers, as `file.py:12`; "" if there is none."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and not is_authors(frame, ""):
+        if module_of(frame) == "asyncio.events":  # The callers beyond it have only started the event loop.
+            return _starters_line()
         frame = frame.f_back
     return where([(frame, frame.f_lasti)] if frame else [])
+
+
+def _starters_line() -> str:
+    """The line for a task without code of the author's, as in `gather(ctx.effect(…), …)`."""
+    if (turn := current_turn()) is None:
+        return ""
+    if turn.keys.branches is not None:
+        return where(turn.keys.branches.position()[0])
+    frames = list(waiting_frames(turn.keys.task)) if turn.keys.task else []
+    return where([(frame, frame.f_lasti) for frame in reversed(frames) if is_authors(frame, "")])

@@ -5,7 +5,8 @@ An effect or a call without a key gets one from its name and arguments. While on
     an equal effect    stops the work
     an equal call      gets a key with the mark `AGAIN`. It may read, but an effect under such a key stops the work
 
-After an error the key is free, so a retry has the same one, and the ledger of effects decides about it (rule 2).
+After an error the key is free, so a retry has the same one, and the ledger of effects decides about it (rule 2). Unless
+that error was `EffectFailed`, an equal effect with another function, or with the method of another object, stops the work.
 """
 
 from __future__ import annotations
@@ -66,6 +67,11 @@ def equal_effect(name: str, place: str) -> StepsDiverged:
         f"{place}{': ' if place else ''}effect {name[:200]!r} equals an earlier one of this work, and has no key=",
         hint=GIVE_A_KEY,
     )
+
+
+def at_line(stop: StepsDiverged, key: str, place: str) -> StepsDiverged:
+    """Name the caller's line in the stop of a second equal call, which its receiver has raised."""
+    return StepsDiverged(f"{place}: {stop.message}", hint=stop.hint) if place and AGAIN in key else stop
 
 
 def key_within(work_key: str, parts: Sequence[object]) -> str:

@@ -168,6 +168,7 @@ class TurnKeys:
         "is_explicit",
         "key",
         "made",
+        "misuse",
         "refusal",
         "task",
         "undecided",
@@ -187,6 +188,7 @@ class TurnKeys:
         self.history = History()
         self.effects_begun = 0  # Less those that have certainly failed.
         self.refusal: AIPError | None = None  # It ends the turn, also if the code catches it.
+        self.misuse: AIPError | None = None  # A `refusal` by a rule of `aip/v2`. Nothing acts after it.
         self.branches: Local | None = None  # `code`, in the process that runs it.
         self._counts: Counter[str] = Counter()
         self.functions: list[str] = []  # Tools of another framework that run now, in this turn's context.
@@ -203,6 +205,15 @@ class TurnKeys:
 
             self._rules = ExplicitSteps(self) if self.is_explicit else inference().steps(self)
         return self._rules
+
+    def broken(self, error: AIPError) -> AIPError:
+        """Note that the code has broken a rule of `aip/v2`, and return the error to raise.
+
+        Code that caught it, as `gather(return_exceptions=True)` does, would skip an act or take another way.
+        """
+        if self.is_explicit:
+            self.misuse, self.refusal = self.misuse or error, self.refusal or error
+        return error
 
     @property
     def seed(self) -> int:

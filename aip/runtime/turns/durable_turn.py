@@ -17,6 +17,7 @@ from ...errors import AIPError, ApprovalNeeded, Sleeping
 from .. import codec
 from ..agent_error import agent_error
 from ..durable.branches import Branches
+from ..durable.keyless import at_line
 from ..durable.recorder import Asked, Recorder, kind_of
 from ..durable.turn_keys import Action, Code, Scope
 from ..envelope import Kind
@@ -119,7 +120,7 @@ async def _run(
                     if not isinstance(raised, ENDS_THE_ATTEMPT):
                         code.finished()  # The exception may only follow from a value that the replay could not give.
             elif code.is_cancelled and is_running():
-                raise cancelled(turn.agent) from None
+                raise turn.keys.misuse or cancelled(turn.agent) from None
             raise
         if code.is_cancelled and is_running():
             await code.unwound()
@@ -481,6 +482,10 @@ class DurableTurn:
                     return codec.encode(await make(target, key, function), self.turn.cell.limits)
                 except ApprovalNeeded as needed:
                     raise self._unapproved(needed) from None
+                except StepsDiverged as stop:
+                    if self.keys.is_explicit and asked.origin.values:
+                        raise at_line(stop, key, asked.origin.values.where) from None
+                    raise
 
             return codec.decode(await self._recorder.step(asked, encoded, lambda: self._check(asked)))
 
