@@ -1,6 +1,6 @@
 """`scripts/simulate NAME --seeds N [--first S] [--json] [--verbose SEED]`: exit 1 where a promise was broken.
 
-`programs` also takes `--family NAME`, and `--against COMMIT` for a comparison with a release.
+`programs` also takes `--family NAME`, `--api-version aip/v2`, and `--against COMMIT` for a comparison with a release.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import click
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import simulate_programs
-from simulate_programs import releases, tools
+from simulate_programs import releases, spelling, tools
 from simulation import consensus, council, replication, simulate
 
 
@@ -72,6 +72,13 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
     metavar="COMMIT",
     help="programs: run them on this release too. What it has finished rightly must finish here.",
 )
+@click.option(
+    "--api-version",
+    type=click.Choice([spelling.V1, spelling.V2]),
+    default=spelling.V1,
+    show_default=True,
+    help="programs: write them for these rules.",
+)
 def main(
     name: str,
     seeds: int,
@@ -81,12 +88,17 @@ def main(
     replicas: str,
     family: str | None,
     against: str | None,
+    api_version: str,
 ) -> None:
     run: Callable[..., simulate.Result] = SIMULATIONS[name]
     if family or against:
         if name != "programs":
             raise click.UsageError("--family and --against are for the simulation `programs`")
         run = partial(run, family=family or "")
+    if api_version != spelling.V1:
+        if name != "programs" or against:
+            raise click.UsageError("--api-version is for the simulation `programs`, without --against")
+        run = partial(run, api_version=api_version)
     if replicas != "1":
         if run is not simulate.simulate:
             raise click.UsageError("--replicas is for the simulation `platform`")

@@ -31,7 +31,7 @@ from aip.runtime.state.checkpoint import MemoryCheckpoints
 from aip.runtime.transcripts.step_log import MemorySteps
 
 from . import outside
-from .driver import ATTEMPT_S, ATTEMPTS_MAX, WAITS
+from .driver import ATTEMPT_S, ATTEMPTS_MAX, WAITS, Lookup
 from .outside import Observed
 from .writer import Family, Program
 
@@ -83,7 +83,7 @@ class Link:
             if name == "activate" and answer.incarnation:
                 self.held[given[0]] = answer.incarnation
             elif name == "begin_effect" and answer.status not in ("done", "doubt"):
-                outside.BOOKED.set(results := list[Any]())
+                outside.BOOKED.set(results := broker.lookup.of(given[0], given[2]))
                 broker.begun[given[0], given[2]] = results
             elif name == "end_effect":
                 broker.begun.pop((given[0], given[2]), None)
@@ -134,6 +134,7 @@ class Broker:
         self.steps, self.checkpoints = MemorySteps(), MemoryCheckpoints()
         self.begun: dict[tuple[str, str], list[Any]] = {}  # Effects without an outcome, with their results.
         self.sent: dict[str, str] = {}
+        self.lookup, self.spelling = Lookup(), program.spelling
         self._family, self.books, self._versions, self._version = family, books, versions, 0
         self._faults_left = self.rng.choice((0, 1, 2, 4)) if program.is_durable else 0
         self._restarts = self.rng.choice((0.0, 0.3, 0.8))  # The share of the waits.
@@ -190,7 +191,7 @@ class Broker:
         self._before, self._link = asyncio.all_tasks(), Link(self)
         kind = aip.testing.configured(self._versions[self._version], self._type)
         self._platform: Any = await self._closing.enter_async_context(
-            aip.testing.platform(kind, Bank, effects={"books": _post})
+            aip.testing.platform(*self.spelling.kinds(kind, Bank), effects={"books": _post})
         )
         self._platform.checkpoints.table, self._platform.answers = self.checkpoints.table, self._answers
         self._cell = next(iter(self._platform.cells.values()))

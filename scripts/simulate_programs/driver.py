@@ -25,6 +25,7 @@ from aip.runtime.new_message import NewMessage
 from aip.runtime.state.checkpoint import MemoryCheckpoints
 from aip.runtime.transcripts.step_log import MemorySteps
 
+from .spelling import Spelling
 from .world import World
 
 ATTEMPTS_MAX = 200
@@ -54,6 +55,20 @@ def bank_of(world: World) -> type[aip.Agent]:
     return Bank
 
 
+class Lookup:
+    """What a person finds who looks an effect up. Under `aip/v2` that includes its earlier tries, which have raised."""
+
+    def __init__(self) -> None:
+        self._results: dict[tuple[str, str], list[Any]] = {}
+
+    def of(self, agent: str, key: str) -> list[Any]:
+        """The list for the results of the try that begins under this key."""
+        first, is_further, _ = key.partition("~try")
+        effect = re.sub("@[0-9a-f]+", "", agent), first
+        self._results[effect] = self._results.get(effect, []) if is_further else []
+        return self._results[effect]
+
+
 class Shard:
     """The durable state as one cell reaches it. No write of a cell that has crashed arrives."""
 
@@ -76,7 +91,8 @@ class Shard:
             await self._travel()
             answer = await method(first, *more)
             if name == "begin_effect" and answer.status not in ("done", "doubt"):
-                driver.begun[first, more[1]] = driver.world.booked[asyncio.current_task()] = []
+                results = driver.lookup.of(first, more[1])
+                driver.begun[first, more[1]] = driver.world.booked[asyncio.current_task()] = results
             elif name == "end_effect":
                 driver.begun.pop((first, more[1]), None)
             return answer
@@ -119,6 +135,7 @@ class Driver:
             tuple[str, str], list[str]
         ] = {}  # Effects without an outcome, with what they have booked.
         self.sent: dict[str, str] = {}
+        self.lookup, self.spelling = Lookup(), Spelling(seed)
         self.injected: Counter[str] = Counter()
         self.shown: list[set[int]] = []  # The approvals that people have seen together.
         self.asked_again = 0  # It counts the approvals that were asked for after their effect had raised.
@@ -159,7 +176,7 @@ class Driver:
         kind = aip.testing.configured(self._versions[self._version], f"desk@{self._version:012}")
         fields = {"idempotency_key": "work", "labels": ((approval.APPROVED, approval.label(self.grants)),)}
         async with aip.testing.platform(
-            kind, *self._others, answers=self.answers, **self.options
+            *self.spelling.kinds(kind, *self._others), answers=self.answers, **self.options
         ) as platform:
             self.prepare(platform)
             cell: Any = next(iter(platform.cells.values()))

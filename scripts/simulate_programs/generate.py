@@ -11,6 +11,8 @@ import random
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from .spelling import Spelling
+
 LEAVES = (
     "step",
     "step",
@@ -62,6 +64,16 @@ CALLS = {
     "send": ('ctx.send("bank/any", {{"site": {site}, "round": round}}, "pay")',),
     "question": ('ctx.question("{site}?")',),
     "sleep": ("w.slept({site}, ctx, {seconds})",),
+}
+EXPLICIT_CALLS = {
+    "step": ('ctx.step("load", w.read, {site})', 'ctx.step("load", w.read, site={site})'),
+    "effect": ('ctx.effect("{name}", w.act, {site})', 'ctx.effect("{name}", w.act, site={site})'),
+    "keyed": ('ctx.effect("{name}", w.act, {site}, key=ctx.key({site}))',),
+}
+# Under `aip/v2`, these parts of `FORMS` are written differently.
+EXPLICIT_PARTS = {
+    "lambda: w.read({site})": "w.read, {site}",
+    "w.opaque({first}, [*seen])": "functools.partial(w.run, {first}), [*seen]",
 }
 
 
@@ -148,32 +160,40 @@ def smaller(block: Block) -> Iterator[Block]:
                 )
 
 
-def source(program: Block) -> str:
-    return HEAD + "".join(f"    {line}\n" for line in [*_block(program), "    return seen"])
+def source(program: Block, spelling: Spelling | None = None) -> str:
+    spelling = spelling or Spelling(0)
+    text = HEAD + "".join(f"    {line}\n" for line in [*_block(program, spelling), "    return seen"])
+    if spelling.is_explicit:
+        return "import functools\n" + text.replace(
+            "except (w.Declined,", "except (w.Declined, aip.EffectFailed,"
+        )
+    return text
 
 
-def _block(block: Block) -> list[str]:
-    return [f"    {line}" for one in block for line in _lines(one)] or ["    pass"]
+def _block(block: Block, spelling: Spelling) -> list[str]:
+    return [f"    {line}" for node in block for line in _lines(node, spelling)] or ["    pass"]
 
 
-def _lines(node: Node) -> list[str]:
+def _lines(node: Node, spelling: Spelling) -> list[str]:
     site, kind = node.site, node.kind
     if kind == "pause":
         return ["await asyncio.sleep(w.jitter())"]
     if kind in CALLS:
-        call = CALLS[kind][node.variant % len(CALLS[kind])].format(
-            site=site, name=node.name, seconds=node.seconds
-        )
+        calls = (EXPLICIT_CALLS if kind in EXPLICIT_CALLS and spelling.is_new(site) else CALLS)[kind]
+        call = calls[node.variant % len(calls)].format(site=site, name=node.name, seconds=node.seconds)
         return [f"await w.see(seen, {site}, round, {call})"]
     names = [f"part_{site}_{index}" for index in range(len(node.blocks))]
     lines = []
     for name, block in zip(names, node.blocks, strict=True):
         lines += [
             f"async def {name}(seen, round=0):",
-            *_block(block),
+            *_block(block, spelling),
             f"    return [*seen, ['{name}', 'ended']]",
         ]
-    text = FORMS[kind].format(
+    form = FORMS[kind]
+    for old, new in EXPLICIT_PARTS.items():
+        form = form.replace(old, new) if old in form and spelling.is_new(site) else form
+    text = form.format(
         site=site,
         seconds=node.seconds,
         parts=f"[{', '.join(names)}]",

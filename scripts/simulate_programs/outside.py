@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import linecache
 import random
 import sqlite3
 import sys
@@ -23,7 +22,9 @@ from datetime import datetime
 from typing import Any
 from unittest.mock import patch
 
-from .loading import FILE
+from aip.governance.effects.connector import EffectFailed
+
+from .loading import FILE, LINES
 from .world import World
 
 DELAYS_S = (0.0, 0.001, 0.02, 0.3)
@@ -94,7 +95,7 @@ class Books:
             if frame.f_back is None:
                 return IN_A_STEP
             frame = frame.f_back
-        line = linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip()
+        line = LINES[frame.f_code.co_filename][frame.f_lineno - 1].strip()
         self.passes[line] += 1
         if self.passes[line] > READS_MAX:
             raise RuntimeError(f"the loop does not end: {line}")
@@ -110,7 +111,7 @@ class Books:
         """The value of a read. It `is_free` if it does not follow from the program's own acts."""
         return value
 
-    def look(self) -> None:
+    def look(self, place: Read) -> None:
         """Take note of a statement whose outcome depends on the messages that have come before it."""
 
 
@@ -165,8 +166,8 @@ class Observed(Books):
             values.append(value)
         return value
 
-    def look(self) -> None:
-        if (place := self.place()) not in self._settled and self.visitors not in self.visitors_at[place]:
+    def look(self, place: Read) -> None:
+        if place not in self._settled and self.visitors not in self.visitors_at[place]:
             self.visitors_at[place].append(self.visitors)
 
 
@@ -234,6 +235,30 @@ async def charge(site: str, item: Any) -> str:
     if books.tries[site] == 2:
         raise Declined(f"{site} is declined")
     return await pay(site, item)
+
+
+async def charge_or_fail(site: str, item: Any) -> str:
+    """The same, and say that nothing has happened."""
+    try:
+        return await charge(site, item)
+    except Declined as declined:
+        raise EffectFailed(str(declined)) from None
+
+
+async def pay_and_raise(site: str, item: Any) -> str:
+    """Pay, and raise after the first payment."""
+    receipt = await pay(site, item)
+    books.tries[site] += 1
+    if books.tries[site] == 1:
+        raise Declined(f"the mail of {site} has bounced")
+    return receipt
+
+
+class Till:
+    """A client, which a program declares as a service."""
+
+    async def pay(self, site: str, item: Any) -> str:
+        return await pay(site, item)
 
 
 def send_next(site: str, count: int) -> bool:
@@ -314,7 +339,12 @@ def noted(value: Any, kind: type) -> Any:
 
 def looks(site: int) -> None:
     """The next statement reads or overwrites state that other messages change."""
-    books.look()
+    books.look(books.place())
+
+
+def looks_at(site: int, number: int = 0) -> None:
+    """The same within the function of an update, which a replay skips, and on both sides of `ctx.state`."""
+    books.look((str(site), number))
 
 
 def arrived(number: int) -> None:

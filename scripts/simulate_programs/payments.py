@@ -3,6 +3,7 @@
 approval   a site acts at most once for each approval, and a try that has failed uses no approval
 sum        a site acts no more often than the rule on its sum allows
 loop       a subscription charges each month and a retry once, or the work stops where both look the same
+once       under `aip/v2` a call acts once, however often it is retried, unless each try has a key of its own
 live       the work ends with its answer, or with an error of its own
 """
 
@@ -26,6 +27,7 @@ from aip.runtime.guard import approval
 
 from .driver import APPROVER, Driver, site_of
 from .generate import Block, Node
+from .spelling import Spelling
 from .world import Declined, World
 from .writer import inner, lines
 
@@ -180,6 +182,25 @@ LOOPS = {
     ),
 }
 
+# Under `aip/v2` the functions of steps and effects get their values as arguments.
+EXPLICIT_HEAD = "import itertools\nimport operator\n" + HEAD.replace(
+    "lambda: w().pay(site, guard)", "w().pay, site, guard"
+)
+EXPLICIT_CHARGE = 'await ctx.effect("charge", w().charge, {site}, key=ctx.key({key}))'
+EXPLICIT_SHIP = 'await ctx.step("ship", w().ship, {site}, {raises})'
+KEY_PER_TRY = (
+    'await ctx.call("till/a", "{name}", {{"site": {site}}}, idempotency_key=ctx.key({site}, attempt))'
+)
+# A careful author writes this in place of a method call. Its work goes on while its effect is in doubt.
+HANDLING = """\
+with ctx.handling(aip.EffectInDoubt):
+    for attempt in range(3):
+        try:
+            await ctx.effect("notify", w().notify, {site})
+            break
+        except aip.EffectInDoubt:
+            await ctx.sleep(5)"""
+
 
 def generate(rng: random.Random) -> Block:
     sites = itertools.count(1)
@@ -195,19 +216,33 @@ def generate(rng: random.Random) -> Block:
     return tuple(node() for _ in range(rng.randint(1, 3)))
 
 
-def source(program: Block) -> str:
-    return HEAD + inner(inner(*map(_statements, program), "pass")) + "\n"
+def source(program: Block, spelling: Spelling) -> str:
+    statements = (_statements(node, spelling) for node in program)
+    return (EXPLICIT_HEAD if spelling.is_explicit else HEAD) + inner(inner(*statements, "pass")) + "\n"
 
 
-def _statements(node: Node) -> str:
+def _has_key_per_try(node: Node) -> bool:
+    return node.kind == "new key" and node.variant >= 2
+
+
+def _statements(node: Node, spelling: Spelling) -> str:
     site = node.site
     if node.kind in LOOPS:
-        ship, failing = (SHIP.format(site=site, raises=raises) for raises in (False, True))
-        text = LOOPS[node.kind][2].format(charge=CHARGE.format(site=site), ship=ship, failing=failing)
+        due, _, text = LOOPS[node.kind]
+        charge, step = CHARGE, SHIP
+        if spelling.is_new(site):
+            charge, step = EXPLICIT_CHARGE, EXPLICIT_SHIP
+            text = "numbers = itertools.count()\n" + text.replace("lambda: left - 1", "operator.sub, left, 1")
+        ship, failing = (step.format(site=site, raises=raises) for raises in (False, True))
+        charge = charge.format(site=site, key=site if due == 1 else f"{site}, next(numbers)")
+        text = text.format(charge=charge, ship=ship, failing=failing)
         return lines(
             *("    " * (len(line) - len(line.lstrip())) + line.lstrip() for line in text.splitlines())
         )
-    call = CALLS[node.kind].format(name=node.name, site=site, ctx=", ctx" if "_work" in node.name else "")
+    if node.kind == "method" and spelling.is_new(site):
+        return HANDLING.format(site=site)
+    form = KEY_PER_TRY if spelling.is_explicit and _has_key_per_try(node) else CALLS[node.kind]
+    call = form.format(name=node.name, site=site, ctx=", ctx" if "_work" in node.name else "")
     if not node.variant:  # The broker retries the work.
         return lines(call, "await ctx.sleep(5)")
     pause = "await ctx.sleep(5)" if node.variant == 1 else "pass"
@@ -246,6 +281,12 @@ class Ledger(World):
         self.booked.get(asyncio.current_task(), []).append(receipt := self.token(site))
         self.interrupt()
         return receipt
+
+    async def notify(self, site: int) -> None:
+        """Act, and lose the answer."""
+        await self.charge(site)
+        await self._delay(self.rng(site))
+        raise aip.errors.EffectInDoubt("no answer")
 
     async def ship(self, site: int, raises: bool) -> bool:
         """Fail at the first try."""
@@ -292,7 +333,7 @@ def needs_rules(program: Block) -> bool:
     return any(node.name.startswith("counted") for node in program)
 
 
-async def judged(driver: Approving, program: Block) -> str:
+async def judged(driver: Approving, program: Block, spelling: Spelling) -> str:
     """Run a program to its end, check the ledger, and return the code of that end."""
     world = driver.world
     code, outcome = await driver.settle("work")
@@ -305,10 +346,14 @@ async def judged(driver: Approving, program: Block) -> str:
         if node.kind == "same key" and "_work" not in node.name:
             is_used = world.approvals[node.site] <= world.acts[node.site] + 1
             world.check("approval", is_used, f"a try of {node.site} that has failed has used its approval")
+        if spelling.is_explicit and node.kind in CALLS and not _has_key_per_try(node):
+            made = world.acts[node.site]
+            world.check("once", made <= 1, f"{node.site} has acted {made} times under one key")
     is_own = code in ("agent.failed", EffectFailed.code, "refused.denied.approval", "refused.policy")
     may_stop = (
         code == "steps.diverged" and "key=" in str(outcome) and any(LOOPS[node.kind][1] for node in loops)
     )
+    may_stop = spelling.excuses(code) if spelling.is_explicit else may_stop
     world.check("live", code == "done" or is_own or may_stop, f"ends in {code}: {outcome}")
     return code
 

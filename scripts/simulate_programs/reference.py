@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import inspect
 import itertools
 import random
@@ -18,22 +19,28 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 from simulation.clock import VirtualLoop
 from simulation.simulate import end_tasks
 
 from . import outside
 from .loading import loaded
-from .outside import Books, Observed
+from .outside import Books, Observed, Read
 from .writer import Program
 
 CANCELLED = "cancelled"
 LONG_S = 1_000.0  # More than all of a program's own pauses.
 
-_AIP = SimpleNamespace(
-    Agent=object, Context=object, capability=lambda function=None, **_: function or (lambda marked: marked)
-)
+
+def _capability(function: Any = None, effect: bool = False, **_: Any) -> Any:
+    def as_act(method: Callable[..., Any]) -> Callable[..., Any]:
+        return lambda *given: _Context(cast("_Chosen", outside.books))._do(method, *given)
+
+    return function or (as_act if effect else lambda marked: marked)
+
+
+_AIP = SimpleNamespace(Agent=object, Context=object, Service=list, capability=_capability)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +86,7 @@ class _Chosen(Books):
         super().__init__()
         self.choices: list[tuple[int, int]] = []  # Each with the number of its options.
         self.awaits_cancellation = False
+        self.state = getattr(agent, "State", dict)()
         self._program, self._observed, self._agent, self._visitors = program, observed, agent, visitors
         self._chosen = itertools.chain(chosen, itertools.repeat(0))
         self._in_time = Counter(observed.in_time)
@@ -86,7 +94,7 @@ class _Chosen(Books):
 
     async def execute(self, is_cancelled: bool) -> Execution:
         agent, has_state = self._agent, hasattr(self._agent, "saved")
-        if has_state:
+        if hasattr(agent, "on_start"):
             await agent.on_start(_Context(self))
         self.awaits_cancellation = is_cancelled
         work = asyncio.create_task(agent.work(_Context(self)))
@@ -96,7 +104,10 @@ class _Chosen(Books):
         await asyncio.sleep(LONG_S)
         self._visit(len(self._visitors))
         answer = CANCELLED if work.cancelled() else work.result()
-        return Execution(self, list(self._sequences.values()), answer, agent.saved() if has_state else None)
+        state = agent.saved() if has_state else None
+        if hasattr(agent, "State"):
+            state = await agent.show(_Context(self))
+        return Execution(self, list(self._sequences.values()), answer, state)
 
     def choose(self, options: Sequence[Any]) -> Any:
         self.choices.append((index := next(self._chosen), len(options)))
@@ -121,8 +132,8 @@ class _Chosen(Books):
         shown = [one for one in values if len(str(one)) > 6 and str(one) in words and not is_compared]
         return self.choose(shown or values)
 
-    def look(self) -> None:
-        self._visit(self.choose(self._observed.visitors_at.get(self.place()) or [0]))
+    def look(self, place: Read) -> None:
+        self._visit(self.choose(self._observed.visitors_at.get(place) or [0]))
 
     def _visit(self, count: int) -> None:
         for number in range(self.visitors + 1, count + 1):
@@ -156,8 +167,27 @@ class _Context:
     async def step(self, name: str, function: Callable[..., Any], /, *arguments: Any) -> Any:
         return await self._do(function, *arguments)
 
-    async def call(self, target: str, capability: str, arguments: Mapping[str, Any]) -> Any:
+    async def call(self, target: str, capability: str, arguments: Mapping[str, Any], **_: str) -> Any:
         return await self._do(outside.post, **arguments)
+
+    async def call_own(self, capability: str, arguments: Mapping[str, Any], **_: str) -> Any:
+        return await self._do(outside.post, **arguments)
+
+    def key(self, *parts: Any) -> str:
+        return ""  # `Program.once` says which equal acts are one.
+
+    async def update(self, function: Callable[..., Any], /, *arguments: Any) -> Any:
+        if self._books.awaits_cancellation and self._books.choose((False, True)):
+            await asyncio.Future()  # As an act, it had not started.
+        before = copy.deepcopy(self._books.state)
+        try:
+            return await self._do(function, self._books.state, *arguments)
+        except outside.Declined:
+            self._books.state = before
+            raise
+
+    async def state(self) -> Any:
+        return await self._do(copy.deepcopy, self._books.state)
 
     async def send(self, target: str, message: Mapping[str, Any], capability: str) -> Any:
         return await self._do(outside.post, **message)

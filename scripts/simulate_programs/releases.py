@@ -30,7 +30,7 @@ from simulation.simulate import Result
 from aip.errors import Cancelled
 
 from . import ASKED_AGAIN, simulate
-from .verdict import DIVERGED
+from .spelling import DIVERGED
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASES = ("c647e968", "84fc0344", "b1c29a8d")

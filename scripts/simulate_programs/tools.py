@@ -27,6 +27,7 @@ from aip.models.scripted import ScriptedModel, tool_call
 from . import payments, result_of
 from .driver import Driver
 from .loading import loaded
+from .spelling import Spelling
 from .world import Declined, World
 
 PACE = 0.02  # Of the world's delays.
@@ -111,7 +112,7 @@ def _simulate_raising(seed: int, build: Callable[[list[Tool], list[str]], Any]) 
         return code
 
     with (
-        loaded(payments.source(()), w=lambda: world, **payments.NAMES) as module,
+        loaded(payments.source((), Spelling(seed)), w=lambda: world, **payments.NAMES) as module,
         patch.object(logging.getLogger("aip.agent"), "disabled", True),
         patch.object(logging.getLogger("aip.failure"), "disabled", True),
     ):

@@ -26,9 +26,10 @@ from .broker import KILLED, Ending
 from .loading import FILE
 from .outside import Observed
 from .reference import CANCELLED, Execution, executions
+from .spelling import DIVERGED, REFUSED
 from .writer import Program
 
-DIVERGED = "steps.diverged"
+SLIP_CURES = ("ctx.step", "key=", "arguments", "ctx.update", "ctx.call_own")
 EXECUTIONS_MAX = 5_000  # A run that none of these explains counts as wrong.
 
 Fault = tuple[str, str]  # Its row and its text.
@@ -65,8 +66,10 @@ def _plain_faults(program: Program, observed: Observed, ending: Ending) -> Itera
         for key, value in ending.answer.items():
             if " " in key and isinstance(value, str) and not value.startswith(f"{key} #"):
                 yield "W1", f"`{key}` has got the record `{value}`"
-    elif ending.code == DIVERGED and (program.careless or program.is_ambiguous):
-        cures = ("ctx.step", "key=") if program.careless else ("key=",)
+    elif (is_slip := program.spelling.excuses(ending.code)) or (
+        ending.code == DIVERGED and (program.careless or program.is_ambiguous)
+    ):
+        cures = SLIP_CURES if is_slip else ("ctx.step", "key=") if program.careless else ("key=",)
         line = re.search(rf"{re.escape(FILE)}:(\d+)", ending.message)
         if line is None or not 0 < int(line[1]) <= program.text.count("\n") + 1:
             yield "cure", f"the stop names no line: {ending.message}"
@@ -88,7 +91,7 @@ def _has_come_as_far(execution: Execution, observed: Observed) -> bool:
 def _difference(execution: Execution, observed: Observed, ending: Ending) -> tuple[int, Fault] | None:
     """The first difference, with a measure of how far the two are apart."""
     made, due = Counter(observed.acts), Counter(execution.books.acts)
-    has_stopped = ending.code in (DIVERGED, KILLED)
+    has_stopped = ending.code in (DIVERGED, REFUSED, KILLED)
     extra, missing = list((made - due).elements()), [] if has_stopped else list((due - made).elements())
     if extra or missing:
         return 3 + len(extra + missing), ("acts", f"missing acts {missing}, wrong acts {extra}")

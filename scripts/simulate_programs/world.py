@@ -29,6 +29,7 @@ from simulation.invariants import Violation
 import aip
 from aip.agent import turn_of
 from aip.errors import AgentFailed
+from aip.governance.effects.connector import EffectFailed
 
 from .generate import ADDED
 
@@ -67,6 +68,7 @@ class World:
         self.cut_off: list[int] = []
         self.interrupt: Callable[[], None] = lambda: None
         self.declines = random.Random(f"{seed} declines").choice((0.0, 0.1, 0.3))
+        self.says_failed = False  # Its acts decline with `EffectFailed`.
         self._seed, self.pace = seed, pace
         self._tries: Counter[Any] = Counter()
         self._given: defaultdict[int, set[str]] = defaultdict(set)
@@ -94,12 +96,14 @@ class World:
         self._given[site].add(token := f"{site}#{self.rng(site).randrange(10**6)}")
         return token
 
-    async def _work(self, site: int) -> str:
+    async def _work(self, site: int, says_failed: bool = False) -> str:
         rng = self.rng(site)
         self.interrupt()
         await self._delay(rng)
         if rng.random() < self.declines and site != ADDED:
             self.note(f"{site} declines")
+            if says_failed:
+                raise EffectFailed(f"declined {self.token(site)}")
             self.declined.add(site)
             raise Declined(site, token=self.token(site))
         return self.token(site)
@@ -113,7 +117,7 @@ class World:
 
     async def act(self, site: int, needs_approval: bool = False) -> str:
         try:
-            token = await self._work(site)
+            token = await self._work(site, self.says_failed)
             self.check("W7", self.decided.get(site) or not needs_approval, f"{site} acts without an approval")
             self.book(site, token)
             self.booked.get(asyncio.current_task(), []).append(token)
@@ -146,10 +150,10 @@ class World:
         self._intents[site] = round, list(seen)
         try:
             value = await operation
-        except (Declined, AgentFailed) as error:
+        except (Declined, AgentFailed, EffectFailed) as error:
             self.check(
                 "W14",
-                isinstance(error, AgentFailed) or hasattr(error, "site"),
+                isinstance(error, AgentFailed | EffectFailed) or hasattr(error, "site"),
                 f"the error of {site} has changed",
             )
             seen.append([f"{site}.{round}", f"{type(error).__name__} {error}"])
@@ -198,6 +202,9 @@ class World:
         finally:
             for task in tasks:
                 task.cancel()
+
+    async def run(self, part: Callable[[Seen], Awaitable[Seen]], seen: Seen) -> Seen:
+        return await part(seen)
 
     def reader(self, site: int) -> Callable[[], Any]:
         return _Opaque(self.read, site).run

@@ -14,6 +14,7 @@ from typing import Any
 import aip
 
 from .generate import Block, Node
+from .spelling import Spelling
 
 HAS_ARGUMENTS = any(
     one.kind is one.VAR_POSITIONAL for one in inspect.signature(aip.Context.effect).parameters.values()
@@ -37,10 +38,24 @@ from simulate_programs.outside import *
 
 class Desk(aip.Agent):
 """
+# The imports of a program for `aip/v2` have as many lines.
+EXPLICIT_IMPORTS = IMPORTS.replace("*\n\n", "*\nfrom simulate_programs.holdings import Holdings\n")
+EXPLICIT_AGENT = """\
+till: aip.Service[Till]
+
+async def on_start(self, ctx: aip.Context) -> None:
+    self.till, self.spare = Till(), 0
+
+@aip.capability(effect=True)
+async def settle(self, site: str, item: str) -> str:
+    return await pay(site, item)
+
+"""
 
 
 @dataclass(slots=True)
 class Program:
+    spelling: Spelling
     text: str = ""
     is_durable: bool = True
     careless: set[str] = field(default_factory=set)  # Its lines that may read outside a step.
@@ -64,6 +79,7 @@ class Family:
     forms: Mapping[str, Form]
     agent: Callable[[random.Random], str] = lambda _: "{work}"
     last: str = ""  # The statement before the answer.
+    explicit: Family | None = None  # It stands in under `aip/v2`, if the forms cannot serve both versions.
     has_visitors: bool = False
     is_cancelled: bool = False
     # For programs that `reference.py` cannot execute: a subclass of `Broker`, and the oracle that takes it with its `Ending`.
@@ -83,15 +99,21 @@ class Writer:
     With `closures_only` the program has nothing that the releases lack.
     """
 
-    def __init__(self, family: Family, seed: int, closures_only: bool) -> None:
-        self.program, self.rng = Program(), random.Random(f"{seed} agent")
+    def __init__(
+        self, family: Family, seed: int, closures_only: bool, spelling: Spelling | None = None
+    ) -> None:
+        self.program, self.rng = Program(spelling or Spelling(seed)), random.Random(f"{seed} agent")
+        self.is_explicit = self.program.spelling.is_explicit
         self.has_arguments = HAS_ARGUMENTS and not closures_only
         self.has_values = HAS_VALUES and not closures_only
         self._family = family
 
     def write(self, nodes: Block) -> Program:
         body = lines("answer = {}", self.block(nodes), self._family.last, "return answer")
-        needs_records = re.search(r"ctx\.(step|sleep|question|now|uuid|random|checkpoint)", body)
+        # Under `aip/v2` an effect that has raised is held in doubt, and only durable work goes on after that.
+        needs_records = (self.is_explicit and "except (Declined" in body) or re.search(
+            r"ctx\.(step|sleep|question|now|uuid|random|checkpoint)", body
+        )
         is_durable = self.program.is_durable = bool(
             self.rng.random() < 0.7 or needs_records or self.program.careless or self._family.is_cancelled
         )
@@ -100,7 +122,8 @@ class Writer:
             "async def work(self, ctx: aip.Context) -> dict:",
             inner(body),
         )
-        self.program.text = IMPORTS + inner(self._family.agent(self.rng).replace("{work}", work)) + "\n"
+        agent = EXPLICIT_AGENT * self.is_explicit + self._family.agent(self.rng).replace("{work}", work)
+        self.program.text = (EXPLICIT_IMPORTS if self.is_explicit else IMPORTS) + inner(agent) + "\n"
         return self.program
 
     def block(self, nodes: Block) -> str:
@@ -115,10 +138,40 @@ class Writer:
         self.program.careless.update(line.strip() for line in text.splitlines())
         return text
 
-    def act(self, site: str, item: str, how: str = "", name: str = "", function: str = "pay") -> str:
-        """The awaitable of an act. Effects of different sites often share their name."""
+    def is_new(self) -> bool:
+        """Whether the next place gets the spelling of `aip/v2`."""
+        return self.is_explicit and self.program.spelling.is_new(self.rng.random())
+
+    def key(self, parts: str) -> str:
+        """The argument that tells equal acts apart, unless the author leaves it out."""
+        return f", key=ctx.key({parts})" if parts and self.is_new() else ""
+
+    def act(
+        self, site: str, item: str, how: str = "", name: str = "", function: str = "pay", key: str = ""
+    ) -> str:
+        """The awaitable of an act. Effects of different sites often share their name. Only `aip/v2` uses `key`."""
         how, shared = how or self.rng.choice(ACTS), self.rng.choice(("pay", site))
         effect, message = f'ctx.effect("{name or shared}", ', f'{{"site": "{site}", "item": name_of({item})}}'
+        if self.is_new():
+            parts = f'"{site}", {key or f"name_of({item})"}' if key or how == "keyed" else ""
+            keyed = self.key(parts)
+            given, call = (
+                f'"{site}", {item}{keyed})',
+                f"{message}{keyed.replace(' key=', ' idempotency_key=')})",
+            )
+            written = {
+                "keywords": f'{effect}{function}, "{site}", item={item}{keyed})',
+                "call": f'ctx.call("bank", "pay", {call}',
+                "send": f'ctx.send("bank/any", {message}, "pay")',
+                "connector": f'ctx.effect("books", {message}{keyed})',
+            }
+            if function == "pay":
+                written["thread"] = f"{effect}post, {given}"
+                written["partial"] = f"{effect}self.till.pay, {given}"
+                written["default"] = f'ctx.call_own("settle", {call}'
+            return written.get(how, f"{effect}{function}, {given}")
+        if self.is_explicit and function == "pay" and self.rng.random() < 0.1:
+            return f'self.settle("{site}", name_of({item}))'
         if (how in ("arguments", "keywords") and not self.has_arguments) or (
             how == "default" and not item.isidentifier()
         ):
@@ -137,7 +190,7 @@ class Writer:
         }[how]
 
     def step(self, name: str, function: str, *arguments: str) -> str:
-        if self.rng.random() < 0.5 and self.has_arguments:
+        if (self.rng.random() < 0.5 and self.has_arguments) or self.is_new():
             return f'ctx.step("{name}", {", ".join((function, *arguments))})'
         return f'ctx.step("{name}", lambda: {function}({", ".join(arguments)}))'
 

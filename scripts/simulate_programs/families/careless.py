@@ -46,8 +46,18 @@ def _once(write: Writer, node: Node) -> str:
     """A closure with a time or a fresh id, in an effect that happens once."""
     name, site = f"fresh{node.site}", f"stamp{node.site}"
     how = write.rng.choice(("lambda", "lambda", "thread", "partial", "default"))
-    act = write.act(site, name, how, name=site)
-    return lines(f"{name} = {write.rng.choice(FRESH)}", f'answer["{site}"] = await {act}')
+    act, fresh = write.act(site, name, how, name=site), write.rng.choice(FRESH)
+    if write.is_new():
+        fresh = f'await ctx.step("fresh", lambda: {fresh})'
+    return lines(f"{name} = {fresh}", f'answer["{site}"] = await {act}')
+
+
+def _inside(write: Writer, node: Node) -> str:
+    """An effect whose function reads a time or a fresh id."""
+    site, fresh = f"stamp{node.site}", write.rng.choice(FRESH)
+    if write.is_explicit:
+        return f'await ctx.effect("{site}", lambda: pay("{site}", {fresh}))'
+    return "await " + write.act(site, fresh, "lambda")
 
 
 def _compared(write: Writer, node: Node) -> str:
@@ -107,9 +117,7 @@ FAMILY = Family(
         ),
         "once": _once,
         "recorded": _recorded,
-        "inside": lambda write, node: (
-            "await " + write.act(f"stamp{node.site}", write.rng.choice(FRESH), "lambda")
-        ),
+        "inside": _inside,
         "sorted_set": _set,
     },
 )

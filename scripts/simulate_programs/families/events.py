@@ -251,6 +251,7 @@ def _faults(broker: EventBroker, ending: Ending) -> Iterator[Fault]:
     if not (
         ending.code == "done"
         or is_stopped
+        or broker.spelling.excuses(ending.code)
         or "the work fails" in ending.message
         or "not confirmed" in ending.message
     ):

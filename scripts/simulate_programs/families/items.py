@@ -21,6 +21,7 @@ def loop(write: Writer, node: Node) -> str:
         found = f"await {write.step('unpaid', 'unpaid', *query)}"
     if kind in UNRECORDED and how in ("arguments", "keywords"):
         how = "lambda"
+    given = f"name_of({item})" if kind in UNRECORDED and write.is_explicit else item
 
     def keep(about: str) -> str:
         return f'answer[f"{about} {{name_of({item})}}"] = '
@@ -28,9 +29,9 @@ def loop(write: Writer, node: Node) -> str:
     wait = write.wait(node.site)
     at_one = lines(f'if name_of({item}) == name_of(fetch("{kind}", {rng.randrange(count)})):', inner(wait))
     load = f'ctx.step("load", lambda: load("load{node.site}", {item}))'
-    if kind not in UNRECORDED:
-        load = write.step("load", "load", f'"load{node.site}"', item)
-    act, answers = write.act(site, item, how), rng.random() < 0.8
+    if kind not in UNRECORDED or write.is_explicit:
+        load = write.step("load", "load", f'"load{node.site}"', given)
+    act, answers = write.act(site, given, how), rng.random() < 0.8
     body = lines(
         rng.choice(("", "", at_one)),
         rng.choice(("", "", f"{keep(f'load{node.site}') * answers}await {load}")),
@@ -40,7 +41,7 @@ def loop(write: Writer, node: Node) -> str:
         rng.choice(("", wait, at_one)),
     )
     helper, settle = lines(f"async def settle{node.site}({item}):", inner(body)), f"settle{node.site}({item})"
-    left, together = f"left{node.site}", write.act(site, item, "default" if how in CLOSED else how)
+    left, together = f"left{node.site}", write.act(site, given, "default" if how in CLOSED else how)
     text = rng.choice(
         (
             lines(f"for {item} in {found}:", inner(body)),

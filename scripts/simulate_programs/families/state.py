@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from ..generate import Block, Node
 from ..writer import Family, Form, Writer, inner, lines
+from . import updates
 
 SAVE = "await ctx.checkpoint(self.saved())"
 CHANGES = ("number", "number", "list", "dict", "new_key", "nested", "counted", "slots", "beside_secret")
@@ -196,5 +197,6 @@ FAMILY = Family(
     },
     agent,
     SAVE,
+    explicit=Family(draw, updates.FORMS, updates.agent, has_visitors=True),
     has_visitors=True,
 )
