@@ -7,6 +7,7 @@ import functools
 import subprocess
 import sys
 import textwrap
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 import pytest
@@ -93,6 +94,24 @@ async def test_a_replay_with_other_arguments_stops():
         with pytest.raises(StepsDiverged):
             await across_a_wait(p, program)
     assert book == [70]
+
+
+@pytest.mark.parametrize("name", ["load", "discount"])
+async def test_a_step_that_an_update_adds_does_not_get_the_record_of_its_namesake(name):
+    async def before(ctx):
+        await ctx.step("load", lambda: 100)
+        await wait(ctx)
+
+    async def after(ctx):
+        discount = await ctx.step(name, lambda: 30)
+        price = await ctx.step("load", lambda: 100)
+        await wait(ctx)
+        await ctx.effect("charge", note, price - discount)
+
+    async with desks() as p:
+        with pytest.raises(StepsDiverged, match="has added a step") if name == "load" else nullcontext():
+            await across_a_wait(p, before, after)
+    assert book == ([] if name == "load" else [70])
 
 
 @pytest.mark.parametrize("form", ["lambda", "partial"])

@@ -63,6 +63,6 @@ def test_a_broken_rule_is_found(family, planted, monkeypatch):
     assert any(run(seed, family).violations for seed in range(200))
 
 
-@pytest.mark.parametrize("seed", [100, 169, 171, 211, 1042, 9007592])
+@pytest.mark.parametrize("seed", [100, 169, 171, 211, 1042, 9007592, 9015128])
 def test_programs_that_once_went_wrong(seed):
     assert run(seed).violations == []

@@ -146,3 +146,6 @@ def _parts_of_data(value: Any, most: int | None) -> Iterable[Any] | None:
     if (fields := getattr(kind, "__pydantic_fields__", None) or typed_values.field_names(kind)) is None:
         return None
     return [*(getattr(value, name, None) for name in fields), getattr(value, "__pydantic_extra__", None)]
+
+
+NO_ARGUMENTS = digest_of([{}])

@@ -30,6 +30,14 @@ class Divergence:
             # The earlier code may have made the same change to an attribute, and the state may have it.
             if asked.kind == "update" and not records.is_explicit and (other := records.ahead(slot.asked)):
                 raise self.error(other, asked)
+            if (other := records.displaced(slot.asked)) is not None:
+                raise StepsDiverged(
+                    f"an update has added a step with the name of step {other.begun.number} ({other.begun.name}) and, like it, "
+                    f"no arguments, so one may have got the record of the other{lines_of(other, asked)}",
+                    hint="give the new step another name",
+                    step=other.begun.number,
+                    work=self._id,
+                )
             if slot.asked.family.startswith(LIKE) and (other := records.unasked_model(slot.asked, LIKE)):
                 self._check_input(records, other, asked)
             if (

@@ -17,13 +17,11 @@ from .. import codec
 from ..current_turn import current_turn
 from ..transcripts import typed_values
 from ..transcripts.transcript import Origin, StepsDiverged, Values
-from .arguments import WithArguments, digest_of, is_of_turn
+from .arguments import NO_ARGUMENTS, WithArguments, digest_of, is_of_turn
 from .guesses import GIVE_ARGUMENTS, callers_line
 from .keyless import KEYLESS, KeylessKeys, at_line, equal_effect
 from .rules import Action, Line, Perform, where
 from .turn_keys import Local
-
-NO_ARGUMENTS = digest_of([{}])
 
 
 class Keys(Protocol):

@@ -40,6 +40,7 @@ from ..transcripts.transcript import (
     Transcript,
     Values,
 )
+from .arguments import NO_ARGUMENTS
 from .introspection import CODE_BYTES
 
 Path = tuple[int, ...]
@@ -84,6 +85,8 @@ class Records:
     )  # The place of each branch's latest used record.
     # The same, and the highest number, among the records at which the code's variables are as they were.
     _agreed: dict[Path, tuple[float, int]] = field(default_factory=dict)
+    # The used records of an older version's steps without arguments, by family.
+    _by_name_alone: dict[str, Step] = field(default_factory=dict)
     _functions: set[bytes] = field(default_factory=set)  # Digests of those that have asked for steps.
 
     @property
@@ -162,6 +165,8 @@ class Records:
         self._acts.pop(step.begun.number, None)
         self.due.pop(step.begun_place, None)
         self._latest = max(self._latest, step.place)
+        if self.is_explicit and step.version != self.version and asked and _has_only_a_name(asked):
+            self._by_name_alone[asked.family] = step
         branch = step.begun.branch
         if is_sure or step.version == self.version:
             self._reached[branch] = max(step.begun_place, self._reached.get(branch, 0))
@@ -182,6 +187,11 @@ class Records:
             if step.begun.branch == branch and step.begun_place > self._reached.get(branch, 0)
         )
         return min(later, key=lambda step: step.begun_place, default=None)
+
+    def displaced(self, asked: Identity) -> Step | None:
+        """The record that may be this new step's own: an update has added a step that neither name nor arguments tell from it."""
+        step = self._by_name_alone.get(asked.family)
+        return step if step and _has_only_a_name(asked) and self.is_behind_other_code else None
 
     def lent(self, asked: Identity) -> Step | None:
         """This step's own record, if rule 3 has given it to another."""
@@ -285,6 +295,12 @@ class Records:
         if not asked.is_loose and (same := next(self.unused(asked), None)) is not None:
             return same
         return next((one for one in edited if one.begun.digest == asked.digest), None)
+
+
+def _has_only_a_name(asked: Identity) -> bool:
+    return (
+        asked.kind == "step" and asked.origin.values is not None and asked.origin.values.given == NO_ARGUMENTS
+    )
 
 
 def _digests(joined: bytes) -> set[bytes]:
