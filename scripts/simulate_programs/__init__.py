@@ -36,6 +36,7 @@ from simulation.invariants import Violation
 from simulation.simulate import Result, end_tasks
 
 import aip.agent.context
+from aip.governance.effects.connector import EffectFailed
 
 from . import families, outside, payments, verdict
 from .broker import Broker
@@ -144,7 +145,7 @@ def _run_branches(spelling: Spelling, has_source: bool, program: Block) -> Resul
         if code == "done":
             world.agree(outcome, "the result")
         is_own = code == "refused.denied.approval" or (
-            code in ("agent.failed", payments.EffectFailed.code)
+            code in ("agent.failed", EffectFailed.code)
             and any(word in str(outcome) for word in ("declined", "denied"))
         )
         is_changed = code == "steps.diverged" and bool(driver.injected["update"])

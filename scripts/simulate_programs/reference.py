@@ -86,7 +86,7 @@ class _Chosen(Books):
         super().__init__()
         self.choices: list[tuple[int, int]] = []  # Each with the number of its options.
         self.awaits_cancellation = False
-        self.state = getattr(agent, "State", dict)()
+        self.state: Any = getattr(agent, "State", dict)()
         self._program, self._observed, self._agent, self._visitors = program, observed, agent, visitors
         self._chosen = itertools.chain(chosen, itertools.repeat(0))
         self._in_time = Counter(observed.in_time)

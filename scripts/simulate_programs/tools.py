@@ -112,7 +112,7 @@ def _simulate_raising(seed: int, build: Callable[[list[Tool], list[str]], Any]) 
         return code
 
     with (
-        loaded(payments.source((), Spelling(seed)), w=lambda: world, **payments.NAMES) as module,
+        loaded(payments.source((), Spelling(seed)), True, w=lambda: world, **payments.NAMES) as module,
         patch.object(logging.getLogger("aip.agent"), "disabled", True),
         patch.object(logging.getLogger("aip.failure"), "disabled", True),
     ):
