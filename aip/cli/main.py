@@ -120,7 +120,8 @@ SECTIONS = {
             "rehearse:rehearse", "Try a changed prompt, model or rule on recorded turns, without effects."
         ),
         "plan": Listed(
-            "plan:plan", "Make, check and publish plans: make, check, graph, simulate, diff, upgrade, publish."
+            "plan:plan",
+            "Make, check and publish plans: make, check, graph, simulate, diff, upgrade, publish.",
         ),
     },
     "Runs": {

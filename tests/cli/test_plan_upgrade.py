@@ -151,6 +151,13 @@ def test_it_names_each_line_at_which_a_test_has_met_a_guess(typed, project):
     assert "apiVersion: aip/v2" in (project / "plan.yaml").read_text()
 
 
+def test_a_failed_test_is_shown_and_is_no_success(typed, project):
+    (project / "test_tills.py").write_text("def test_pay(): assert 1 == 2")
+    result = typed("plan upgrade --dry-run")
+    assert result.exit_code == 1
+    assert "FAILED test_tills.py::test_pay" in result.stderr
+
+
 def test_a_dry_run_changes_nothing(typed, project):
     result = typed("plan upgrade --dry-run --no-tests")
     assert (result.exit_code, (project / "plan.yaml").read_text()) == (0, PLAN)

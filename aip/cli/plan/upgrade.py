@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from ...storage.settings import Home
 
 TRANSCRIPTS_MAX = 2_000  # The latest ones of the plan are read.
+LINES_SHOWN = 10
+FAILED = "some failed"
 NO_TESTS = 5  # pytest exits with this code if it has found no test.
 
 
@@ -55,7 +57,8 @@ def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_
     """Move a plan from aip/v1 to aip/v2, and list the code that has to change with it.
 
     The plan gets its former defaults spelled out. Before that, pytest runs the project's tests, and the plan's transcripts in
-    this data directory are read. Each line at which aip/v1 has guessed is listed with its cure. Exit code 1 if there is one.
+    this data directory are read. Each line at which aip/v1 has guessed is listed with its cure. Exit code 1 if there is one,
+    or if a test has failed.
     """
     from ...base.system.private_file import write_private
     from ...orchestration.parse.plan_upgrade import upgraded
@@ -86,7 +89,7 @@ def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_
         ),
     }
     show_value(session, result, lambda: _render(session, result, plan.is_explicit))
-    click.get_current_context().exit(ExitCode.FAILED if found else ExitCode.OK)
+    click.get_current_context().exit(ExitCode.FAILED if found or outcome == FAILED else ExitCode.OK)
 
 
 def _render(session: Session, result: dict[str, Any], was_explicit: bool) -> None:
@@ -134,7 +137,13 @@ def _of_tests(session: Session, folder: Path, tests: Path | None) -> tuple[list[
             check=False,
         )
         found = [Guess(*json.loads(line)) for line in file.read_text(encoding="utf-8").splitlines()]
-    return found, {0: "passed", NO_TESTS: "none found"}.get(ended.returncode, "some failed")
+    outcome = {0: "passed", NO_TESTS: "none found"}.get(ended.returncode, FAILED)
+    if outcome == FAILED:
+        lines = (ended.stdout + ended.stderr).decode(errors="replace").splitlines()
+        session.say(
+            "\n".join(["a test that fails may hide a guess; pytest's last lines:", *lines[-LINES_SHOWN:]])
+        )
+    return found, outcome
 
 
 def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:

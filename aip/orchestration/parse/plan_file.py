@@ -27,7 +27,7 @@ from typing import Any
 
 from ...base.formats.amounts import PER_PERSON, duration_s
 from ...base.formats.text_file import nearest
-from ...base.ids import OWN_CODE
+from ...base.ids import OWN_CODE, PLAN_SETTING
 from ...base.system.sized_cache import SizedCache
 from ...errors import InvalidPayload, UsageError
 from ...storage.settings import DEFAULT_LIMITS, Limits
@@ -88,8 +88,6 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     if (
         untrusted := _untrusted(reader, found["untrusted"]) if "untrusted" in found else untrusted
     ) != "allow":
-        from ...runtime.guard.sessions import PLAN_SETTING
-
         labels[PLAN_SETTING] = untrusted
     if "transcripts" in found:
         labels[v.TRANSCRIPTS] = _transcripts(reader, found["transcripts"])

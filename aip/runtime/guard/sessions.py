@@ -16,12 +16,12 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from ...base.ids import ANY, RUN, base_type, is_standing, unversioned
+from ...base.ids import PLAN_SETTING as PLAN_SETTING
 from ..envelope import Envelope
 from .conversations import conversation_owner
 from .credential import person_of
 
 UNTRUSTED = "untrusted"  # The label of text that an outsider may have written.
-PLAN_SETTING = "aip.untrusted"  # The envelope's label with the plan's `untrusted`.
 RELAYED = "aip.relayed"  # The label of an agent's tell that a service has passed on, and which looks like a person's call.
 REPLACED = "aip.replaced"  # The label of a chat's turn with the `turn_mark` of each earlier one that is not on its branch.
 _CLIENT = "client/"
