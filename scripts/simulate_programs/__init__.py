@@ -35,7 +35,6 @@ from simulation.clock import VirtualLoop
 from simulation.invariants import Violation
 from simulation.simulate import Result, end_tasks
 
-import aip.agent.context
 from aip.governance.effects.connector import EffectFailed
 
 from . import families, outside, payments, verdict
@@ -203,9 +202,11 @@ def result_of(seed: int, profile: str, driver: Driver | Broker, code: str) -> Re
 @contextmanager
 def _seeded_ids(seed: int) -> Iterator[None]:
     """Draw `ctx.uuid` and `ctx.random` from the seed, so that two runs of a program can be compared."""
+    from aip.agent.context import _random_hex  # The releases lack it.
+
     rng = random.Random(f"{seed} ids")
 
-    @wraps(aip.agent.context._random_hex)
+    @wraps(_random_hex)
     async def drawn() -> str:
         return rng.randbytes(16).hex()
 
