@@ -62,8 +62,12 @@ agents:
 """
 
 
-@pytest.fixture(scope="module")
-def folder(running: Platform, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+@pytest.fixture(scope="module", params=["aip/v1", "aip/v2"])
+def folder(running: Platform, tmp_path_factory: pytest.TempPathFactory, request: Any) -> Iterator[Path]:
+    code, plan = AGENTS, PLAN
+    if request.param == "aip/v2":
+        code = code.replace("usd: int = 100", "usd: aip.Kept[int] = 100")
+        plan = plan.replace("aip/v1", "aip/v2").replace("ungoverned: refuse", "untrusted: allow")
     folder, requests = tmp_path_factory.mktemp("wallets"), itertools.count()
 
     def answer(request: dict[str, Any]) -> Say | Status:
@@ -76,15 +80,18 @@ def folder(running: Platform, tmp_path_factory: pytest.TempPathFactory) -> Itera
         return Say(calls=(("spend" if last["role"] == "tool" else "fee", {"usd": usd}),))
 
     with scripted(answer) as server:
-        (folder / "peoples_wallets.py").write_text(AGENTS)
-        (folder / "plan.yaml").write_text(PLAN.replace("URL", server.url))
+        (folder / "peoples_wallets.py").write_text(code)
+        (folder / "plan.yaml").write_text(plan.replace("URL", server.url))
         run = running.submit(folder / "plan.yaml", {})
         until(lambda: running.run(run)["state"] == "serving", 300)
         yield folder
         running.cancel(run)
+        until(lambda: running.run(run)["state"] == "cancelled")
 
 
-def test_each_person_keeps_a_wallet_across_approvals_and_turns(people: People) -> None:
+def test_each_person_keeps_a_wallet_across_approvals_and_turns(
+    people: People, folder: Path, running: Platform, caplog: Any
+) -> None:
     ada, eve, bob = people("ada").sdk, people("eve").sdk, people("bob").sdk
 
     def end(person: Any, turn: Any) -> Any:
@@ -99,6 +106,17 @@ def test_each_person_keeps_a_wallet_across_approvals_and_turns(people: People) -
             person: person.chat.send(usd, agent="wallets.cashier", conversation=conversations[person])
             for person, usd in ((ada, "30"), (eve, "10"))
         }
+        if (
+            conversations[ada] and "aip/v2" in (folder / "plan.yaml").read_text()
+        ):  # Both turns are played back.
+            assert all(end(person, turn)["interrupts"] for person, turn in turns.items())
+            code = (file := folder / "peoples_wallets.py").read_text()
+            file.write_text(code.replace("def fee", "def toll"))
+            with pytest.raises(AIPError, match=r"would stop work that waits \(2 of 2\)"):
+                running.submit(folder / "plan.yaml", {}, update=True)
+            file.write_text(f"{code}# This is the second version.\n")
+            running.submit(folder / "plan.yaml", {}, update=True)
+            assert not [record for record in caplog.records if record.name == "aip.submit"]
         for person, turn in turns.items():
             (asked,) = end(person, turn)["interrupts"]
             with pytest.raises(AIPError):

@@ -64,6 +64,10 @@ agents:
   account: {{use: "accounts:Account", isolation: {isolation}}}
   clerk: {{use: "accounts:Clerk"}}
 """
+TOUCH = """
+def touch(path: str) -> None:
+    open(path, "w").close()
+"""
 no_sandbox = pytest.mark.skipif(bool(host_features().missing(Demand())), reason="this machine has no sandbox")
 
 
@@ -110,6 +114,20 @@ def test_an_update_is_refused_if_it_would_stop_waiting_work(platform, service, t
     assert not caplog.messages
     kill9(pids(platform)["broker"])
     assert approved(platform, message) == ["charged 30", "paid back 30", 70]
+
+
+def test_a_playback_goes_past_a_new_step_or_says_that_it_cannot(platform, service, tmp_path, caplog):
+    service("accounts-steps")
+    first = "        await ctx.update(Books.take, usd)\n"
+    added = AGENTS.replace(first, f'        await ctx.step("rate", abs, usd)\n{first}')
+    (tmp_path / "accounts.py").write_text(added.replace('"charge", charge', '"fee", charge'))
+    with pytest.raises(StepsDiverged, match="effect fee"):
+        platform.submit(tmp_path / "plan.yaml", {}, update=True)
+    made = str(tmp_path / "made")
+    (tmp_path / "accounts.py").write_text(added.replace("abs, usd", f"touch, {made!r}") + TOUCH)
+    platform.submit(tmp_path / "plan.yaml", {}, update=True)
+    assert "could not be played back (1 of 1)" in caplog.text
+    assert not (tmp_path / "made").exists()
 
 
 def test_work_that_began_under_v1_finishes_after_the_move_to_v2(platform, service, tmp_path, home):

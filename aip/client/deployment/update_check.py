@@ -41,7 +41,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """`code` is that of the error in which the playback of this work has ended, or ""."""
+    """`code` is that of the error that has ended a playback. A `message` without one says what was not checked."""
 
     work: str
     code: str = ""
@@ -69,7 +69,8 @@ def check_update(home: Home, update: RunSpec) -> list[str]:
             "or let this work end first, or cancel it: `aip transcript list --state waiting`",
             works=[verdict.work for verdict in stopped[:1_000]],
         )
-    if unknown := [*failed, *(Verdict(id, message="it was not played") for id in works if id not in new)]:
+    verdicts = (new.get(id) or Verdict(id, message="it was not played") for id in works)
+    if unknown := [verdict for verdict in verdicts if verdict.message]:
         count = f"{len(unknown)} of {len(works)}"
         warnings.append(f"work that waits could not be played back ({count}):{_listed(unknown, works)}")
     return warnings

@@ -269,6 +269,11 @@ class Recorder:
         return True
 
     @property
+    def is_behind(self) -> bool:
+        """Whether an earlier attempt has come further than this one."""
+        return self._records[""].is_behind
+
+    @property
     def is_cancelled(self) -> bool:
         return bool(self._cancel_place)
 

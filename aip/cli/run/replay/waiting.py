@@ -1,7 +1,8 @@
 """Plays the waiting work of a service back with one version of its code. `client/deployment/update_check.py` starts this program.
 
-The real recorder gets the stored entries, so its verdict is the one that the platform would reach. The first step that has no
-outcome on record ends a playback, and sleeps are skipped to get there. The code runs confined, as in `aip run replay`.
+The real recorder gets the stored entries, so its verdict is the one that the platform would reach. A playback ends at the first
+call or effect that has no outcome on record, and skips sleeps to get there. Only the functions of new steps and of nodes run, and
+only while records are left. The code runs confined, as in `aip run replay`.
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import msgspec
 
@@ -29,11 +30,13 @@ from ....client.deployment.update_check import Request, Verdict
 from ....errors import AIPError, Sleeping
 from ....orchestration.parse import parse
 from ....orchestration.stored_runs.transcripts import transcript_reader
+from ....runtime.durable.recorder import Asked, Recorder
 from ....runtime.guard.credential import Claims
 from ....runtime.state.checkpoint import CheckpointTable
 from ....runtime.transcripts.step_log import Log
-from ....runtime.transcripts.transcript import Transcript, Work, decode_entry
+from ....runtime.transcripts.transcript import StepsDiverged, Transcript, Work, decode_entry
 from ....runtime.turns.agent_type import AgentType
+from ....runtime.turns.turn import CURRENT
 from ....runtime.waits import CANCEL, WAITS
 from ....storage.settings import Home
 from .attempt import (
@@ -52,11 +55,12 @@ WORK_TIMEOUT_S = 20.0
 
 
 class _StoredSteps:
-    """`Steps` that give one work its entries, and keep nothing. No step is made."""
+    """`Steps` that give one work its entries, and keep nothing."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
-        self.watch = self._wait  # The recorder calls this in place of making a step.
+        self.failure = ""  # A step has failed for this reason, so the records after it are not checked.
+        self.watch = self._make  # The recorder calls this in place of making a step.
 
     async def open(self, work: Work) -> tuple[int, Sequence[bytes]]:
         return self._log.attempt + 1, self._log.entries
@@ -65,7 +69,17 @@ class _StoredSteps:
         (done := asyncio.get_running_loop().create_future()).set_result(None)
         return done
 
-    async def _wait(self, *_: Any) -> NoReturn:
+    async def _make(self, asked: Asked, make: Callable[..., Awaitable[bytes]], *given: Any) -> bytes:
+        if asked.diverged:
+            raise StepsDiverged(asked.diverged)
+        recorder = (turn := CURRENT.get()) and turn.recording
+        if asked.kind == "step" and asked.has_code and isinstance(recorder, Recorder) and recorder.is_behind:
+            try:
+                return await make(*given)
+            except (*WAITS, StepsDiverged):
+                raise
+            except Exception as error:  # noqa: BLE001 - it may only lack the network
+                self.failure = f"its step {asked.name} has raised {type(error).__name__}"
         raise Sleeping("the playback has reached the end of its records")
 
 
@@ -120,11 +134,12 @@ class _Playback:
             "credential": testing.CREDENTIALS.issue(claims) if work.person else "",
         }
         arguments: Any = msgspec.Raw(first.arguments or b"\x80")
+        steps = _StoredSteps(log)
         with tempfile.TemporaryDirectory(prefix="aip-replay-") as scratch:
             async with testing.platform(*self._kinds(log, Path(scratch)), skip_time=True) as platform:
                 for cell in platform.cells.values():
                     cell.steps, cell.checkpoints = (
-                        _StoredSteps(log),
+                        steps,
                         RecordedEffects(platform.checkpoints, checkpoints, {}),
                     )
                 platform.addresses.update(
@@ -136,7 +151,7 @@ class _Playback:
                     pass
                 except AIPError as error:
                     return Verdict(work.id, error.code, error.message)
-        return Verdict(work.id)
+        return Verdict(work.id, message=steps.failure)
 
     def code_folders(self) -> Iterable[Path]:
         return {folder for entry, folder in self._code.values() if not entry.startswith(AIP_PREFIX)}
