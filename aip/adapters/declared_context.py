@@ -10,6 +10,7 @@ The calls of one context run in turn unless nothing in it can change, so that a 
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -179,17 +180,20 @@ class FieldChanges:
     def _claim(self, context: Any, name: Any, changed: Iterator[Any]) -> None:
         """Refuse an object that other work uses too. A record of it would hold that work's data, and overwrite its changes."""
         others = [call for call in _RUNNING if call.attempt is not self.attempt]
-        in_use = {id(value) for call in others for value in call.objects()}
         for value in [context, *changed]:
-            if id(value) in in_use or not _OWNERS.claim(value, self.attempt.token):
+            is_in_use = any(id(value) in call.object_ids for call in others)
+            if is_in_use or not _OWNERS.claim(value, self.attempt.token):
                 raise InvalidPayload(f"{data.shown(context, name)} is shared with other turns")
 
-    def objects(self) -> Iterator[Any]:
-        yield from self.contexts
+    @functools.cached_property
+    def object_ids(self) -> set[int]:
+        """The ids of the objects that its contexts had when it began."""
+        ids = set(map(id, self.contexts))
         waiting = [picture for pictures in self._before for picture in pictures.values()]
         while waiting:
-            yield (picture := waiting.pop()).value
+            ids.add(id((picture := waiting.pop()).value))
             waiting += (picture.parts or {}).values()
+        return ids
 
     def _stop(self, error: StepsDiverged) -> StepsDiverged:
         self.attempt.keys.refusal = self.attempt.keys.refusal or error

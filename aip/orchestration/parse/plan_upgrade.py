@@ -33,7 +33,7 @@ def upgraded(data: bytes, file: str) -> Upgraded:
         return Upgraded(data, {})
     root, text = read(data, file, DEFAULT_LIMITS), text_of(data, file, DEFAULT_LIMITS)
     editor = _Editor(text)
-    settings = {key: value for key, value in FORMER_DEFAULTS.items() if key not in root.value}
+    settings: dict[str, Any] = {key: value for key, value in FORMER_DEFAULTS.items() if key not in root.value}
     editor.add(root, settings, max(("apiVersion", "kind"), key=root.keys.__getitem__))
     for trigger in plan.triggers:
         if "role" not in trigger and "delivers" not in trigger:

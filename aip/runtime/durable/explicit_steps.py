@@ -21,7 +21,6 @@ from .arguments import NO_ARGUMENTS, WithArguments, digest_of, is_of_turn
 from .guesses import GIVE_ARGUMENTS, callers_line
 from .keyless import KEYLESS, KeylessKeys, at_line, equal_effect
 from .rules import Action, Line, Perform, where
-from .turn_keys import Local
 
 
 class Keys(Protocol):
@@ -29,7 +28,7 @@ class Keys(Protocol):
 
     key: str
     refusal: AIPError | None
-    branches: Local | None
+    branches: Any
 
     @property
     def code(self) -> object: ...
@@ -42,9 +41,8 @@ class ExplicitSteps:
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
         self._keyless = KeylessKeys(keys.key)  # The recorder has those of durable work.
-        self._open: dict[
-            str, Any
-        ] = {}  # The action of each keyless effect that runs, or may have acted, by its key.
+        # This has the action of each keyless effect that runs, or may have acted, by its key.
+        self._open: dict[str, Any] = {}
 
     def check(self, what: str, function: Action) -> None:
         refuse_hidden_values(self._keys, what, function)

@@ -66,10 +66,13 @@ class Call:
     seen: set[Place] = field(default_factory=set)
     restored: set[Place] = field(default_factory=set)
     is_ahead: bool = False  # Of its earlier runs: no record can have its further changes.
+    _ids: set[int] | None = None
 
     def watched_ids(self) -> set[int]:
         """The ids of the objects whose changes its record has."""
-        return set(paths_in(self.before))
+        if self._ids is None:
+            self._ids = set(paths_in(self.before))
+        return self._ids
 
     def lineage(self) -> Iterator[Call]:
         call: Call | None = self
@@ -150,12 +153,10 @@ class ContextChanges:
         is_alone = not set(self._open) - set(call.lineage())  # Else a neighbour may have added an attribute.
         known, around = paths_in(call.before), {one.name for one in call.lineage()}
         beside = (one for one in self._unwritten.items() if one[0] not in around)
-        in_use = {
-            at for other, party in _RUNNING.items() if party != self._party for at in other.watched_ids()
-        }
+        others = [other.watched_ids() for other, party in _RUNNING.items() if party != self._party]
         changes: list[dict[str, Any]] = []
         for path, owner, key, value in found:
-            if _CHANGED.is_shared(owner, self._party, id(owner) in in_use):
+            if _CHANGED.is_shared(owner, self._party, any(id(owner) in ids for ids in others)):
                 changes += () if is_kept else [{"shown": shown_place(path, key), "is_shared": True}]
                 continue
             is_original = is_alone and (id(owner), key) not in self._added

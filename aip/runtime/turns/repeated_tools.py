@@ -59,9 +59,9 @@ async def result_on_record(turn: CellTurn, asked: Asked, repeat: Repeat) -> str 
             raise _would_repeat(held, counted)
         return _as_text(codec.decode(grant.result or b"\xc0"))
     if grant.status == "doubt" or not repeat.was_asked_about:
-        error = await report(ledger, _doubt(turn, asked, repeat.key, name, bool(counted)))
-        error.details[HELD_TOOLS] = held
-        raise error
+        doubt = await report(ledger, _doubt(turn, asked, repeat.key, name, bool(counted)))
+        doubt.details[HELD_TOOLS] = held
+        raise doubt
     # The person has said that it did not happen.
     await ledger.end_effect(turn.agent, incarnation, repeat.key, None)
     return None
