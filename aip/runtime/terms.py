@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
 APPROVER = re.compile(r"(user|role):[^\s:=]{1,128}\Z")
-V1, V2 = API_VERSIONS = "aip/v1", "aip/v2"  # Of a plan, and of the rules of its agents.
+V1, V2 = API_VERSIONS = "aip/v1", "aip/v2"  # A plan's version also selects the rules of its agents.
 STATED_VERSION = "_aip_api_version"  # This attribute of an agent has the version that its class states.
 METHOD_CALL = "aip.method."  # The idempotency key of a call that was made as a method has this text.
 APPROVERS_MAX = 64  # As for an approval that the policy demands.

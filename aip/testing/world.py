@@ -18,7 +18,7 @@ class World:
     def __init__(self, given: Any) -> None:
         """`given` is one part, or a tuple of parts."""
         parts = given if isinstance(given, tuple) else (given,)
-        self.parts = [Path(one) if isinstance(one, os.PathLike) else one for one in parts]
+        self.parts = [Path(part) if isinstance(part, os.PathLike) else part for part in parts]
         for part in self.parts:
             if not isinstance(part, list | dict | set | Path) or (isinstance(part, Path) and part.is_dir()):
                 raise UsageError(

@@ -154,7 +154,7 @@ def _run_branches(spelling: Spelling, has_source: bool, program: Block) -> Resul
             f"ends in {code}: {outcome}",
         )
         may_cut = (
-            driver.injected or spelling.excuses(code) or any(one.kind in CANCELS for one in walk(program))
+            driver.injected or spelling.excuses(code) or any(node.kind in CANCELS for node in walk(program))
         )
         world.check("W15", bool(may_cut) or not world.cut_off, f"the acts {world.cut_off} were cut off")
         return code

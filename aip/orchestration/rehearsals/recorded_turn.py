@@ -95,7 +95,7 @@ class RecordedTurn:
         self.steps = [one for one in steps if not one.is_dropped and one not in within]
         self.models = [one for one in self.steps if one.begun.kind == "model" and one.ended]
         self.calls = {
-            one: _call(one) for one in self.steps if one.begun.kind not in ("model", "step", "update")
+            step: _call(step) for step in self.steps if step.begun.kind not in ("model", "step", "update")
         }
 
     def missing(self) -> str:

@@ -22,7 +22,7 @@ from .introspection import CODES_MAX, TEXT_MODULES, by_class
 
 DIGEST_BYTES = 16
 # These two limits hold for a digest of limited length.
-TEXT_CHARS_MAX = 2**16  # Of each end of a text.
+TEXT_CHARS_MAX = 2**16  # A digest reads this many characters at each end of a text.
 DEPTH_MAX = 12
 
 Parts = Callable[[Any], Iterable[Any]]
@@ -141,7 +141,8 @@ def _parts_of_data(value: Any, most: int | None) -> Iterable[Any] | None:
     if isinstance(value, dict):  # The order of keys may be that of a set.
         pairs = sorted(islice(value.items(), most), key=lambda pair: repr(pair[0]))
         return [len(value), *(part for pair in pairs for part in pair)]
-    if isinstance(value, list | tuple | deque | range) or kind.__name__ in ("Row", "Record"):  # Of databases.
+    # Database drivers name their rows `Row` or `Record`.
+    if isinstance(value, list | tuple | deque | range) or kind.__name__ in ("Row", "Record"):
         return [len(value), *islice(value, most)]
     if (fields := getattr(kind, "__pydantic_fields__", None) or typed_values.field_names(kind)) is None:
         return None

@@ -67,11 +67,11 @@ def function_of(code: CodeType) -> ast.AST | None:
 
     module = module_with(code)
     found = (
-        one
-        for one in (ast.walk(module) if module else ())
-        if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)
+        node
+        for node in (ast.walk(module) if module else ())
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     )
-    firsts = ((min(it.lineno for it in (one, *one.decorator_list)), one) for one in found)
+    firsts = ((min(it.lineno for it in (node, *node.decorator_list)), node) for node in found)
     return next((one for line, one in firsts if line == code.co_firstlineno), None)
 
 

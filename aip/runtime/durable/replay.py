@@ -286,8 +286,10 @@ class Records:
         edited = [one for one in self._acts.values() if one.version != self.version]
         if asked.kind == "step" and asked.origin.values and asked.origin.values.given:
             near = (one for one in self.unused(asked) if one.begun.branch == asked.origin.branch)
-            replayed = (one for one in near if one.is_replayed)
-            return next((one for one in replayed if self.is_explicit or one.version == self.version), None)
+            replayed = (record for record in near if record.is_replayed)
+            return next(
+                (record for record in replayed if self.is_explicit or record.version == self.version), None
+            )
         if asked.kind not in ACTS:
             # A model would read that its recorded call of a renamed tool was refused, and call the new one.
             earlier = (one for one in edited if found is None or one.begun_place < found.begun_place)

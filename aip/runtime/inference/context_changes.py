@@ -185,7 +185,7 @@ class ContextChanges:
         number, around = record["number"], [one.name for one in parent.lineage()] if parent else []
         self._number = max(self._number, number)
         self._look()
-        planned = [_planned(one, roots, what) for one in record["changes"] if "is_shared" not in one]
+        planned = [_planned(change, roots, what) for change in record["changes"] if "is_shared" not in change]
         for owner, key, change, value in filter(None, planned):
             place = id(owner), key
             if "given" in change and (value := self._lent_lists.restored(owner, change, value)) is None:

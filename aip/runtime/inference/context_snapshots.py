@@ -47,7 +47,7 @@ class _Node:
 @by_class
 def _of_frameworks(kind: type) -> frozenset[str]:
     """The attributes that a framework's model of pydantic keeps for itself, such as the caches of a tool."""
-    bases = (one for one in kind.__mro__ if one.__module__.partition(".")[0] in LIBRARIES_OF_MODELS)
+    bases = (base for base in kind.__mro__ if base.__module__.partition(".")[0] in LIBRARIES_OF_MODELS)
     models = [one for one in bases if hasattr(one, "model_fields")]
     return frozenset(
         name
@@ -65,7 +65,8 @@ def snapshots(roots: Sequence[Any], memo: dict[int, Any]) -> list[Any]:
 
 
 def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
-    form = "data" if type(value).__name__ == "StateDeps" else form_of(type(value))  # Of pydantic-ai.
+    # pydantic-ai's `StateDeps` holds the application's data, unlike the framework's other objects.
+    form = "data" if type(value).__name__ == "StateDeps" else form_of(type(value))
     if form == "scalar":
         return value
     if id(value) in memo:

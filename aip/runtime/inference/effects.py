@@ -89,9 +89,9 @@ class NumberedEffects:
         scope, callers = self._keys.scope().name, self._callers()
         before, parts = self._effects.setdefault((scope, name), _Effects()), parts_of(action)
         alike = before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), [])
-        ended = (one for one in reversed(alike) if one.state != "begun")
+        ended = (earlier for earlier in reversed(alike) if earlier.state != "begun")
         effect, refusal, repeated_in = (
-            next((one for one in ended if _is_alike(one.parts, parts)), None),
+            next((earlier for earlier in ended if _is_alike(earlier.parts, parts)), None),
             None,
             None,
         )
@@ -155,7 +155,11 @@ class NumberedEffects:
         frames = list(frames_of(task, sys._getframe(1)))
         is_apart = self._keys.branches is None and own is not None and own is not task
         frames += reversed(list(waiting_frames(own))) if is_apart and own else ()
-        lines = [(one, one.f_lasti) for one in frames if not module_of(one).startswith(("aip.", "asyncio."))]
+        lines = [
+            (frame, frame.f_lasti)
+            for frame in frames
+            if not module_of(frame).startswith(("aip.", "asyncio."))
+        ]
         if self._keys.branches is not None:
             started_by, path, born = self._keys.branches.position()
             return Callers([*lines, *started_by], path, born)

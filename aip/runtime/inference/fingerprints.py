@@ -17,8 +17,8 @@ from ...errors import AIPError
 from ..durable.introspection import CODE_BYTES, CODES_MAX, TEXT_MODULES, guarded_lines
 from ..transcripts.transcript import ENDS_THE_ATTEMPT
 
-VALUES_MAX = 200  # Of one variable that are read for a fingerprint.
-TEXT_CHARS_MAX = 4_096  # Of each end of a text.
+VALUES_MAX = 200  # A fingerprint reads this many values of one variable.
+TEXT_CHARS_MAX = 4_096  # A fingerprint reads this many characters at each end of a text.
 DEPTH_MAX = 6
 
 _WRAPPERS = "aip.agent.method_calls"
@@ -42,9 +42,9 @@ def fingerprint(action: Any, *, with_attributes: bool = False) -> bytes:
     if str(getattr(action, "__module__", "")).startswith("aip.") and not with_attributes:
         code, values = None, []  # AIP's own steps are known by their names.
     if isinstance(code, CodeType) and with_attributes:
-        held = (getattr(one, "__dict__", {}) for one in tuple(values))
-        values += [one[name] for one in held for name in code.co_names if name in one]
-    told = ["\0".join(islice(_words(one, DEPTH_MAX), VALUES_MAX)) for one in values]
+        held = (getattr(owner, "__dict__", {}) for owner in tuple(values))
+        values += [attributes[name] for attributes in held for name in code.co_names if name in attributes]
+    told = ["\0".join(islice(_words(value, DEPTH_MAX), VALUES_MAX)) for value in values]
     return _digest(_code_name(code)) + _digest("\1".join(told))
 
 
@@ -77,7 +77,12 @@ def _code_name(code: Any) -> str:
         return str(getattr(code, "__qualname__", type(code).__qualname__))
     if "<" not in code.co_qualname:
         return code.co_qualname
-    return repr([code.co_names, *(list(_words(one, DEPTH_MAX)) for one in code.co_consts if one is not None)])
+    return repr(
+        [
+            code.co_names,
+            *(list(_words(constant, DEPTH_MAX)) for constant in code.co_consts if constant is not None),
+        ]
+    )
 
 
 def _words(value: Any, depth: int) -> Iterator[str]:
@@ -93,11 +98,11 @@ def _words(value: Any, depth: int) -> Iterator[str]:
     elif not depth:
         return
     elif isinstance(value, set | frozenset) and len(value) <= VALUES_MAX:
-        yield from sorted("".join(_words(one, 1)) for one in list(value))
+        yield from sorted("".join(_words(item, 1)) for item in list(value))
     else:
         yield kind.__name__
-        for one in _items(value):
-            yield from _words(one, depth - 1)
+        for item in _items(value):
+            yield from _words(item, depth - 1)
 
 
 def _items(value: Any) -> list[Any]:
@@ -121,8 +126,8 @@ def handled(frame: FrameType) -> list[str]:
 
 @functools.lru_cache(CODES_MAX)
 def _handlers(function: CodeType, file: str) -> list[tuple[range, str]]:
-    kinds = (one for one in AIPError.by_code.values() if one.__name__ in function.co_names)
-    codes = {one.__name__: one.code for one in kinds if issubclass(one, ENDS_THE_ATTEMPT)}
+    kinds = (kind for kind in AIPError.by_code.values() if kind.__name__ in function.co_names)
+    codes = {kind.__name__: kind.code for kind in kinds if issubclass(kind, ENDS_THE_ATTEMPT)}
     if not codes:
         return []
     if (guarded := guarded_lines(function, file)) is None:

@@ -24,7 +24,7 @@ class InferredSteps:
     def __init__(self, keys: TurnKeys) -> None:
         self._keys = keys
         self._edits: Edits | None = None
-        self._classes: set[str] = set()  # Of the results of steps.
+        self._classes: set[str] = set()  # The results of steps have had classes of these names.
 
     @functools.cached_property
     def _effects(self) -> NumberedEffects:

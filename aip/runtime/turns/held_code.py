@@ -44,7 +44,7 @@ def parts_with_code(value: Any) -> Iterator[Any]:
         if is_authors(value.__module__):
             yield from held
         elif str(value.__globals__.get("__name__")).partition(".")[0] in FRAMEWORKS:
-            yield from (one for one in held if isinstance(one, _CODE) or role_of(type(one)) == "own")
+            yield from (part for part in held if isinstance(part, _CODE) or role_of(type(part)) == "own")
         yield getattr(value, "__wrapped__", None)
     elif isinstance(value, functools.partial):
         yield from filter(_may_hold_code, (value.func, *value.args, *value.keywords.values()))

@@ -38,7 +38,7 @@ def is_authors(module: str) -> bool:
 def _is_installed(package: str, folder: str) -> bool:
     """Whether pip has put a package there, as with `--target`."""
     records = Path(folder).parent.glob("*.dist-info/RECORD") if folder else ()
-    return any(f"\n{package}/" in f"\n{one.read_text(errors='replace')}" for one in records)
+    return any(f"\n{package}/" in f"\n{record.read_text(errors='replace')}" for record in records)
 
 
 @by_class
@@ -66,7 +66,7 @@ def form_of(kind: type) -> str:
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    slots = (name for one in type(value).__mro__ for name in _slots(one) if not name.startswith("__"))
+    slots = (name for base in type(value).__mro__ for name in _slots(base) if not name.startswith("__"))
     found: dict[str, Any] = {}
     for name in slots:
         with suppress(AttributeError):  # Not `getattr`, which runs `__getattr__` for a missing one.
@@ -88,7 +88,9 @@ def is_plain(kind: type) -> bool:
         return True
     is_special = hasattr(kind, "model_construct") or typed_values.field_names(kind) is not None
     return (
-        not is_special and all(is_authors(one.__module__) for one in kind.__mro__[:-1]) and kind is not object
+        not is_special
+        and all(is_authors(base.__module__) for base in kind.__mro__[:-1])
+        and kind is not object
     )
 
 
