@@ -23,6 +23,7 @@ from pathlib import Path
 ARRIVALS_MAX = 2_000_000  # 16 MB; a run that sends more is longer than this page was made for.
 READ_BYTES = 64 * 2**10
 SO_TIMESTAMPNS = 35  # asm-generic/socket.h; the socket module does not name it.
+CLOCK_GAP_NS_MAX = 100_000
 _TIMESPEC = struct.Struct("@ll")
 _ANSWER = b"HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n"
 _END_OF_HEAD = b"\r\n\r\n"
@@ -79,12 +80,20 @@ class Requests:
 
 def moment_ns(ancillary: Iterable[tuple[int, int, bytes]]) -> int:
     """The time at which the kernel received the bytes, from its wall clock; the current time if it has none."""
-    now_ns = time.monotonic_ns()
     for level, kind, data in ancillary:
         if (level, kind) == (socket.SOL_SOCKET, SO_TIMESTAMPNS):
             seconds, rest_ns = _TIMESPEC.unpack(data)
-            return now_ns - max(0, time.time_ns() - int(seconds) * 1_000_000_000 - int(rest_ns))
-    return now_ns
+            now_ns, wall_ns = _both_clocks_ns()
+            return now_ns - max(0, wall_ns - int(seconds) * 1_000_000_000 - int(rest_ns))
+    return time.monotonic_ns()
+
+
+def _both_clocks_ns() -> tuple[int, int]:
+    """Read the monotonic and the wall clock at one moment. A pause between them would make an arrival seem earlier."""
+    while True:
+        before_ns, wall_ns, after_ns = time.monotonic_ns(), time.time_ns(), time.monotonic_ns()
+        if after_ns - before_ns <= CLOCK_GAP_NS_MAX:
+            return after_ns, wall_ns
 
 
 def serve(path: Path) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import socket
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from bench_rows import bare_http, kill, sink
@@ -52,6 +54,13 @@ def test_an_arrival_is_when_the_kernel_had_it_however_late_the_sink_reads_it() -
         _, ancillary, _, _ = served.recvmsg(1_000, 100)
     slack_ns = 1_000_000  # Two clocks are read one after the other.
     assert began_ns - slack_ns < sink.moment_ns(ancillary) < sent_ns + slack_ns
+
+
+def test_a_pause_between_the_two_clocks_does_not_move_an_arrival(monkeypatch: pytest.MonkeyPatch) -> None:
+    readings_ns = itertools.chain([1_000_000], itertools.repeat(5_000_000))
+    clocks = SimpleNamespace(monotonic_ns=readings_ns.__next__, time_ns=lambda: 7 * 10**9 + next(readings_ns))
+    monkeypatch.setattr(sink, "time", clocks)
+    assert sink.moment_ns([(socket.SOL_SOCKET, sink.SO_TIMESTAMPNS, sink._TIMESPEC.pack(7, 900))]) == 900
 
 
 def test_the_floor_posts_what_the_connector_would(tmp_path: Path) -> None:
