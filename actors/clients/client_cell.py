@@ -125,13 +125,14 @@ class ClientCell:
         limits: Limits,
         credentials: Credentials,
         prover: PeerProver | None = None,
+        peers: Peers | None = None,
     ) -> None:
-        """`prover` proves the name. Without one the cell is any client."""
+        """`prover` proves the name. Without one the cell is any client. `peers` replaces the usual connections."""
         self.name = name
         self._credentials = credentials
         self._limits = limits
         self.address = f"client/{name}"
-        self.peers = Peers(sockets, prover)
+        self.peers = peers or Peers(sockets, prover)
         self._fence = fence
         self.gate = ReadyGate(self.peers, lambda: self.placement.membership)
         self._sequence = 0
@@ -348,9 +349,9 @@ class ClientCell:
             try:
                 adopt(self.placement, self._cell, await self._join())
             except PlatformUnavailable as away:
-                await self._end_lost_calls(away)
+                await self.end_lost_calls(away)
 
-    async def _end_lost_calls(self, away: PlatformUnavailable) -> None:
+    async def end_lost_calls(self, away: PlatformUnavailable) -> None:
         """End the calls that wait for a cell that is gone. No membership tells of that while the orchestrator stays away."""
         router = self._cell.router
 
@@ -388,6 +389,9 @@ class ClientCell:
             await asyncio.sleep(WAKE_AGAIN_S)
         except (Refused, NotFound) as refusal:
             self._cell.router.give_up(address, refusal)
+        except PlatformUnavailable as away:
+            if self.peers.has_platform_ended():
+                self._cell.router.give_up(address, away)
         finally:
             del self._waking[address]
 
@@ -399,6 +403,7 @@ class ClientCell:
         except AIPError:
             # The platform is gone; the log will show the gap when this client returns.
             self._feed.dropped += 1
-        await self._endpoint.close()
-        await self._cell.stop()
-        self.peers.close()
+        finally:  # The client may be out of time.
+            await self._endpoint.close()
+            await self._cell.stop()
+            self.peers.close()

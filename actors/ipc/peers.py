@@ -127,6 +127,10 @@ class Peers:
         connection = self._connections.get(name)
         return connection is not None and not connection.closed
 
+    def has_platform_ended(self) -> bool:
+        """Tell whether waiting is useless. Only a program outside of the platform outlives it."""
+        return False
+
     def is_local(self, name: str) -> bool:
         """Whether the process is on this node: then it is reached by its socket, also while it is being restarted."""
         if name.startswith("cell-"):

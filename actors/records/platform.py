@@ -241,13 +241,12 @@ def version_difference(theirs: Mapping[str, str], ours: Mapping[str, str]) -> st
     )
 
 
-def check_client_version(record: PlatformRecord) -> None:
+def check_client_version(
+    record: PlatformRecord, hint: str = "`aip down`, then `aip up`: active runs continue"
+) -> None:
     """Raise `PlatformUnavailable` if the platform has another version of AIP than this client."""
     if found := version_difference(record.versions, {"AIP": VERSION}):
-        raise PlatformUnavailable(
-            f"the platform was started by another version: {found}",
-            hint="`aip down`, then `aip up`: active runs continue",
-        )
+        raise PlatformUnavailable(f"the platform was started by another version: {found}", hint=hint)
 
 
 def check_ray_version(theirs: Mapping[str, str], hint: str) -> None:

@@ -6,7 +6,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ..base.principals import issuer_of, kind_of
+from ..base.principals import APP, issuer_of, kind_of, subject_of
+from ..errors import Denied
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -129,3 +130,24 @@ class Principal:
     def issuer(self) -> str:
         """The name of a further issuer of tokens, `app/NAME` of an application, or `webhook` or `cron`; else ""."""
         return issuer_of(self.id)
+
+    @property
+    def name(self) -> str:
+        """The id without its issuer, such as `7` of `user:app/shop/7`. Two issuers may give the same name."""
+        return subject_of(self.id)
+
+    def id_in(self, app: str) -> str:
+        """Return the application's own id of this person, as its client gave it to `as_user`.
+
+        Args:
+            app: The application's name.
+
+        Raises:
+            Denied: The person is not a user of this application.
+        """
+        if self.issuer != f"{APP}/{app}":
+            raise Denied(
+                f"{self.id or 'an unknown caller'} is not a user of the application {app!r}",
+                hint=f'act as one, with `as_user(ID, app="{app}")`',
+            )
+        return self.name

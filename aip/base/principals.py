@@ -45,6 +45,11 @@ def issuer_of(id: str) -> str:
     return "/".join(parts[: min(len(parts) - 1, 2 if parts[0] == APP else 1)])
 
 
+def subject_of(id: str) -> str:
+    """Return the name that the issuer has given: the inverse of `person_of_issuer`."""
+    return id.removeprefix("user:").removeprefix(f"{issuer_of(id)}/")
+
+
 def person_of_issuer(issuer: str, subject: str) -> str:
     """The id of a subject. A slash in it must not be read as the end of an issuer's name."""
     return f"user:{issuer}/{subject}" if issuer or "/" in subject else f"user:{subject}"

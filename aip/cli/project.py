@@ -119,6 +119,7 @@ def show(session: Session, name: str) -> None:
             "console": bool(key.code),
             "deploys": key.deploys,
             **({"names_users": True} if key.names_users else {}),
+            **({"names_approvers": True} if key.names_approvers else {}),
             **({"budget": key.budget, "spent": accounts.used(key.account)} if key.budget else {}),
         }
         for key in page.keys.values()
@@ -146,7 +147,9 @@ def show(session: Session, name: str) -> None:
             write(f"sells    {sold}  {one['agent']}.{one['capability']}  {price} a call{stake}{whom}")
         for key in keys:
             used = "  in a browser" if key["console"] else "  deploys trusted code" * key["deploys"]
-            used += "  names its users" * ("names_users" in key)
+            used += "  names its users" * ("names_users" in key) + " and approvers" * (
+                "names_approvers" in key
+            )
             if "budget" in key:
                 used = f"  spent {spending(key['spent'], key['budget'])}"
             write(f"key      {key['id']}  {key['role']}  {key['person']}  {key['state']}{used}")
@@ -269,6 +272,7 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     aip project key acme --role operator --for user:ada --expires 720h
     aip project key acme --role user --for user:bob
     aip project key acme --role user --for user:shop --names-users
+    aip project key acme --role user --for user:shop --names-users --names-approvers
     aip project key acme --role approver --for user:maria
     aip project key acme --role viewer --scope runs
     aip project key acme --may historian.ask --may 'tools.git.*'
@@ -311,6 +315,11 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     is_flag=True,
     help="Let an application act for any of its users, each a person with their own budget.",
 )
+@click.option(
+    "--names-approvers",
+    is_flag=True,
+    help="With --names-users: let the application also act for a user in the role approver.",
+)
 @click.option("--revoke", default="", metavar="ID", help="Revoke this key, now.")
 def key(
     session: Session,
@@ -324,6 +333,7 @@ def key(
     revoke: str,
     deploy: bool = False,
     names_users: bool = False,
+    names_approvers: bool = False,
 ) -> None:
     """Create a key for the gateway, which is shown only once, or revoke one."""
     from ..governance.projects import Role
@@ -355,9 +365,11 @@ def key(
             "an approver's key needs a person, whom the receipts name", hint="add --for user:NAME"
         )
     whom = check_member(whom or person())
-    if names_users and (role != "user" or "/" in whom):
+    if names_approvers and not names_users:
+        raise UsageError("--names-approvers extends a key that names users", hint="add --names-users")
+    if names_users and (role not in ("user", "approver") or "/" in whom):
         raise UsageError(
-            "a key that names users needs the role user, and a name without a slash",
+            "a key that names users needs the role user or approver, and a name without a slash",
             hint="write --role user --for user:APPLICATION",
         )
     if may:
@@ -373,7 +385,11 @@ def key(
         may=may,
     )
     with _store(session).changed(recorder(session)) as page:
-        page.add_key(msgspec.structs.replace(record, deploys=deploy, names_users=names_users))
+        page.add_key(
+            msgspec.structs.replace(
+                record, deploys=deploy, names_users=names_users, names_approvers=names_approvers
+            )
+        )
         uses = page.project(name).uses
     result = {"id": record.id, "key": shown, "project": name, "role": role, "person": whom}
     show_value(session, result, lambda: session.write(shown))
@@ -385,7 +401,7 @@ def key(
     session.say(
         f"copy it now: it is not shown again. It expires {text.moment(record.expires_at)}; next  {then}"
     )
-    if names_users:
+    if names_users and role == "user":
         session.say(f"each name that it sends has a new `per_person` budget: {ALL_USERS}")
     if deploy:
         session.say("warning: this key runs any code as the platform's user, with access to all projects")

@@ -16,16 +16,32 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .async_platform import AsyncPlatform
+    from .async_platform import AsyncPlatform, AsyncUserClient
     from .interface import Place
     from .local import Platform, connect, whoami
     from .remote import RemotePlatform
+    from .users import UserClient
 
-__all__ = ["AsyncPlatform", "Place", "Platform", "RemotePlatform", "connect", "whoami"]
+__all__ = [
+    "AsyncPlatform",
+    "AsyncUserClient",
+    "Place",
+    "Platform",
+    "RemotePlatform",
+    "UserClient",
+    "connect",
+    "whoami",
+]
 
 
 def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
-    modules = {"AsyncPlatform": "async_platform", "Place": "interface", "RemotePlatform": "remote"}
+    modules = {
+        "AsyncPlatform": "async_platform",
+        "Place": "interface",
+        "RemotePlatform": "remote",
+        "AsyncUserClient": "async_platform",
+        "UserClient": "users",
+    }
     return getattr(importlib.import_module(f".{modules.get(name, 'local')}", __name__), name)

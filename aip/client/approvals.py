@@ -20,6 +20,7 @@ from ..runtime.guard.correction import as_arguments
 from ..runtime.guard.restore_note import warned
 from ..runtime.guard.transitions import Decision, check_decidable, verdict_of
 from ..runtime.guard.waiting import (
+    PAGE_MAX,
     IsApprover,
     Reader,
     WaitQuery,
@@ -143,6 +144,14 @@ def _of_runs(
 def _in_doubt(platform: WaitSource, project: str | None) -> list[ApprovalRow]:
     """The rows of the messages that wait for the outcome of an effect."""
     return platform._waits(Reader("aip", project=project), WaitQuery(all=True, kinds=("doubt",)))["rows"]
+
+
+def listed(platform: WaitSource, reader: Reader, limit: int | None, **wanted: Any) -> list[ApprovalRow]:
+    """Return the rows of all pages for these arguments of `WaitQuery.of`."""
+    size = PAGE_MAX if limit is None else min(limit, PAGE_MAX)
+    return all_pages(
+        lambda after: waiting(platform, reader, WaitQuery.of(after=after, limit=size, **wanted)), limit
+    )
 
 
 def all_pages(read: Callable[[str], WaitPage], limit: int | None = None) -> list[ApprovalRow]:

@@ -22,8 +22,10 @@ from ..storage.settings import Home
 from .async_transports import Local, Remote, finished
 from .chat import ChatAPI
 from .interface import Call, P, Place, PlatformAPI, TranscriptSource, questions_for
+from .lifetime import GRACE_S, survive_forks, within
 from .local import connect
 from .typed_results import converter, outputs_of
+from .users import NamedUser, UserClient, UserId, UserRole
 
 T = TypeVar("T", default=Any)  # For a call without `result_type`.
 
@@ -71,21 +73,31 @@ class AsyncPlatform:
     Args:
         place: The `Place` of a gateway, or a data directory as for `aip.connect`; by default `AIP_HOME`.
         start: Start a platform if none runs. With a `Place` it raises `UsageError`.
+        lazy: Connect with the first request. Such a client needs no `async with`, and can be made while the platform is down.
     """
 
-    def __init__(self, place: Place | Home | Path | str | None = None, *, start: bool = False) -> None:
+    def __init__(
+        self, place: Place | Home | Path | str | None = None, *, start: bool = False, lazy: bool = False
+    ) -> None:
         if isinstance(place, str) and "://" in place:
             raise UsageError("a gateway needs a key", hint="pass aip.client.Place(url, key)")
         if isinstance(place, Place) and start:
             raise UsageError("only a local platform can be started", hint="omit start=True")
-        self._place, self._start = place, start
-        self._opened: Local | Remote | None = None
+        self._place, self._start, self._is_lazy = place, start, lazy
+        self._opened = self._open() if lazy else None
         self.chat = AsyncChat(self)
+        self._forget_connections()
+        survive_forks(self)
+
+    def _forget_connections(self) -> None:
+        self._threads = ThreadPoolExecutor(THREADS_MAX, "aip-request")
 
     async def __aenter__(self) -> Self:
         if self._opened is not None:
+            if self._is_lazy:
+                return self
             raise UsageError("this client is open already", hint="share it, and enter it only once")
-        self._threads = ThreadPoolExecutor(THREADS_MAX, "aip-request")
+        self._forget_connections()
         opening = self._threads.submit(self._open)
         try:
             self._opened = await finished(opening)
@@ -98,27 +110,39 @@ class AsyncPlatform:
     def _open(self) -> Local | Remote:
         if isinstance(self._place, Place):
             return Remote(self._place)
-        with connect(self._place, start=self._start) as found:
-            return Local(found.home, found.record)
+        with connect(self._place, start=self._start, lazy=self._is_lazy) as platform:
+            return Local(platform.home, None if self._is_lazy else platform.record)
 
     async def __aexit__(self, *_: object) -> None:
         client, self._opened = self._client, None
         self._threads.shutdown(wait=False, cancel_futures=True)
-        connections = [client.http.aclose()] if isinstance(client, Remote) else []
+        connections = [client._pools.close_in_this_loop()] if isinstance(client, Remote) else []
         await asyncio.shield(asyncio.gather(asyncio.to_thread(client.close), *connections))
 
     @property
     def _client(self) -> Local | Remote:
         if self._opened is None:
-            raise UsageError("this client is not open", hint="use it inside `async with platform:`")
+            raise UsageError(
+                "this client is not open", hint="use it inside `async with platform:`, or pass lazy=True"
+            )
         return self._opened
 
     async def _in_thread(self, request: Callable[[Local | Remote], T]) -> T:
         client = self._client
         return await finished(self._threads.submit(request, client))
 
+    def as_user(
+        self, id: UserId, *, app: str, role: UserRole = "user", timeout_s: float = 30.0
+    ) -> AsyncUserClient:
+        """Act as one of an application's own users, as `Platform.as_user` does. Await the methods of the result."""
+        return AsyncUserClient(self, NamedUser.of(id, app, role, timeout_s))
+
+    async def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
+        async with within(None if call.deploys else call.remaining_s + GRACE_S):  # All threads may be taken.
+            return await self._in_thread(lambda client: client._prepared(call))
+
     async def _call(self, *args: Any, **named: Any) -> Any:
-        call, convert = await self._in_thread(lambda client: client._prepared(Call(*args, **named)))
+        call, convert = await self._prepared(Call(*args, **named))
         while True:
             try:
                 return convert(await self._client.answer(call))
@@ -126,7 +150,7 @@ class AsyncPlatform:
                 call = await _answered(call, needed)
 
     async def _stream(self, *args: Any, **named: Any) -> Any:
-        call, convert = await self._in_thread(lambda client: client._prepared(Call(*args, **named)))
+        call, convert = await self._prepared(Call(*args, **named))
         while True:
             try:
                 found: Any = self._client._parts(call)
@@ -203,10 +227,31 @@ class AsyncPlatform:
     transcript = _awaited(TranscriptSource.transcript)
 
 
+class AsyncUserClient:
+    """A `UserClient` for asyncio programs."""
+
+    def __init__(self, platform: AsyncPlatform, user: NamedUser) -> None:
+        self._platform = platform
+        self._user = user
+        self.person = user.person
+        self.chat = AsyncChat(self)
+
+    async def _in_thread(self, request: Callable[[UserClient], T]) -> T:
+        user = self._user
+        async with within(user.timeout_s):  # All threads may be taken.
+            return await self._platform._in_thread(
+                lambda client: request(UserClient(user, client._requests_of(user)))
+            )
+
+    approvals = _awaited(UserClient.approvals)
+    decide_approval = _awaited(UserClient.decide_approval)
+    approval_file = _awaited(UserClient.approval_file)
+
+
 class AsyncChat:
     """This person's conversations with agents (docs/guides/chat.md)."""
 
-    def __init__(self, platform: AsyncPlatform) -> None:
+    def __init__(self, platform: AsyncPlatform | AsyncUserClient) -> None:
         self._platform = platform
 
     async def _in_thread(self, request: Callable[[ChatAPI], T]) -> T:

@@ -6,7 +6,6 @@ Their streams are async generators, or generators that yield the seconds to paus
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator
 from concurrent.futures import Future
 from typing import Any
@@ -15,10 +14,9 @@ import httpx2
 
 from ..errors import PlatformUnavailable
 from . import patient_http, remote
-from .interface import Call, Place, T
-from .local import Platform, close_parts, next_part
-
-CONNECTIONS_MAX = 1_000  # Further calls wait for one.
+from .interface import Call, Json, T
+from .local import Platform
+from .local_connection import close_parts, next_part
 
 
 async def finished(future: Future[T]) -> T:
@@ -42,15 +40,14 @@ class Local(Platform):
             while taken := await finished(self._begin(next_part(parts))):
                 yield taken[0]
         finally:
-            if self._loop.is_running():
+            if not self._is_closed:
                 await asyncio.shield(asyncio.wrap_future(self._begin(close_parts(parts))))
 
 
 class Remote(remote.RemotePlatform):
-    def __init__(self, place: Place) -> None:
-        super().__init__(place)
-        limits = httpx2.Limits(max_connections=CONNECTIONS_MAX, max_keepalive_connections=20)
-        self.http = patient_http.AsyncClient(**self._options, limits=limits)
+    @property
+    def http(self) -> patient_http.AsyncClient:
+        return self._pools.of_this_loop()
 
     async def answer(self, call: Call) -> Any:
         with self._reaching():
@@ -69,25 +66,26 @@ class Remote(remote.RemotePlatform):
                     yield remote.event_value(event)
             raise httpx2.ReadError(remote.CUT_OFF)
 
-    async def _stream(self, path: str, after: int | str = 0, last: str = "", **parameters: Any) -> Any:
-        broken_at = None
+    async def _follow(
+        self, path: str, after: int | str, last: str, parameters: Json, options: Json, outage: remote.Outage
+    ) -> Any:
         while True:
             wanted = {**parameters, **({"after": after} if after else {})}
             try:
-                async with self.http.stream("GET", path, params=wanted, timeout=remote.SILENCE_S) as answer:
+                async with self.http.stream("GET", path, params=wanted, **options) as answer:
                     if answer.status_code != 200:
                         await answer.aread()
                         remote.value_of(answer)
                     async for event in httpx2.EventSource(answer, remote.PART_BYTES_MAX):
                         if event.event == "end":
                             return
-                        broken_at, after, value = None, event.id or after, remote.event_value(event)
+                        outage.end()
+                        after, value = event.id or after, remote.event_value(event)
                         is_last = last and value["type"] == last
                         yield value
                         if is_last:
                             return
             except httpx2.TransportError as error:
-                broken_at = broken_at or time.monotonic()
-                if self.http.is_closed or time.monotonic() - broken_at > remote.AGAIN_S:
+                if self._pools.is_closed or outage.is_too_long(error):
                     raise self._unreachable(error) from error
             await asyncio.sleep(remote.PAUSE_S)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 import random
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypedDict, TypeVar, Unpack
+from collections.abc import AsyncGenerator, Awaitable, Mapping
+from functools import partial
+from typing import Any, TypedDict, TypeVar, Unpack
 
 import msgspec
 
@@ -23,10 +22,10 @@ from ..file import File, Files, opened, with_links
 from ..messaging.chats import is_for_chat
 from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from ..runtime import codec
-from .chat import ChatAPI, Maps
+from ..runtime.delivery.live_text import LiveText
+from .chat import Maps
 from .chat_events import turn_events
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -59,6 +58,9 @@ class ChatClient:
         self._rights = rights
         self._who = Who(rights.get("tenant", ""), by, role)
 
+    async def agents(self) -> list[ChatAgent]:
+        return chat_agents(current_types(await self._cell.registry.manifests()))
+
     async def send(
         self,
         text: str,
@@ -87,10 +89,16 @@ class ChatClient:
         return File(*await _sent(self._broker.download(self._who, link)))
 
     def events(self, conversation: str, turn: str, after: str, wait: bool) -> AsyncGenerator[TurnEvent, None]:
-        def ask(after: str, told: str, ticket: str) -> Awaitable[ChatNews]:
-            return _sent(self._broker.chat_events(self._who, conversation, turn, after, told, wait, ticket))
+        return turn_events(partial(self.news, conversation, turn, wait), self.live_text, after)
 
-        return turn_events(ask, self._cell.live_text, after)
+    async def news(
+        self, conversation: str, turn: str, wait: bool, after: str, told: str, ticket: str
+    ) -> ChatNews:
+        return await _sent(self._broker.chat_events(self._who, conversation, turn, after, told, wait, ticket))
+
+    @property
+    def live_text(self) -> LiveText:
+        return self._cell.live_text
 
     async def resume(self, conversation: str, answers: Maps) -> TurnView:
         given = [msgspec.structs.asdict(one) for one in _read(answers, list[Answer], "answers")]
@@ -144,41 +152,3 @@ def _read(given: Any, kind: type[T], what: str) -> T:
         return msgspec.convert(given, kind)
     except msgspec.ValidationError as error:
         raise UsageError(f"invalid {what}: {error}", hint="see docs/guides/chat.md") from None
-
-
-def _waited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
-    """A method of `ChatAPI` that waits for its namesake in `ChatClient`."""
-    signature = inspect.signature(method)
-
-    def request(self: LocalChat, /, *args: Any, **named: Any) -> Any:
-        bound = signature.bind(self._client, *args, **named)
-        bound.apply_defaults()
-        found = getattr(ChatClient, method.__name__)(**bound.arguments)
-        return self._each(found) if inspect.isasyncgen(found) else self._wait(found)
-
-    return wraps(method)(request)
-
-
-class LocalChat(ChatAPI):
-    """The conversations of the platform's owner. `wait` and `each` run coroutines and generators on the cell's loop."""
-
-    def __init__(self, cell: ClientCell, by: str, wait: Callable[..., Any], each: Callable[..., Any]) -> None:
-        self._cell = cell
-        self._client = ChatClient(cell, by)
-        self._wait = wait
-        self._each = each
-
-    def agents(self) -> list[ChatAgent]:
-        return chat_agents(current_types(self._wait(self._cell.registry.manifests())))
-
-    send = _waited(ChatAPI.send)
-    upload = _waited(ChatAPI.upload)
-    download = _waited(ChatAPI.download)
-    events = _waited(ChatAPI.events)
-    resume = _waited(ChatAPI.resume)
-    stop = _waited(ChatAPI.stop)
-    conversations = _waited(ChatAPI.conversations)
-    conversation = _waited(ChatAPI.conversation)
-    rename = _waited(ChatAPI.rename)
-    rate = _waited(ChatAPI.rate)
-    delete = _waited(ChatAPI.delete)

@@ -1,4 +1,4 @@
-"""The `Platform` of `local.py`, as far as its parts use it. Imported only for types."""
+"""The `Platform` of `local.py`, as far as its parts use it."""
 
 from __future__ import annotations
 
@@ -18,10 +18,16 @@ T = TypeVar("T")
 
 class Connection(Protocol):
     home: Home
-    record: PlatformRecord
-    peers: Peers
-    orchestrator: OrchestratorClient
     is_bound: bool
+
+    @property
+    def record(self) -> PlatformRecord: ...
+
+    @property
+    def peers(self) -> Peers: ...
+
+    @property
+    def orchestrator(self) -> OrchestratorClient: ...
 
     @property
     def shard(self) -> ShardClient: ...

@@ -13,10 +13,11 @@ The command line and the gateway are written against these interfaces. `AsyncPla
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import wraps
 from operator import attrgetter
 from pathlib import Path
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from ..results.transcripts import TranscriptPage, TranscriptView
     from ..runtime.guard.question import Question
     from .chat import ChatAPI
+    from .users import NamedUser, UserClient, UserId, UserRole
 
     R = typing_extensions.TypeVar("R", default=Any)
 
@@ -107,10 +109,22 @@ class Call:
     answers: Mapping[str, Any] | None = None
     on_question: OnQuestion | None = None
     result_type: Any = None
+    began_s: float = field(default_factory=time.monotonic, compare=False)
+
+    @property
+    def remaining_s(self) -> float:
+        return max(0.0, self.began_s + self.timeout_s - time.monotonic())
+
+    @property
+    def deploys(self) -> bool:
+        """Whether the target is a class of the current folder, as `module:Class`."""
+        return ":" in self.target.partition("/")[0]
 
     def repeated(self, needed: InputNeeded, answers: Json) -> Call:
         key = needed.details["idempotency_key"]
-        return replace(self, idempotency_key=key, answers={**(self.answers or {}), **answers})
+        return replace(
+            self, idempotency_key=key, answers={**(self.answers or {}), **answers}, began_s=time.monotonic()
+        )
 
 
 class RunReader(Protocol):
@@ -211,6 +225,27 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     @property
     def chat(self) -> ChatAPI:
         """This person's conversations with agents (docs/guides/chat.md)."""
+
+    def as_user(
+        self, id: UserId, *, app: str, role: UserRole = "user", timeout_s: float = 30.0
+    ) -> UserClient:
+        """Act as one of an application's own users (docs/guides/application.md). This sends no request.
+
+        Args:
+            id: The application's id of the signed-in user: a number, a UUID, or a text without spaces.
+            app: The application's name. Through a gateway, the key must be that of `user:APP`, with `--names-users`.
+            role: A `user` chats. An `approver` decides the approvals that ask for `role:approver`.
+            timeout_s: The most seconds that each method waits for the platform.
+
+        Raises:
+            UsageError: The id, such as None, names no user.
+        """
+        from .users import NamedUser, UserClient
+
+        user = NamedUser.of(id, app, role, timeout_s)
+        return UserClient(user, self._requests_of(user))
+
+    def _requests_of(self, user: NamedUser) -> object: ...
 
     def __enter__(self) -> Self:
         return self

@@ -3,49 +3,45 @@
 The methods are synchronous. An event loop in a thread of its own sends the requests, over the platform's Unix sockets, so a
 client does not import Ray. Most methods are one request, and `PlatformAPI` describes them. The others have parts:
 
-    local_runs      reads, follows and controls runs
-    local_calls     calls agents and sends messages, from a cell of its own
-    monitoring      asks all cells, or all nodes
+    local_connection  sends the requests, and follows the platform across restarts
+    local_runs        reads, follows and controls runs
+    local_calls       calls agents and sends messages, from a cell of its own
+    monitoring        asks all cells, or all nodes
 
 Every command waits for the imports of this module. So methods import what only they need.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import threading
 import time
 from collections.abc import (
-    AsyncGenerator,
     Callable,
-    Coroutine,
     Generator,
     Iterable,
     Iterator,
     Mapping,
     Sequence,
 )
-from concurrent.futures import Future
-from functools import cached_property
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import msgspec
 
 from aip.actors.clients.orchestrator import OrchestratorClient
-from aip.actors.ipc.peers import Peers
 from aip.actors.ipc.request import TIMEOUT_S
 from aip.actors.records.platform import PlatformRecord, check_client_version
-from aip.actors.records.running import find, sockets_of
+from aip.actors.records.running import find
 
 from ..base.ids import is_channel
-from ..errors import AIPError, PlatformUnavailable
+from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..runtime.failure_selection import Selection
 from ..storage import stores
 from ..storage.settings import Home
 from .interface import Call, Json, KillSwitch, PlatformAPI, Sent, TranscriptSource, forwarded
 from .interface import whoami as whoami
+from .lifetime import GRACE_S, time_limit
+from .local_connection import LocalConnection, per_start
 
 if TYPE_CHECKING:
     from aip.actors.clients.audit import AuditClient
@@ -58,6 +54,7 @@ if TYPE_CHECKING:
     from aip.actors.launch.ray_head import LaunchOptions
     from aip.actors.records.run_spec import RunSpec
 
+    from ..governance.projects import ProjectStore
     from ..orchestration.plan import Isolation
     from ..orchestration.schedules import Schedule
     from ..orchestration.stored_runs.listing import RunList
@@ -88,12 +85,9 @@ if TYPE_CHECKING:
     from .chat import ChatAPI
     from .local_calls import Caller
     from .local_runs import LiveRuns
+    from .local_user import LocalUser
     from .monitoring import Monitor
-
-T = TypeVar("T")
-
-# Of a request to an actor. Calls to agents are messages, with deadlines of their own.
-ANSWER_TIMEOUT_S = 120.0
+    from .users import NamedUser
 
 
 def connect(
@@ -103,6 +97,7 @@ def connect(
     on_progress: Callable[[str], None] | None = None,
     options: LaunchOptions | None = None,
     idle_stop_s: float | None = None,
+    lazy: bool = False,
 ) -> Platform:
     """Connect to the platform of this data directory, without importing Ray.
 
@@ -113,11 +108,18 @@ def connect(
         options: The options of `aip up`, for a start.
         idle_stop_s: Seconds without work after which a platform that this call starts ends; 0 for never. By default
             `limits.idle_stop_s` (1,800), or never on a Ray that another program started.
+        lazy: Connect with the first request, so that an application can start while the platform is down.
 
     Raises:
         PlatformUnavailable: No platform runs, and `start` is false; or its audit log cannot start.
     """
     home = Home.find(home)
+    if lazy:
+        if start or options is not None or idle_stop_s is not None:
+            raise UsageError(
+                "a lazy client starts no platform", hint="omit lazy=True, or the options of a start"
+            )
+        return Platform(home, None)
     say = on_progress or (lambda _: None)
     home.make()
     record = find(home)
@@ -168,115 +170,56 @@ def _await_audit_log(platform: Platform, *, is_new: bool) -> None:
         raise
 
 
-class _ProgramPeers(Peers):
-    """A program's connections: it waits neither for a process that hangs, nor for a platform that has ended."""
+class Platform(LocalConnection, PlatformAPI):
+    """The platform of this machine. Use it as a context manager, or `close()` it; the platform itself stays up.
 
-    def __init__(self, home: Home, sockets: Path) -> None:
-        super().__init__(sockets)
-        self._home = home
-
-    async def request(self, name: str, method: str, payload: bytes = b"") -> bytes:
-        try:
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                return await super().request(name, method, payload)
-        except TimeoutError:
-            raise PlatformUnavailable(f"{name} received {method} and did not answer in time") from None
-
-    def _give_up(self, name: str, timeout_s: float, is_late: bool) -> PlatformUnavailable | None:
-        if is_late or find(self._home) is None:
-            return PlatformUnavailable(f"{name} of the platform in {self._home.root} does not answer")
-        return None
-
-
-class Platform(PlatformAPI):
-    """The running platform of this machine. Use it as a context manager, or `close()` it; the platform itself stays up."""
+    One client serves all threads of a program. It keeps working after a restart of the platform, and in a forked process.
+    """
 
     _blocks = True
 
-    def __init__(self, home: Home, record: PlatformRecord) -> None:
-        self.home = home
-        self.record = record
+    def __init__(self, home: Home, record: PlatformRecord | None) -> None:
+        super().__init__(home, record)
         self.is_bound = False  # Whether quotas of projects apply: to a gateway, which acts for others.
         self.watches_updates = True  # Not under `aip dev`, where the code in the editor is the one to run.
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="aip-client", daemon=True)
-        self._thread.start()
-        self.peers: Peers = _ProgramPeers(home, sockets_of(record))
-        self.orchestrator = OrchestratorClient(self.peers)
-        self._caller: Caller | None = None
-        self._making = threading.Lock()
-
-    def close(self) -> None:
-        if self._loop.is_running():
-            self.get(self._leave())
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join(5.0)
-            self._loop.close()
-
-    async def _leave(self) -> None:
-        if self._caller is not None:
-            await self._caller.leave()
-        # Other threads may wait for answers, and would wait for ever for those of a loop that has stopped.
-        waiting = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in waiting:
-            task.cancel()
-        await asyncio.gather(*waiting, return_exceptions=True)
-        self.peers.close()
 
     # Requests -------------------------------------------------------------------------------------------------------
 
-    def get(self, request: Coroutine[Any, Any, T]) -> T:
-        """Wait for a request of one of the clients below: `platform.get(platform.broker.cancel(id))`."""
-        future = self._begin(request)
-        try:
-            return future.result()
-        except BaseException:
-            future.cancel()
-            raise
+    @per_start
+    def orchestrator(self) -> OrchestratorClient:
+        return OrchestratorClient(self.peers)
 
-    def _begin(self, request: Coroutine[Any, Any, T]) -> Future[T]:
-        return asyncio.run_coroutine_threadsafe(request, self._loop)
-
-    def _each(self, parts: AsyncGenerator[T, None]) -> Generator[T, None, None]:
-        """Wait for each part of a stream, as `get` does for one answer."""
-        try:
-            while taken := self.get(next_part(parts)):
-                yield taken[0]
-        finally:
-            if self._loop.is_running():
-                self.get(close_parts(parts))
-
-    @cached_property
+    @per_start
     def audit(self) -> AuditClient:
         from aip.actors.clients.audit import AuditClient
 
         return AuditClient(self.peers)
 
-    @cached_property
+    @per_start
     def bank(self) -> BankClient:
         from aip.actors.clients.bank import BankClient
 
         return BankClient(self.peers)
 
-    @cached_property
+    @per_start
     def broker(self) -> BrokerClient:
         from aip.actors.clients.broker import BrokerClient
 
         return BrokerClient(self.peers)
 
-    @cached_property
+    @per_start
     def effects(self) -> EffectsClient:
         from aip.actors.clients.effects import EffectsClient
 
         return EffectsClient(self.peers)
 
-    @cached_property
+    @per_start
     def registry(self) -> RegistryClient:
         from aip.actors.clients.registry import RegistryClient
 
         return RegistryClient(self.peers)
 
-    @cached_property
+    @per_start
     def shard(self) -> ShardClient:
         from aip.actors.clients.shard import ShardClient
 
@@ -297,7 +240,7 @@ class Platform(PlatformAPI):
 
     # State ----------------------------------------------------------------------------------------------------------
 
-    @cached_property
+    @per_start
     def _monitor(self) -> Monitor:
         from .monitoring import Monitor
 
@@ -437,7 +380,7 @@ class Platform(PlatformAPI):
 
         self._warn(check_update(self.home, spec))
 
-    @cached_property
+    @per_start
     def _runs(self) -> LiveRuns:
         from .local_runs import LiveRuns
 
@@ -507,15 +450,12 @@ class Platform(PlatformAPI):
         id: str = "",
         limit: int | None = None,
     ) -> list[ApprovalRow]:
-        from ..runtime.guard.waiting import PAGE_MAX, Reader, WaitQuery
+        from ..runtime.guard.waiting import Reader
         from . import approvals
 
-        def read(after: str) -> WaitPage:
-            most = PAGE_MAX if limit is None else min(limit, PAGE_MAX)
-            query = WaitQuery.of(kinds, failed=failed, all=all, agent=agent, id=id, after=after, limit=most)
-            return approvals.waiting(self, Reader(whoami()), query)
-
-        return approvals.all_pages(read, limit)
+        return approvals.listed(
+            self, Reader(whoami()), limit, kinds=kinds, failed=failed, all=all, agent=agent, id=id
+        )
 
     def _waits(self, reader: Reader, query: WaitQuery) -> WaitPage:
         if not stores.has_messages(self.home):
@@ -608,14 +548,21 @@ class Platform(PlatformAPI):
 
     # Agents ---------------------------------------------------------------------------------------------------------
 
-    @property
+    @per_start
     def _calls(self) -> Caller:
-        with self._making:  # Several threads may make the first call.
-            if self._caller is None:
-                from .local_calls import Caller
+        from .local_calls import Caller
 
-                self._caller = Caller(self)
-            return self._caller
+        start = self._current()
+        caller = Caller(self, start.record)
+        start.leaving.push_async_callback(caller.leave)
+        return caller
+
+    def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
+        if call.deploys:  # An installation may take minutes, and is not part of the call's time.
+            call, convert = super()._prepared(call)
+            return replace(call, began_s=time.monotonic()), convert
+        with time_limit(call.remaining_s + GRACE_S):
+            return super()._prepared(call)
 
     def _address(self, target: str) -> str:
         return self._full(self.deploy(Path.cwd(), target) if ":" in target.partition("/")[0] else target)
@@ -630,7 +577,20 @@ class Platform(PlatformAPI):
 
     @property
     def chat(self) -> ChatAPI:
-        return self._calls.chat()
+        from .local_chat import LocalChat
+
+        return LocalChat(self, lambda: self._calls.owners_chat())  # noqa: PLW0108 - `_calls` changes with a restart
+
+    def _requests_of(self, user: NamedUser) -> LocalUser:
+        from .local_user import LocalUser
+
+        return LocalUser(self, user)
+
+    @per_start
+    def _projects(self) -> ProjectStore:
+        from ..governance.projects import ProjectStore
+
+        return ProjectStore(self.home)
 
     def _send(self, sent: Sent) -> str:
         (id,) = self._calls.send([sent])
@@ -879,14 +839,3 @@ class Platform(PlatformAPI):
         from aip.actors.kill.service import KillService
 
         return KillService(self.home, whoami())
-
-
-async def next_part(parts: AsyncGenerator[T, None]) -> list[T]:
-    async for part in parts:
-        return [part]
-    return []
-
-
-async def close_parts(parts: AsyncGenerator[Any, None]) -> None:
-    with contextlib.suppress(RuntimeError):  # It still runs if its reader has just been cancelled.
-        await parts.aclose()

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
@@ -22,10 +24,12 @@ from ..runtime.guard.credential import OWNER_ROLE, Claims
 from ..storage import stores
 from ..storage.settings import Home
 from .interface import Call, Sent, whoami
+from .lifetime import GRACE_S, within
+from .local_connection import ProgramPeers, has_ended, next_part
 
 if TYPE_CHECKING:
     from ..runtime.new_message import NewMessage
-    from .chat import ChatAPI
+    from .chat_client import ChatClient
     from .connection import Connection
 
 
@@ -33,54 +37,73 @@ async def join_cell(home: Home, record: PlatformRecord, prefix: str = "client") 
     """A new cell for this process, which has joined the platform."""
     name = f"{prefix}-{os.getpid()}-{random.getrandbits(24):06x}"
     fence = Fence(stores.KILL.at(home))
-    cell = ClientCell(sockets_of(record), name, fence, record.in_force, credentials_of(home))
-    await cell.join()
+    peers = ProgramPeers(home, record)
+    cell = ClientCell(sockets_of(record), name, fence, record.in_force, credentials_of(home), peers=peers)
+    try:
+        await cell.join()
+    except BaseException:
+        peers.close()
+        raise
     return cell
 
 
 class Caller:
-    """Its cell joins the platform with the first message."""
+    """Calls the agents of one start of the platform. Its cell joins with the first message."""
 
-    def __init__(self, platform: Connection) -> None:
+    def __init__(self, platform: Connection, record: PlatformRecord) -> None:
         self._platform = platform
+        self._record = record
         self._cell: ClientCell | None = None
         self._owner = ""
         self._joining = asyncio.Lock()
         self._waiting: WeakSet[Any] = WeakSet()
 
-    async def _joined(self) -> ClientCell:
+    async def joined(self) -> ClientCell:
         async with self._joining:
             if self._cell is None:
-                self._cell = await join_cell(self._platform.home, self._platform.record)
-            return self._cell
+                self._cell = await join_cell(self._platform.home, self._record)
+        cell = self._cell
+        if not cell.peers.is_connected(cell.orchestrator.process) and cell.peers.has_platform_ended():
+            raise has_ended(self._platform.home)
+        return cell
 
     async def leave(self) -> None:
-        for task in self._waiting:  # While the cell can still tell their agents.
-            task.cancel()
-        await asyncio.gather(*self._waiting, return_exceptions=True)
+        if self._cell is not None and self._cell.peers.has_platform_ended():
+            await self._cell.end_lost_calls(has_ended(self._platform.home))
+        elif self._cell is not None:
+            for task in self._waiting:  # The cell can still tell their agents.
+                task.cancel()
+            await asyncio.gather(*self._waiting, return_exceptions=True)
         if self._cell is not None:
             await self._cell.leave()
 
     async def call(self, call: Call) -> Any:
         self._waiting.add(asyncio.current_task())
-        return await _start((await self._joined()).call, call)
+        async with within(call.remaining_s + GRACE_S):
+            return await _start((await self.joined()).call, call)
 
     async def stream(self, call: Call) -> AsyncGenerator[Any, None]:
-        async with aclosing(_start((await self._joined()).stream, call)) as parts:
-            async for part in parts:
-                yield part
+        call = replace(call, began_s=time.monotonic())  # A stream begins when it is first read.
+        async with within(call.remaining_s + GRACE_S):
+            cell = await self.joined()
+        async with aclosing(_start(cell.stream, call)) as parts:
+            while True:
+                async with within(call.remaining_s + GRACE_S):
+                    taken = await next_part(parts)
+                if not taken:
+                    return
+                yield taken[0]
 
-    def chat(self) -> ChatAPI:
-        from .chat_client import LocalChat
+    async def owners_chat(self) -> ChatClient:
+        from .chat_client import ChatClient
 
-        platform = self._platform
-        cell = platform.get(self._joined())
+        cell = await self.joined()
         # Not `whoami()`: turns are sent as the platform's owner, and LOGNAME may name another account, as after `su`.
         try:
-            self._owner = self._owner or platform.get(cell.registry.owner())
+            self._owner = self._owner or await cell.registry.owner()
         except NotFound:  # The platform still runs an earlier version of AIP, which has no such request.
             self._owner = whoami()
-        return LocalChat(cell, self._owner, platform.get, platform._each)
+        return ChatClient(cell, self._owner)
 
     def send(self, messages: Sequence[Sent]) -> list[str | AIPError]:
         found = {target: self._addressed(target) for target in dict.fromkeys(one.target for one in messages)}
@@ -98,7 +121,7 @@ class Caller:
                 return error
 
         async def send() -> list[str | AIPError]:
-            cell = await self._joined()
+            cell = await self.joined()
             return await cell.broker.submit_all(made(cell, one) for one in messages)
 
         return self._platform.get(send())

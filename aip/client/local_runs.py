@@ -27,6 +27,7 @@ from ..storage.settings import Home
 from .interface import TaskReader, TranscriptSource, forwarded
 
 if TYPE_CHECKING:
+    from aip.actors.clients.orchestrator import OrchestratorClient
     from aip.actors.clients.run import RunClient
 
     from ..orchestration.stored_runs.index import RunIndex
@@ -112,8 +113,11 @@ class LiveRuns(StoredRuns):
         super().__init__(platform.home)
         self._platform = platform
         self._get = platform.get
-        self._orchestrator = platform.orchestrator
         self._blocks = blocks
+
+    @property
+    def _orchestrator(self) -> OrchestratorClient:
+        return self._platform.orchestrator
 
     def _pause(self, seconds: float) -> Iterator[Any]:
         if self._blocks:

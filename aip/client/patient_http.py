@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 import time
 from typing import Any
 
 import httpx2
 
 from .http_values import UNHANDLED
+from .lifetime import survive_forks
 
+CONNECTIONS_MAX = 1_000  # Further requests wait for a connection.
 WAIT_S_MAX = 120.0  # For one request. Then the caller gets the refusal.
 WITHIN_S = "aip_within_s"  # The extension of a request with a shorter limit: the time-out of a call.
 
@@ -49,3 +52,48 @@ class AsyncClient(httpx2.AsyncClient):
             await answer.aclose()
             await asyncio.sleep(pause)
         return answer
+
+
+class Pools:
+    """The connections of one client to a gateway. Each process has its own, and so has each event loop."""
+
+    def __init__(self, options: dict[str, Any], transport: httpx2.BaseTransport | None) -> None:
+        self._options = {
+            **options,
+            "limits": httpx2.Limits(max_connections=CONNECTIONS_MAX, max_keepalive_connections=20),
+        }
+        self._transport = transport
+        self.is_closed = False
+        self._forget_connections()
+        self.blocking()  # Invalid options are refused at once.
+        survive_forks(self)
+
+    def _forget_connections(self) -> None:
+        self._changing = threading.Lock()
+        self._blocking: Client | None = None
+        self._by_loop: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
+
+    def blocking(self) -> Client:
+        with self._changing:
+            if self._blocking is None:
+                self._blocking = Client(**self._options, transport=self._transport)
+            return self._blocking
+
+    def of_this_loop(self) -> AsyncClient:
+        running = asyncio.get_running_loop()
+        with self._changing:
+            if running not in self._by_loop:
+                self._by_loop = {
+                    loop: client for loop, client in self._by_loop.items() if not loop.is_closed()
+                }
+                self._by_loop[running] = AsyncClient(**self._options)
+            return self._by_loop[running]
+
+    def close(self) -> None:
+        self.is_closed = True
+        self.blocking().close()
+
+    async def close_in_this_loop(self) -> None:
+        self.is_closed = True
+        if (client := self._by_loop.get(asyncio.get_running_loop())) is not None:
+            await client.aclose()

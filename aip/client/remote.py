@@ -18,15 +18,17 @@ import time
 from base64 import b64decode, b64encode
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import copy
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 from urllib.parse import quote
 
 import httpx2
 import msgspec
 
 from ..compute.bundle import packed
-from ..errors import AIPError, ErrorRecord, Unavailable, Undelivered, from_record
+from ..errors import AIPError, ErrorRecord, NotFound, Unavailable, Undelivered, from_record
+from ..file import File, links_in
 from ..governance.kill.reset import LIFE_DEFAULT_S, SignedReset
 from ..runtime import codec
 from ..runtime.batcher import REQUESTS_MAX
@@ -35,6 +37,7 @@ from .chat import ChatAPI
 from .deployment.build import read_plan
 from .http_values import EVENT, JSON, MSGPACK, encode_body
 from .interface import Call, Json, Place, PlatformAPI, Sent
+from .lifetime import GRACE_S, HEARTBEAT_S, remaining_s, timed_out
 from .remote_chat import RemoteChat
 
 if TYPE_CHECKING:
@@ -57,6 +60,7 @@ if TYPE_CHECKING:
     from ..results.runs import LogLine, RetryEffects, RunEvent, RunRow, RunView, TaskDetail
     from ..results.status import About, ProjectStatus
     from ..results.transcripts import TranscriptPage, TranscriptView
+    from .users import NamedUser
 
 CONNECT_S = 10.0
 ANSWER_S = 150.0  # Before a submission is answered, the plan's code is imported in a sandbox.
@@ -78,6 +82,24 @@ class GatewayUnreachable(Undelivered):
     default_hint = "see `aip context list`, or work on this machine with `--context local`"
 
 
+class Outage:
+    """Measures how long a stream has been broken. `limit_s` is the time limit of a named user, if the stream has one."""
+
+    def __init__(self, limit_s: float | None) -> None:
+        self._limit_s = limit_s
+        self._began_s: float | None = None
+
+    def end(self) -> None:
+        self._began_s = None
+
+    def is_too_long(self, error: httpx2.TransportError) -> bool:
+        self._began_s = self._began_s or time.monotonic()
+        lasted_s = time.monotonic() - self._began_s
+        if self._limit_s is None:
+            return lasted_s > AGAIN_S
+        return lasted_s > self._limit_s or isinstance(error, httpx2.TimeoutException)
+
+
 class RemotePlatform(PlatformAPI):
     """A platform behind a gateway. The methods that only work on the platform's own machine raise `Unavailable`."""
 
@@ -94,25 +116,46 @@ class RemotePlatform(PlatformAPI):
             "base_url": f"{place.url.rstrip('/')}/v1",
             "headers": {**headers, "Accept": JSON if as_json else f"{MSGPACK}, {JSON}"},
             "timeout": httpx2.Timeout(ANSWER_S, connect=CONNECT_S),
-            "verify": place.trust() if place.url.startswith("https:") else True,
+            "verify": place.trust() if place.url.startswith("https:") else httpx2.create_ssl_context(),
         }
-        self._http = patient_http.Client(**self._options, transport=transport)
+        self._pools = patient_http.Pools(self._options, transport)
+        self._user_headers: dict[str, bytes] = {}
+
+    @property
+    def _http(self) -> patient_http.Client:
+        return self._pools.blocking()
 
     def close(self) -> None:
-        self._http.close()
+        self._pools.close()
+
+    def _requests_of(self, user: NamedUser) -> Self:
+        named = copy(self)
+        headers = {"AIP-User": user.name, "AIP-Role": user.role, "AIP-App": user.app}
+        named._user_headers = {name: value.encode() for name, value in headers.items()}
+        return named
 
     # Requests -------------------------------------------------------------------------------------------------------
 
     def _request(self, method: str, path: str, *, again: bool | None = None, **sent: Any) -> Any:
         """Send a request and return the decoded answer. `again`: whether it may be repeated (default: only if it is a GET)."""
         sent = _with_body(**sent) if "body" in sent else sent
-        deadline = time.monotonic() + (AGAIN_S if (method == "GET" if again is None else again) else 0.0)
+        sent["headers"] = {**sent.get("headers", {}), **self._user_headers}
+        again_s = AGAIN_S if (method == "GET" if again is None else again) else 0.0
+        if (limit_s := remaining_s()) is not None:
+            again_s = min(again_s, limit_s - 2 * PAUSE_S)
+        deadline = time.monotonic() + again_s
         while True:
+            if (limit_s := remaining_s()) is not None:
+                if not limit_s:
+                    raise timed_out()
+                sent |= {"timeout": limit_s, "extensions": {patient_http.WITHIN_S: limit_s}}
             try:
                 answer = self._http.request(method, path, **sent)
                 if answer.status_code != 503 or time.monotonic() > deadline:
                     return value_of(answer)
             except httpx2.TransportError as error:
+                if limit_s is not None and isinstance(error, httpx2.TimeoutException):
+                    raise timed_out() from error
                 if time.monotonic() > deadline:
                     raise self._unreachable(error) from error
             time.sleep(PAUSE_S)
@@ -138,25 +181,33 @@ class RemotePlatform(PlatformAPI):
         self, path: str, after: int | str = 0, last: str = "", **parameters: Any
     ) -> Generator[Any, None, None]:
         """The events behind the id `after`, until the end or one of the type `last`. Reconnects if the connection breaks."""
-        broken_at = None
+        limit_s = remaining_s()
+        options: Json = {"headers": self._user_headers, "timeout": SILENCE_S}
+        if limit_s is not None:
+            options |= {"timeout": limit_s + HEARTBEAT_S, "extensions": {patient_http.WITHIN_S: limit_s}}
+        return self._follow(path, after, last, parameters, options, Outage(limit_s))
+
+    def _follow(
+        self, path: str, after: int | str, last: str, parameters: Json, options: Json, outage: Outage
+    ) -> Generator[Any, None, None]:
         while True:
             wanted = {**parameters, **({"after": after} if after else {})}
             try:
-                with self._http.stream("GET", path, params=wanted, timeout=SILENCE_S) as answer:
+                with self._http.stream("GET", path, params=wanted, **options) as answer:
                     if answer.status_code != 200:
                         answer.read()
                         value_of(answer)
                     for event in httpx2.EventSource(answer, PART_BYTES_MAX):
                         if event.event == "end":
                             return
-                        broken_at, after, value = None, event.id or after, event_value(event)
+                        outage.end()
+                        after, value = event.id or after, event_value(event)
                         is_last = last and value["type"] == last
                         yield value
                         if is_last:
                             return
             except httpx2.TransportError as error:
-                broken_at = broken_at or time.monotonic()
-                if time.monotonic() - broken_at > AGAIN_S:
+                if outage.is_too_long(error):
                     raise self._unreachable(error) from error
             time.sleep(PAUSE_S)
 
@@ -264,7 +315,7 @@ class RemotePlatform(PlatformAPI):
     def _call_request(self, call: Call, *, streams: bool = False) -> Json:
         headers = {"Idempotency-Key": call.idempotency_key} if call.idempotency_key else {}
         if streams:
-            headers["Accept"] = f"{EVENTS}, {self._http.headers['Accept']}"
+            headers["Accept"] = f"{EVENTS}, {self._options['headers']['Accept']}"
         arguments = call.arguments or {}
         return _with_body(
             {"arguments": arguments, "answers": dict(call.answers)} if call.answers else arguments,
@@ -272,7 +323,7 @@ class RemotePlatform(PlatformAPI):
             method="POST",
             url=f"/agents/{_path(call.target)}/{call.capability}{'/answers' if call.answers else ''}",
             params={"timeout_s": max(1, round(call.timeout_s))},
-            timeout=call.timeout_s + CONNECT_S,
+            timeout=max(1, round(call.timeout_s)) + GRACE_S,
             extensions={patient_http.WITHIN_S: call.timeout_s},
         )
 
@@ -497,6 +548,11 @@ class RemotePlatform(PlatformAPI):
             return {"rows": rows, "total": 0, "next": cursor(rows[-1]) if is_full else ""}
 
         return all_pages(read, limit)
+
+    def _approval_file(self, id: str, link: str) -> File:
+        for file in links_in(link):
+            return File(file.name, self._get(f"/inbox/files/{file.sha256}", id=id))
+        raise NotFound(f"{link[:80]!r} is not the link of a file")
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         return self._post(

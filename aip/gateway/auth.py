@@ -4,7 +4,8 @@
     Authorization: Bearer eyJ…      a JSON Web Token of a trusted issuer: it names a person, who is a member of one project or of
                                     several; then `AIP-Project: NAME` chooses
     neither of them, and a client certificate (`--client-ca`): the name in it is the person, as in a token
-    AIP-User: NAME                  with the key of an application: the request is one of this user
+    AIP-User: NAME                  with the key of an application: the request is one of this user. `AIP-Role` chooses among
+                                    the key's roles, and `AIP-App` demands that the key is that application's
 
 A request that has none of them may be paid for instead, where something is sold to strangers (`paid_calls.py`). Then there is a
 `Stranger` in `scope["state"]["stranger"]`, and no caller.
@@ -49,7 +50,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from aip.actors.records.run_spec import Submitter
 
-from ..base.principals import AS_SENT, person_of_issuer
+from ..base.principals import AS_SENT, is_same, person_of_issuer
 from ..errors import AIPError, Denied, PlatformUnavailable, UsageError
 from ..governance.projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
 from ..governance.projects.project import MEMBER, id_of, is_key, proven, user_of
@@ -103,6 +104,7 @@ class Caller:
     capabilities: tuple[str, ...] = ()  # Those that a key is limited to; none: all that the policy allows.
     deploys: bool = False  # It has a deploy key.
     names_users: bool = False  # It has the key of an application, and has named no user yet.
+    names_approvers: bool = False
 
     @property
     def name(self) -> str:
@@ -115,15 +117,27 @@ class Caller:
         role = str(self.role) if self.key else ""
         return Submitter(self.person, role, dict(self.attributes), self.capabilities)
 
-    def as_user(self, name: object) -> Caller:
-        """The user whom an application names. Raises `NotAllowed` for any other caller, and `UsageError`."""
+    def as_user(self, name: object, role: str = "", app: str = "") -> Caller:
+        """Return the user whom an application names, by default in the key's role. Raises `NotAllowed` or `UsageError`."""
         if not self.names_users:
             raise NotAllowed(
                 "this key or token may not name users",
                 hint="leave out AIP-User, or ask the platform's owner for `aip project key --role user --names-users`",
                 person=self.person,
             )
-        return replace(self, person=user_of(self.person, name), role=Role.USER, names_users=False)
+        if app and not is_same(f"user:{app}", self.person):
+            raise NotAllowed(
+                f"this key names the users of {self.person}, and not those of the application {app[:80]!r}",
+                hint=f'write app="{self.person.removeprefix("user:")}", or use the key of that application',
+            )
+        wanted = Role.named(role[:80]) if role else self.role
+        if wanted is not self.role and not (wanted is Role.APPROVER and self.names_approvers):
+            raise NotAllowed(
+                f"this key may not give a user the role {wanted}",
+                hint="a key of `aip project key --role user --names-users --names-approvers` gives user and approver",
+            )
+        person = user_of(self.person, name)
+        return replace(self, person=person, role=wanted, names_users=False, names_approvers=False)
 
     def may(self, scope: str, role: Role) -> None:
         """Raises `Denied`."""
@@ -143,6 +157,19 @@ class Stranger:
 
     address: str
     paid: Callable[[], None]  # Until it is called, the request counts as one without a valid key.
+
+
+def _named_user(caller: Caller, headers: Headers) -> Caller:
+    """Return the user whom a request names, or else its caller. Raises `NotAllowed` or `UsageError`."""
+    if "aip-user" in headers:
+        values = (headers.get(name, "") for name in ("aip-user", "aip-role", "aip-app"))
+        return caller.as_user(*(value.encode("latin-1").decode(errors="surrogateescape") for value in values))
+    # A decision in the application's own name would pass `exclude_requester` for each of its users.
+    if caller.names_users and (caller.role is Role.APPROVER or "aip-role" in headers):
+        raise NotAllowed(
+            "this request must name the user who acts", hint="send AIP-User, or use the client's `as_user`"
+        )
+    return caller
 
 
 class AuthMiddleware:
@@ -240,10 +267,7 @@ class AuthMiddleware:
                 raise
             name, project, person = caller.name, caller.project.name, caller.person
             self._callers.count(f"{name} urgent" if is_urgent else name, time.monotonic())
-            if "aip-user" in headers:
-                caller = caller.as_user(
-                    headers["aip-user"].encode("latin-1").decode(errors="surrogateescape")
-                )
+            caller = _named_user(caller, headers)
         except AIPError as error:
             self._refusals.add(
                 Refusal(error.code, address, name, project, person or error.details.get("person", ""))
@@ -281,6 +305,7 @@ class AuthMiddleware:
                 key.may,
                 key.deploys,
                 key.names_users,
+                key.names_approvers,
             )
         person = await self._tokens.person(credential)
         self._remember(credential)

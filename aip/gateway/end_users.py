@@ -11,15 +11,13 @@ The role `approver` is confined in the same way, to `ALLOWED_TO_APPROVERS`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Protocol, TypeVar, cast
+from typing import Protocol
 
 from starlette.routing import compile_path
 
 from ..base.ids import base_type, plain_type
+from ..client.end_user_view import Shown, for_end_user
 from ..governance.projects import Project, Role
-
-Shown = TypeVar("Shown", bound=Mapping[str, Any])
 
 _INBOX = tuple(
     ("GET", f"/v1/inbox/{path}") for path in ("files/{sha256}", "context", "history", "decision", "receipt")
@@ -58,8 +56,6 @@ ALLOWED = (
     ("POST", "/openai/v1/chat/completions"),
     ("POST", "/ag-ui/{rest:path}"),
 )
-# The beginnings of the results of failed tools: AIP's, LangGraph's, and those of the Agents SDK.
-_FAILED = ("error: ", "Error: ", "Error executing tool", "An error occurred while running the tool")
 _PATTERNS = {
     role: [(method, compile_path(path)[0]) for method, path in allowed]
     for role, allowed in ((Role.USER, ALLOWED), (Role.APPROVER, ALLOWED_TO_APPROVERS))
@@ -84,31 +80,8 @@ def is_allowed(method: str, path: str, role: Role = Role.USER) -> bool:
 
 
 def shown(caller: Member, value: Shown) -> Shown:
-    """A conversation, a turn or an event as the caller may see it.
-
-    An end user gets the code of a turn's error. Its text and details have the operator's code, addresses and budgets.
-    So has the error of a tool.
-    """
-    if caller.role is not Role.USER:
-        return value
-    if "turns" in value:
-        return cast(Shown, {**value, "turns": [shown(caller, turn) for turn in value["turns"]]})
-    if "events" in value:
-        value = cast(Shown, {**value, "events": [shown(caller, event) for event in value["events"]]})
-    if value.get("result", "").startswith(_FAILED):
-        return cast(Shown, {**value, "result": "error: the tool failed"})
-    if not (error := value.get("error")):
-        return value
-    said = (
-        "the agent may not answer now"
-        if error["code"].startswith("refused")
-        else "the agent could not answer"
-    )
-    if (budget := str((error.get("details") or {}).get("budget"))).startswith("per_person."):
-        said = f"your budget for {'this month' if 'per_month' in budget else 'today'} is used up"
-    return cast(
-        Shown, {**value, "error": {**error, "message": said, "hint": "try again later", "details": {}}}
-    )
+    """A conversation, a turn or an event as the caller may see it."""
+    return for_end_user(value) if caller.role is Role.USER else value
 
 
 def is_offered(caller: Member, agent: str) -> bool:

@@ -1,7 +1,6 @@
 """The inbox over HTTP: the files and steps behind a wait (`approval_routes.py` lists and decides), past decisions, and receipts.
 
-A file opens only while a wait that the caller may decide links to it in its arguments. It is looked up as the waiting call would
-look it up, among the files of its person and conversation, so a link that a model has made up opens nothing else. Any other
+A file opens only while a wait that the caller may decide links to it in its arguments. Any other
 request gets the answer for a wait that does not exist.
 """
 
@@ -15,19 +14,15 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from aip.actors.clients.broker import Who
-from aip.actors.ipc.platform_keys import credentials_of
-from aip.actors.records.run_spec import read_spec, submitter_of
-
+from ..client import approval_files
 from ..client.approvals import is_of_message, not_waiting
 from ..errors import NotFound, UsageError
-from ..file import File, links_in
+from ..file import File
 from ..governance.audit.entry_fields import text_of
 from ..governance.audit_export.receipt import Entry
 from ..messaging.states import Decided
 from ..results.approvals import ApprovalRow
 from ..runtime.guard.waiting import WaitQuery
-from ..storage.settings import Home
 from . import approval_context, decided_requests
 from .auth import Caller
 from .decisions import LISTED, LISTED_MAX, Decisions
@@ -70,37 +65,14 @@ async def _own_wait(request: Request) -> ApprovalRow:
     return wait
 
 
-def _linked(wait: ApprovalRow, sha256: str) -> File | None:
-    return next((one for one in links_in(" ".join(wait["files"])) if one.sha256 == sha256), None)
-
-
-def _person_of_run(home: Home, run: str) -> str:
-    submitter = submitter_of(home, read_spec(home, run))
-    return submitter.person if submitter else credentials_of(home).owner
-
-
 async def _open(request: Request, wait: ApprovalRow, link: File, as_text: bool) -> tuple[bytes, str, str]:
     service, tenant = service_of(request), request.state.caller.project.tenant
-    if wait["message"]:
-        origin = await service.cell.broker.origin(wait["message"], tenant)
-        person, chat = origin["person"], origin["chat"]
-    elif wait["task"]:
-        person, chat = await asyncio.to_thread(_person_of_run, service.home, wait["run"]), ""
-    else:
-        raise NotFound(f"no work waits for {wait['id']}, so its files cannot be opened")
-    try:
-        return await service.cell.broker.open_file(Who(tenant, person, ""), link.link, chat, as_text)
-    except NotFound:
-        raise NotFound(
-            f"the call links to {link.name!r}, but its work has no such file",
-            hint="deny it, and ask for the file again",
-        ) from None
+    return await approval_files.read(service.cell.broker, service.home, tenant, wait, link, as_text)
 
 
 async def file(request: Request) -> Response:
     wait, as_text = await _own_wait(request), bool_parameter(request, "text")
-    if (link := _linked(wait, request.path_params["sha256"])) is None:
-        raise NotFound(f"the arguments of {wait['id']} link to no such file", hint="see its `files`")
+    link = approval_files.linked(wait, request.path_params["sha256"])
     data, text, problem = await _open(request, wait, link, as_text)
     if not as_text:
         return attachment(link.name, data)
@@ -112,7 +84,7 @@ async def file_of_any_wait(request: Request, sha256: str) -> Response | None:
     """A file that one of the caller's oldest waits links to; None if none does."""
     query = WaitQuery(kinds=("approval",), limit=SEARCHED_MAX)
     for wait in (await service_of(request).waits(_caller(request), query))["rows"]:
-        if link := _linked(wait, sha256):
+        if link := approval_files.by_digest(wait).get(sha256):
             return attachment(link.name, (await _open(request, wait, link, as_text=False))[0])
     return None
 

@@ -30,7 +30,7 @@ from ..runtime.failure_selection import Selection
 from ..runtime.new_message import NewMessage
 from . import privacy
 from .auth import Caller
-from .service import Service, payer, rights_of
+from .service import Service, rights_of
 
 
 class CallersMessages:
@@ -87,7 +87,9 @@ class CallersMessages:
     async def retry_failed(self, chosen: Selection) -> Retried:
         await self._service.check_stored(self._caller)
         own = privacy.own_failures(self._caller, chosen)
-        return await self._broker.retry_failed(own, self._caller.person, self._tenant, payer(self._caller))
+        return await self._broker.retry_failed(
+            own, self._caller.person, self._tenant, self._caller.project.payer
+        )
 
     async def dismiss_failed(self, chosen: Selection, id: str) -> int:
         own = privacy.own_failures(self._caller, chosen)
@@ -120,7 +122,9 @@ class CallersMessages:
 
     async def retry(self, id: str, fresh: bool = False) -> MessageView:
         await self._service.check_stored(self._caller)
-        return await self._broker.retry(await self._readable(id), self._tenant, payer(self._caller), fresh)
+        return await self._broker.retry(
+            await self._readable(id), self._tenant, self._caller.project.payer, fresh
+        )
 
     async def answer(
         self, id: str, answers: Mapping[str, Any], said: Sequence[Any] = (), *, wait: bool = False

@@ -38,7 +38,7 @@ from aip.actors.records.run_spec import RunSpec, ownership
 from aip.actors.records.running import sockets_of
 from aip.actors.serving.issuer import Issuer
 
-from ..base.ids import ANY, CALLS, check_address, project_account, project_of, type_of
+from ..base.ids import ANY, check_address, project_of, type_of
 from ..client import Platform, approvals, connect
 from ..client.chat_client import ChatClient
 from ..client.conversations import erase_conversations
@@ -668,15 +668,8 @@ def rights_of(caller: Caller) -> Rights:
         "person": Claims(caller.person, caller.role.included, attributes_of(caller.attributes), tenant),
         "may": caller.capabilities,
         "tenant": tenant,
-        "budget": payer(caller),
+        "budget": caller.project.payer,
     }
-
-
-def payer(caller: Caller) -> str:
-    """The account of a project that pays for its calls. The owner's own project has one only where it has a limit."""
-    tenant = caller.project.tenant
-    is_paid = bool(tenant) or caller.project.quota.usd_a_day is not None
-    return f"{project_account(tenant)}/{CALLS}" if is_paid else ""
 
 
 def allowed(caller: Caller, found: TypeRecord) -> Mapping[str, Any]:

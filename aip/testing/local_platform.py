@@ -25,7 +25,7 @@ from ..runtime.executor import executor_of
 from ..runtime.guard.approval import Grant, Grants, denial
 from ..runtime.guard.checks import Check, Guard, Permit
 from ..runtime.guard.correction import correct
-from ..runtime.guard.credential import Credentials, end_after
+from ..runtime.guard.credential import Claims, Credentials, end_after
 from ..runtime.guard.question import encode_answers
 from ..runtime.hosting.cell import Cell
 from ..runtime.spending import MODEL_CALLS
@@ -55,6 +55,7 @@ from .ports import (
 if TYPE_CHECKING:
     from aip.actors.guard.local_policy import LocalPolicy
 
+    from ..client.users import UserId
     from ..runtime.durable.playback import Player
 
 Approver = Callable[[Asked], bool | str | dict[str, Any]]
@@ -63,6 +64,7 @@ CLIENT = "client/test"
 ACCOUNT = "test"
 RUN = "r-test"
 CREDENTIALS = Credentials(os.urandom(32), "user:test")
+CREDENTIAL_LIFE_S = 86_400.0
 SKIPS_MAX = 1_000  # Of one call. Each replays all steps before it, and more is a loop without an end.
 SKIP_HINT = "in a test, `aip.testing.platform(..., skip_time=True)` ends sleeps at once"
 
@@ -262,6 +264,17 @@ class LocalPlatform:
         """
         return await self.call_with(target, capability, arguments, timeout_s, fields)
 
+    def as_user(self, id: UserId, *, app: str) -> UserCalls:
+        """Return an object whose `call` is made for one of an application's users, as after `Platform.as_user`.
+
+        Args:
+            id: The application's id of the user.
+            app: The application's name.
+        """
+        from ..client.users import person_of
+
+        return UserCalls(self, person_of(id, app))
+
     async def call_with(
         self,
         target: str,
@@ -321,6 +334,22 @@ class LocalPlatform:
         """Call an agent, and pass its progress messages to `listener`."""
         cell, envelope = self._envelope(target, capability, arguments, Kind.CALL, None, {})
         return codec.decode(await cell.dispatch(envelope, listener) or b"\xc0")
+
+
+@dataclass(frozen=True, slots=True)
+class UserCalls:
+    """The calls of a test in the name of an application's user."""
+
+    platform: LocalPlatform
+    person: str
+
+    async def call(self, target: str, capability: str, /, *, fields: Any = None, **arguments: Any) -> Any:
+        """Call an agent as `TestPlatform.call` does."""
+        claims = Claims(
+            self.person, ("user",), expires_at=end_after(self.platform.clock() + CREDENTIAL_LIFE_S)
+        )
+        fields = {"credential": CREDENTIALS.issue(claims), **(fields or {})}
+        return await self.platform.call(target, capability, fields=fields, **arguments)
 
 
 @dataclass(eq=False)

@@ -46,7 +46,7 @@ agents:
 
 def test_each_person_has_a_budget_which_the_operator_sees_and_raises(platform, tmp_path):
     def order(person):
-        cell = platform.get(platform._calls._joined())
+        cell = platform.get(platform._calls.joined())
         address, claims = platform._full("thrift.desk/any"), Claims(person, ("operator",))
         platform.get(cell.call(address, "order", {}, 120.0, person=claims))
 

@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import select
-import shutil
-import signal
 import socket
-import subprocess
-import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
-from pathlib import Path
 
 import pytest
+from postgres_server import address, free_port, postgres_server
 
 import aip
 from aip.errors import EffectInDoubt
@@ -26,41 +21,11 @@ INSERT = "INSERT INTO refunds VALUES (1)"
 Driver = Callable[[int, str], None]
 
 
-def address(port: int) -> str:
-    return f"postgresql://postgres@127.0.0.1:{port}/postgres?sslmode=disable"
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
-
-
 @pytest.fixture(scope="module")
 def port() -> Iterator[int]:
-    initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
-    if initdb is None:
-        pytest.skip("needs a PostgreSQL server: `initdb` is neither on the PATH nor in /usr/lib/postgresql")
-    user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root.
-    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
-        if user:
-            shutil.chown(folder, user)
-        settings = ["-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync"]
-        subprocess.run([initdb, "-D", folder, *settings], user=user, cwd=folder, check=True)
-        port = free_port()
-        postgres = Path(initdb).resolve().with_name("postgres")
-        command = [postgres, "-D", folder, "-h", "127.0.0.1", "-p", str(port), "-k", "", "-F"]
-        environment = {"LC_ALL": "C"}
-        with subprocess.Popen(
-            command, user=user, cwd=folder, env=environment, stderr=subprocess.PIPE
-        ) as server:
-            try:
-                assert any(b"ready to accept connections" in line for line in server.stderr)
-                threading.Thread(target=server.stderr.read, daemon=True).start()
-                by_psycopg(port, "CREATE TABLE refunds (timeout int NOT NULL)")
-                yield port
-            finally:
-                server.send_signal(signal.SIGINT)
-                server.wait()
+    with postgres_server() as port:
+        by_psycopg(port, "CREATE TABLE refunds (timeout int NOT NULL)")
+        yield port
 
 
 def take_rows(port: int) -> int:

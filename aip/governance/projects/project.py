@@ -45,7 +45,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from ...base.ids import PROJECT, key_of
+from ...base.ids import CALLS, PROJECT, key_of, project_account
 from ...base.principals import APP, ISSUER, TRIGGERS, folded, person_of_issuer, spelled_in
 from ...errors import Refused, UsageError
 from .quota import Quota
@@ -134,6 +134,12 @@ class Project(msgspec.Struct, frozen=True):
     def tenant(self) -> str:
         """The name in envelopes, pools and runs, where the home's own project has none."""
         return "" if self.name == DEFAULT else self.name
+
+    @property
+    def payer(self) -> str:
+        """The account that pays for the calls of its people. The home's own project has one only where it has a limit."""
+        is_paid = bool(self.tenant) or self.quota.usd_a_day is not None
+        return f"{project_account(self.tenant)}/{CALLS}" if is_paid else ""
 
     def allows(self, use: str) -> bool:
         return use in self.uses
@@ -236,6 +242,7 @@ class AccessKey(msgspec.Struct, frozen=True):
     budget: dict[str, int] = {}  # For all its calls through the model proxy. Without one it makes none.
     deploys: bool = False  # It may run code outside of sandboxes. Only `aip project key --deploy` sets it.
     names_users: bool = False  # It is an application's, and may act for any of its users (`user_of`).
+    names_approvers: bool = False  # It has the role `user`, and may give a named user the role `approver`.
 
     @property
     def account(self) -> str:

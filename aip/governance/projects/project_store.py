@@ -192,6 +192,7 @@ def _of_key(old: AccessKey | None, new: AccessKey) -> Iterator[ProjectChange]:
         **({"budget": new.budget} if new.budget else {}),
         **({"deploys": True} if new.deploys else {}),
         **({"names_users": True} if new.names_users else {}),
+        **({"names_approvers": True} if new.names_approvers else {}),
     }
     yield ProjectChange("credential.issued", new.person, _where(new.project) | detail)
 

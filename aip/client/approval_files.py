@@ -1,0 +1,54 @@
+"""The files that the arguments of an approval link to, for its approver.
+
+A file is looked up as the waiting call would look it up, among the files of its person and conversation. So a link that a
+model has made up opens nothing else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from aip.actors.clients.broker import BrokerClient, Who
+from aip.actors.ipc.platform_keys import credentials_of
+from aip.actors.records.run_spec import read_spec, submitter_of
+
+from ..errors import NotFound
+from ..file import File, links_in
+from ..results.approvals import ApprovalRow
+from ..storage.settings import Home
+
+
+def by_digest(wait: ApprovalRow) -> dict[str, File]:
+    return {file.sha256: file for file in reversed([*links_in(" ".join(wait["files"]))])}
+
+
+def linked(wait: ApprovalRow, sha256: str) -> File:
+    """Return the link with this digest. Raises `NotFound`."""
+    if (file := by_digest(wait).get(sha256)) is None:
+        raise NotFound(f"the arguments of {wait['id']} link to no such file", hint="see its `files`")
+    return file
+
+
+async def read(
+    broker: BrokerClient, home: Home, tenant: str, wait: ApprovalRow, link: File, as_text: bool = False
+) -> tuple[bytes, str, str]:
+    """Return the bytes of a linked file, its text, and the reason why it has no text."""
+    if wait["message"]:
+        origin = await broker.origin(wait["message"], tenant)
+        person, chat = origin["person"], origin["chat"]
+    elif wait["task"]:
+        person, chat = await asyncio.to_thread(_person_of_run, home, wait["run"]), ""
+    else:
+        raise NotFound(f"no work waits for {wait['id']}, so its files cannot be opened")
+    try:
+        return await broker.open_file(Who(tenant, person, ""), link.link, chat, as_text)
+    except NotFound:
+        raise NotFound(
+            f"the call links to {link.name!r}, but its work has no such file",
+            hint="deny it, and ask for the file again",
+        ) from None
+
+
+def _person_of_run(home: Home, run: str) -> str:
+    submitter = submitter_of(home, read_spec(home, run))
+    return submitter.person if submitter else credentials_of(home).owner

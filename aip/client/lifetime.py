@@ -1,0 +1,84 @@
+"""Time limits and forks: what every client needs to live in a web server or a task queue.
+
+A time limit covers all requests of one method together. It is a context variable, so the layers between need no argument.
+
+A forked worker inherits a client's sockets, but not its threads. Two processes on one socket would read each other's answers.
+So a client forgets its connections in the child, and opens its own with the next request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from typing import Protocol
+from weakref import WeakSet
+
+from ..errors import DeadlineExceeded
+
+# The platform reports a missed deadline with more detail, so the client waits this much longer for that report.
+GRACE_S = 3.0
+HEARTBEAT_S = 15.0  # A stream without news still gets a sign of life this often.
+
+_deadline_s: ContextVar[float | None] = ContextVar("aip_client_deadline", default=None)
+
+
+@contextmanager
+def time_limit(seconds: float) -> Iterator[None]:
+    """Limit the time that a client waits for all requests of this block."""
+    token = _deadline_s.set(time.monotonic() + seconds)
+    try:
+        yield
+    finally:
+        _deadline_s.reset(token)
+
+
+def remaining_s() -> float | None:
+    """Return the rest of the current time limit, or None outside of one."""
+    deadline_s = _deadline_s.get()
+    return None if deadline_s is None else max(0.0, deadline_s - time.monotonic())
+
+
+def timed_out() -> DeadlineExceeded:
+    return DeadlineExceeded(
+        "the platform did not answer within `timeout_s`, and may still carry out the request",
+        hint="see `aip status`; repeat the request only under the same idempotency key",
+    )
+
+
+@asynccontextmanager
+async def within(seconds: float | None) -> AsyncIterator[None]:
+    """Cancel the block after this time, and raise `DeadlineExceeded`."""
+    try:
+        async with asyncio.timeout(seconds) as limit:
+            yield
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise timed_out() from None
+
+
+class Forkable(Protocol):
+    def _forget_connections(self) -> None:
+        """Replace threads, locks and sockets, without closing the former ones or starting new ones."""
+
+
+_clients: WeakSet[Forkable] = WeakSet()
+# The finalizers of inherited tasks and connections would write to the parent's sockets, so the child never frees them.
+_inherited: list[object] = []
+
+
+def survive_forks(client: Forkable) -> None:
+    _clients.add(client)
+
+
+def _after_fork() -> None:
+    for client in _clients:
+        _inherited.append(dict(vars(client)))
+        client._forget_connections()
+
+
+os.register_at_fork(after_in_child=_after_fork)

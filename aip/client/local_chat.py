@@ -1,0 +1,114 @@
+"""`Platform.chat`: conversations on the platform's own machine. The platform may restart between two requests."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import aclosing
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+
+from ..errors import PlatformUnavailable
+from .chat import ChatAPI
+from .chat_events import turn_events
+from .lifetime import HEARTBEAT_S, remaining_s, within
+
+if TYPE_CHECKING:
+    from aip.actors.clients.broker import ChatNews
+
+    from ..results.chat import TurnEvent
+    from .chat_client import ChatClient
+    from .connection import Connection
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+# A reader of events waits this long for a platform that has ended, as it does for a gateway.
+RECONNECT_S = 20.0
+PAUSE_S = 0.5
+
+
+def _waited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    """Return a method of `ChatAPI` that waits for its namesake in `ChatClient`."""
+    signature = inspect.signature(method)
+
+    def request(self: LocalChat, /, *args: Any, **named: Any) -> Any:
+        bound = signature.bind(self, *args, **named)
+        bound.apply_defaults()
+        del bound.arguments["self"]
+
+        async def send() -> Any:
+            return await getattr(await self._client(), method.__name__)(**bound.arguments)
+
+        result = self._platform.get(send())
+        return self._shown(result) if isinstance(result, dict) else result
+
+    return wraps(method)(request)
+
+
+class LocalChat(ChatAPI):
+    """The conversations of the person for whom `client` makes a client. Each view and event passes `shown`."""
+
+    def __init__(
+        self,
+        platform: Connection,
+        client: Callable[[], Awaitable[ChatClient]],
+        shown: Callable[[Any], Any] = lambda view: view,
+    ) -> None:
+        self._platform = platform
+        self._client = client
+        self._shown = shown
+
+    def events(
+        self, conversation: str, turn: str, *, after: str = "", wait: bool = False
+    ) -> Generator[TurnEvent, None, None]:
+        return self._platform._each(self._events(conversation, turn, after, wait, remaining_s()))
+
+    async def _events(
+        self, conversation: str, turn: str, after: str, wait: bool, limit_s: float | None
+    ) -> AsyncGenerator[TurnEvent, None]:
+        broken_at_s: float | None = None
+
+        async def news(after: str, told: str, ticket: str) -> ChatNews:
+            nonlocal broken_at_s
+            asking = asyncio.ensure_future(client.news(conversation, turn, wait, after, told, ticket))
+            try:
+                # A busy broker may hold this request for minutes, so another one shows whether it still answers.
+                while not (await asyncio.wait([asking], timeout=HEARTBEAT_S))[0]:
+                    async with within(limit_s):
+                        await client.conversation(conversation, 0)
+                    broken_at_s = None
+                answer = asking.result()
+            finally:
+                asking.cancel()
+            broken_at_s = None
+            return answer
+
+        while True:
+            try:
+                async with within(limit_s):
+                    client = await self._client()
+                async with aclosing(turn_events(news, client.live_text, after)) as events:
+                    async for event in events:
+                        after = event["cursor"]
+                        yield self._shown(event)
+                return
+            except PlatformUnavailable:
+                broken_at_s = broken_at_s or time.monotonic()
+                if time.monotonic() - broken_at_s > (RECONNECT_S if limit_s is None else limit_s):
+                    raise
+            await asyncio.sleep(PAUSE_S)
+
+    agents = _waited(ChatAPI.agents)
+    send = _waited(ChatAPI.send)
+    upload = _waited(ChatAPI.upload)
+    download = _waited(ChatAPI.download)
+    resume = _waited(ChatAPI.resume)
+    stop = _waited(ChatAPI.stop)
+    conversations = _waited(ChatAPI.conversations)
+    conversation = _waited(ChatAPI.conversation)
+    rename = _waited(ChatAPI.rename)
+    rate = _waited(ChatAPI.rate)
+    delete = _waited(ChatAPI.delete)

@@ -1,0 +1,218 @@
+"""The connection of a local client, which follows its data directory from one start of the platform to the next.
+
+Each start has its own sockets, and writes a new record. The client looks at that file before a request, and then makes anew
+all that is `per_start`. While no platform runs, a request fails at once. The client repeats no request across a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import AsyncGenerator, Coroutine, Generator
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from aip.actors.ipc.peers import Peers
+from aip.actors.records.platform import PlatformRecord, check_client_version, record_path
+from aip.actors.records.running import find, head_is_alive, sockets_of
+
+from ..errors import PlatformUnavailable
+from ..storage.settings import Home
+from .lifetime import remaining_s, survive_forks, timed_out
+
+T = TypeVar("T")
+
+# This limits a request to an actor. Calls to agents are messages, with deadlines of their own.
+ANSWER_TIMEOUT_S = 120.0
+LEAVE_TIMEOUT_S = 15.0  # A client that closes sends its last audit entries, unless the platform is frozen.
+
+
+class ProgramPeers(Peers):
+    """A program's connections: it waits neither for a process that hangs, nor for a platform that has ended."""
+
+    def __init__(self, home: Home, record: PlatformRecord) -> None:
+        super().__init__(sockets_of(record))
+        self._home = home
+        self._record = record
+
+    async def request(self, name: str, method: str, payload: bytes = b"") -> bytes:
+        try:
+            async with asyncio.timeout(ANSWER_TIMEOUT_S):
+                return await super().request(name, method, payload)
+        except TimeoutError:
+            raise PlatformUnavailable(f"{name} received {method} and did not answer in time") from None
+
+    def has_platform_ended(self) -> bool:
+        return not head_is_alive(self._record)
+
+    def _give_up(self, name: str, timeout_s: float, is_late: bool) -> PlatformUnavailable | None:
+        if self.has_platform_ended():
+            return has_ended(self._home)
+        if is_late:
+            text = f"{name} of the platform in {self._home.root} does not answer"
+            return PlatformUnavailable(text, peer=name)
+        return None
+
+
+def has_ended(home: Home) -> PlatformUnavailable:
+    return PlatformUnavailable(f"the platform in {home.root} has ended, and does not answer")
+
+
+@dataclass(slots=True)
+class Start:
+    """A client's state for one start of the platform. `parts` has the values of the `per_start` properties."""
+
+    record: PlatformRecord
+    peers: Peers
+    parts: dict[str, Any] = field(default_factory=dict)
+    leaving: contextlib.AsyncExitStack = field(default_factory=contextlib.AsyncExitStack)
+
+    async def leave(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LEAVE_TIMEOUT_S):
+                await self.leaving.aclose()
+
+
+if TYPE_CHECKING:
+    from functools import cached_property as per_start
+else:
+
+    class per_start(cached_property):
+        """A property of a `LocalConnection` that is computed once for each start of the platform."""
+
+        def __get__(self, client: LocalConnection | None, owner: type | None = None) -> Any:
+            if client is None:
+                return self
+            with client._changing:
+                parts = client._current().parts
+                if self.attrname not in parts:
+                    parts[self.attrname] = self.func(client)
+                return parts[self.attrname]
+
+
+__all__ = ["LocalConnection", "ProgramPeers", "close_parts", "has_ended", "next_part", "per_start"]
+
+
+class LocalConnection:
+    """Sends requests from an event loop in a thread of its own. Without a `record`, the first request finds the platform."""
+
+    _start: Start | None
+
+    def __init__(self, home: Home, record: PlatformRecord | None) -> None:
+        self.home = home
+        self._record_path = record_path(home)
+        self._is_closed = False
+        self._forget_connections()
+        self._start = None if record is None else Start(record, ProgramPeers(home, record))
+        survive_forks(self)
+
+    def _forget_connections(self) -> None:
+        self._changing = threading.RLock()
+        self._running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
+        self._start = None
+        self._record_stamp = (0, 0)  # The inode and time of the record's file, when it was last read.
+
+    def _current(self) -> Start:
+        """Return the newest start that this client has seen. Raises `PlatformUnavailable` if it has seen none."""
+        with self._changing:
+            with contextlib.suppress(FileNotFoundError):
+                status = self._record_path.stat()
+                if (stamp := (status.st_ino, status.st_mtime_ns)) != self._record_stamp and (
+                    record := find(self.home)
+                ):
+                    self._follow(record)
+                    self._record_stamp = stamp
+            if self._start is None:
+                raise PlatformUnavailable(f"no platform runs in {self.home.root}")
+            return self._start
+
+    def _follow(self, record: PlatformRecord) -> None:
+        earlier = self._start
+        if earlier is None or earlier.record.platform_id != record.platform_id:
+            check_client_version(record, hint="restart this program with the platform's version of AIP")
+            self._start = Start(record, ProgramPeers(self.home, record))
+            if earlier is not None:
+                self._begin(earlier.leave())
+
+    @per_start
+    def record(self) -> PlatformRecord:
+        return self._current().record
+
+    @per_start
+    def peers(self) -> Peers:
+        return self._current().peers
+
+    @property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        with self._changing:
+            if self._running is None:
+                loop = asyncio.new_event_loop()
+                thread = threading.Thread(target=loop.run_forever, name="aip-client", daemon=True)
+                thread.start()
+                self._running = loop, thread
+            return self._running[0]
+
+    def close(self) -> None:
+        """Close this client's connections. The platform keeps running."""
+        with self._changing:
+            was_closed, self._is_closed = self._is_closed, True
+        if not was_closed and self._running is not None:
+            loop, thread = self._running
+            asyncio.run_coroutine_threadsafe(self._leave(), loop).result()
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join(5.0)
+            loop.close()
+
+    async def _leave(self) -> None:
+        if self._start is not None:
+            await self._start.leave()
+        # Other threads may wait for answers, and would wait for ever for those of a loop that has stopped.
+        waiting = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in waiting:
+            task.cancel()
+        await asyncio.gather(*waiting, return_exceptions=True)
+        if self._start is not None:
+            self._start.peers.close()
+
+    def get(self, request: Coroutine[Any, Any, T]) -> T:
+        """Wait for a request of one of the internal clients: `platform.get(platform.broker.cancel(id))`."""
+        future = self._begin(request)
+        try:
+            return future.result(remaining_s())
+        except TimeoutError:
+            if not future.cancel():
+                return future.result()
+            raise timed_out() from None
+        except BaseException:
+            future.cancel()
+            raise
+
+    def _begin(self, request: Coroutine[Any, Any, T]) -> Future[T]:
+        with self._changing:
+            if self._is_closed:
+                request.close()
+                raise PlatformUnavailable("this client is closed", hint="open another with `aip.connect()`")
+            return asyncio.run_coroutine_threadsafe(request, self._loop)
+
+    def _each(self, parts: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+        """Wait for each part of a stream, as `get` does for one answer."""
+        try:
+            while taken := self.get(next_part(parts)):
+                yield taken[0]
+        finally:
+            if not self._is_closed:
+                self.get(close_parts(parts))
+
+
+async def next_part(parts: AsyncGenerator[T, None]) -> list[T]:
+    async for part in parts:
+        return [part]
+    return []
+
+
+async def close_parts(parts: AsyncGenerator[Any, None]) -> None:
+    with contextlib.suppress(RuntimeError):  # It still runs if its reader has just been cancelled.
+        await parts.aclose()

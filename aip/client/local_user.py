@@ -1,0 +1,74 @@
+"""The requests of an application's user on the platform's own machine, with the rights that a gateway would give them.
+
+A program that can open the data directory is the platform's owner. It therefore needs no grant to name users or offer agents.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+from ..errors import Denied, NotFound
+from ..file import File, links_in
+from ..governance.projects import DEFAULT, ProjectStore, Role
+from ..runtime.guard.credential import Claims
+from ..runtime.guard.waiting import Reader, WaitQuery
+from . import approval_files, approvals
+from .chat_client import ChatClient
+from .connection import Connection
+from .end_user_view import for_end_user
+from .local_chat import LocalChat
+
+if TYPE_CHECKING:
+    from ..results.approvals import ApprovalRow, Decided
+    from .local_calls import Caller
+    from .users import NamedUser
+
+
+class _Platform(approvals.WaitSource, Connection, Protocol):
+    @property
+    def _calls(self) -> Caller: ...
+
+    @property
+    def _projects(self) -> ProjectStore: ...
+
+
+class LocalUser:
+    def __init__(self, platform: _Platform, user: NamedUser) -> None:
+        self._platform = platform
+        self._person, self._role = user.person, user.role
+        self._reader = Reader(user.person, user.role, "", "conversations" if user.role == "user" else "none")
+        self.chat = LocalChat(platform, self._chat_client, for_end_user)
+
+    async def _chat_client(self) -> ChatClient:
+        if self._role != "user":
+            raise Denied(
+                "the role approver may only list and decide the approvals that wait for it",
+                hint="leave out `role` to chat as the same person",
+            )
+        cell = await self._platform._calls.joined()
+        claims = Claims(self._person, Role.USER.included)
+        payer = self._platform._projects.page().project(DEFAULT).payer
+        return ChatClient(cell, self._person, self._role, person=claims, budget=payer)
+
+    def approvals(self, *, limit: int | None = None, **wanted: Any) -> list[ApprovalRow]:
+        return approvals.listed(self._platform, self._reader, limit, **wanted)
+
+    def decide_approval(self, id: str, approve: bool, **details: Any) -> Decided:
+        self._wait(id, all=True)
+        return approvals.decide(
+            self._platform, id, approve, by=self._person, role=self._role, project="", **details
+        )
+
+    def _approval_file(self, id: str, link: str) -> File:
+        platform, wait = self._platform, self._wait(id, all=False)
+        for wanted in links_in(link):
+            file = approval_files.linked(wait, wanted.sha256)
+            opening = approval_files.read(platform.broker, platform.home, "", wait, file)
+            return File(file.name, platform.get(opening)[0])
+        raise NotFound(f"{link[:80]!r} is not the link of a file")
+
+    def _wait(self, id: str, *, all: bool) -> ApprovalRow:
+        for row in approvals.waiting(self._platform, self._reader, WaitQuery.of(all=all, id=id))["rows"]:
+            if row["id"] == id:
+                return row
+        raise approvals.not_waiting(id)

@@ -1,0 +1,158 @@
+"""A client that acts as one of an application's own users (docs/guides/application.md).
+
+    customer = platform.as_user(user.id, app="shop")
+    manager = platform.as_user(user.id, app="shop", role="approver")
+
+Both are the person `user:app/shop/ID`, on the platform's machine and through a gateway. They have the rights of their role,
+and none of the client's other methods. `local_user.py` and `remote.py` send their requests.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar
+from uuid import UUID
+
+from ..errors import UsageError
+from ..governance.projects.project import user_of
+from .chat import ChatAPI
+from .lifetime import time_limit
+
+if TYPE_CHECKING:
+    from ..file import File
+    from ..results.approvals import ApprovalRow, Decided
+
+P = ParamSpec("P")
+T = TypeVar("T")
+UserId = str | int | UUID
+UserRole = Literal["user", "approver"]
+
+
+def person_of(id: UserId, app: str) -> str:
+    """Return AIP's id of an application's user. Raises `UsageError`."""
+    if not isinstance(app, str) or not app or "/" in app or app.startswith("user:") or " " in app:
+        raise UsageError(
+            f"not the name of an application: {app!r:.80}", hint='write one word, such as app="shop"'
+        )
+    return user_of(app, str(id) if isinstance(id, UUID) else id)
+
+
+@dataclass(frozen=True, slots=True)
+class NamedUser:
+    """The checked arguments of `as_user`."""
+
+    name: str
+    app: str
+    role: UserRole
+    timeout_s: float
+    person: str
+
+    @classmethod
+    def of(cls, id: UserId, app: str, role: UserRole, timeout_s: float) -> NamedUser:
+        if role not in ("user", "approver"):
+            raise UsageError(
+                f"a named user cannot have the role {role!r:.80}", hint='it is "user" or "approver"'
+            )
+        if not isinstance(timeout_s, int | float) or not 0 < timeout_s < math.inf:
+            raise UsageError(f"`timeout_s` must be a positive number of seconds, not {timeout_s!r:.80}")
+        return cls(str(id), app, role, timeout_s, person_of(id, app))
+
+
+def _limited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    """Return a method that calls its namesake in `_requests`, within the user's time limit."""
+
+    def request(self: UserClient | _UserChat, /, *args: Any, **named: Any) -> Any:
+        with time_limit(self._timeout_s):
+            return getattr(self._requests, method.__name__)(*args, **named)
+
+    return wraps(method)(request)
+
+
+class UserClient:
+    """The platform as one user of an application sees it. It shares the connections of its client, and needs no closing.
+
+    Attributes:
+        person: The user's id in AIP, such as `user:app/shop/7`.
+        chat: The user's conversations and files, as a `ChatAPI`. The role `approver` has none.
+    """
+
+    def __init__(self, user: NamedUser, requests: Any) -> None:
+        self.person = user.person
+        self.chat: ChatAPI = _UserChat(requests.chat, user.timeout_s)
+        self._requests = requests
+        self._timeout_s = user.timeout_s
+
+    def approvals(
+        self, *, all: bool = False, agent: str = "", id: str = "", limit: int | None = None
+    ) -> list[ApprovalRow]:
+        """List the approvals and questions that this user may decide, the oldest first.
+
+        Args:
+            all: For the role `user`, also list those in the user's conversations that wait for other people.
+            agent: Only the rows of this agent.
+            id: Only the row with this id, or the rows of this message.
+            limit: Only the first so many.
+        """
+        with time_limit(self._timeout_s):
+            rows: list[ApprovalRow] = self._requests.approvals(all=all, agent=agent, id=id, limit=limit)
+        return rows
+
+    def decide_approval(
+        self,
+        id: str,
+        approve: bool = True,
+        *,
+        comment: str = "",
+        answer: Any = None,
+        arguments: dict[str, Any] | None = None,
+    ) -> Decided:
+        """Decide as `Platform.decide_approval` does. The receipt names this user.
+
+        Args:
+            id: The `id` of a row of `approvals`.
+            arguments: Corrected arguments. The call is approved with these in place of all that it had.
+
+        Raises:
+            NotFound: The approval no longer waits, or is not among this user's `approvals(all=True)`.
+            Denied: The approval waits for another person.
+        """
+        if type(approve) is not bool:  # The text "false" of a form would approve.
+            raise UsageError(f"`approve` must be True or False, not {approve!r:.80}")
+        with time_limit(self._timeout_s):
+            decided: Decided = self._requests.decide_approval(
+                id, approve, comment=comment, answer=answer, arguments=arguments
+            )
+        return decided
+
+    def approval_file(self, id: str, link: str) -> File:
+        """Download a file in the arguments of an approval that this user may decide. Raises `NotFound`.
+
+        Args:
+            id: The `id` of a row of `approvals`.
+            link: One of that row's `files`.
+        """
+        with time_limit(self._timeout_s):
+            file: File = self._requests._approval_file(id, link)
+        return file
+
+
+class _UserChat(ChatAPI):
+    def __init__(self, requests: ChatAPI, timeout_s: float) -> None:
+        self._requests = requests
+        self._timeout_s = timeout_s
+
+    agents = _limited(ChatAPI.agents)
+    send = _limited(ChatAPI.send)
+    upload = _limited(ChatAPI.upload)
+    download = _limited(ChatAPI.download)
+    events = _limited(ChatAPI.events)
+    resume = _limited(ChatAPI.resume)
+    stop = _limited(ChatAPI.stop)
+    conversations = _limited(ChatAPI.conversations)
+    conversation = _limited(ChatAPI.conversation)
+    rename = _limited(ChatAPI.rename)
+    rate = _limited(ChatAPI.rate)
+    delete = _limited(ChatAPI.delete)
