@@ -116,10 +116,12 @@ def host_features() -> HostFeatures:
     return probe()
 
 
-def inspect_confined(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]]:
+def inspect_confined(
+    folder: Path, entries: Sequence[str], variables: Mapping[str, str] | None = None
+) -> dict[str, dict[str, Any]]:
     """The manifests of trusted code for a rehearsal."""
     with working_copy(folder) as whole:
-        return inspect_for_playback(whole, entries, host_features(), random.Random(os.urandom(16)))
+        return inspect_for_playback(whole, entries, host_features(), random.Random(os.urandom(16)), variables)
 
 
 @cache

@@ -35,6 +35,7 @@ from .storage.settings.secret_names import is_reference as is_reference
 
 # Where a cell on another node asks for secrets by name, because the home is on the control node. Raises `NotFound`.
 elsewhere: Callable[[str], str] | None = None
+OF_ENV_FILE = "AIP_ENV_FILE_"  # Secrets with this prefix belong to bundles (`aip/compute/environment.py`).
 SECRET_BYTES_MAX = 64 * 2**10  # Enough for a key, a token, or a certificate with its chain.
 
 
@@ -151,7 +152,8 @@ def names(home: Home | None = None) -> list[str]:
     folder = stores.SECRETS.at(home or Home.find())
     if not folder.is_dir():
         return []
-    return sorted(entry.name for entry in folder.iterdir() if NAME.match(entry.name) and entry.is_file())
+    files = (entry.name for entry in folder.iterdir() if NAME.match(entry.name) and entry.is_file())
+    return sorted(name for name in files if not name.startswith(OF_ENV_FILE))
 
 
 def forget(name: str, home: Home | None = None) -> list[str]:

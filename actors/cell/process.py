@@ -12,13 +12,14 @@ import os
 import sys
 import time
 from collections.abc import Iterable, Mapping
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from aip.base.ids import is_well_known, project_of_pool
 from aip.base.system import runnable_s
+from aip.compute.environment import Environment
 from aip.compute.working_copy import kept_copy
 from aip.errors import AIPError, NotFound
 from aip.models.routing.model_calls import ModelCalls
@@ -105,6 +106,9 @@ class CellProcess(Process):
         self.pool = pool
         self._joined = asyncio.Event()
         self._folders: dict[str, str] = {}  # Of code, by its digest.
+        self._environment = Environment(**(pool.environment or {}))
+        # A missing secret fails each call with its name, and not the start of the cell.
+        self._enter_environment = cache(self._environment.enter)
 
     async def opened(self) -> None:
         # For `Home.find` in agents. Neither an external Ray nor another node has it, and ~/.aip may be another platform's.
@@ -178,6 +182,7 @@ class CellProcess(Process):
         if self.pool.rehearses:
             from .rehearsal import Confinement
 
+            self._enter_environment()  # Its sandboxes inherit the variables.
             self._confinement = Confinement(
                 self, self.pool, self.cell, self.policy, self.placement, self.ledger, self.steps
             )
@@ -299,6 +304,7 @@ class CellProcess(Process):
                 refuses_ungoverned=bool(self.pool.refuses_ungoverned),
                 repeated_tools=self.pool.tools_to_repeat,
                 is_explicit=bool(self.pool.is_explicit),
+                before_import=self._enter_environment,
             )
         return made
 

@@ -91,6 +91,8 @@ class PoolSpec(msgspec.Struct, frozen=True):
         msgspec.UNSET
     )  # Its plan's `repeat_framework_tools`.
     is_explicit: bool | msgspec.UnsetType = msgspec.UNSET  # Its plan has `apiVersion: aip/v2`.
+    # The fields of its plan's `Environment` (`aip/compute/environment.py`).
+    environment: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def tools_to_repeat(self) -> tuple[str, ...] | None:

@@ -26,6 +26,7 @@ import msgspec
 
 from aip.base.ids import base_type, is_standing, is_well_known, pool_of, project_of, type_of
 from aip.base.system.private_file import sync_folder
+from aip.compute.environment import remove_values
 from aip.documents.sealed import SUFFIX, file_of
 from aip.governance.kill.fence import Lineage
 from aip.storage import stores
@@ -211,6 +212,7 @@ def _delete(home: Home, files: Iterable[Path], before_s: float, pools: Collectio
             path.rename(aside)
             sync_folder(home.code)
             file_of(path).unlink(missing_ok=True)
+            remove_values(home, path.name)
         shutil.rmtree(aside)
     for path in _lineage_of_other_pools(home, pools):
         if _is_older(path, before_s):

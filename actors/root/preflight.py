@@ -12,11 +12,13 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
+import msgspec
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from aip.agent import Context, Turn
 from aip.base.ids import project_of_pool
+from aip.compute.environment import OF_TASK, Environment
 from aip.compute.working_copy import kept_copy
 from aip.errors import AIPError, ErrorRecord, PlanInvalid, from_record, to_record
 from aip.runtime.agent_error import agent_error, own_line
@@ -53,6 +55,7 @@ async def in_environment(runtime_env: Mapping[str, Any], home: Home, work: Calla
 def _run(home: Path, work: Callable[[], Any]) -> Any:
     os.environ["AIP_HOME"] = str(home)
     try:
+        msgspec.json.decode(os.environ.get(OF_TASK, "{}"), type=Environment).enter()
         return work()
     except AIPError as error:
         return to_record(error)
@@ -92,6 +95,8 @@ def try_agents(pool: PoolSpec, timeout_s: float) -> None:
 
     root = str(kept_copy(Path(pool.code_root)))
     sys.path.insert(0, root)
+    environment = Environment(**(pool.environment or {}))
+    environment.enter()
     for name, entry in pool.types.items():
         kind = AgentType(name, entry, root, config=pool.configs.get(name, {}))
         try:

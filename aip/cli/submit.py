@@ -162,6 +162,10 @@ def submit(
     options: dict[str, Any] = {"idempotency_key": idempotency_key, "by": person(), "rank_by": rank_by}
     if update:
         options["update"] = True
+    if address and parsed.environment is not None:
+        from ..client.deployment.environment import refuse_local_files
+
+        refuse_local_files(parsed.environment)
     if address:
         submission = {"inputs": values, **options, "detach": detach, "files": folder is not None}
         click.get_current_context().exit(submit_job(session, address, plan, submission, folder))

@@ -17,7 +17,7 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..base.system.private_file import write_private
 from ..errors import ErrorRecord, PlanInvalid, UsageError, from_record, to_record
@@ -26,16 +26,38 @@ FILES_MAX = 1_000  # Files in which `find_entries` looks for agents.
 # Of manifests. The same code has other ones after a change of `aip.agent.manifest`, so caches of earlier versions are not used.
 VERSION = 2
 _DIGEST_CHARS = 64
+_SETUP = "setup.json"
+HIDDEN_CHARS_MIN = 8  # Shorter values, such as `1` or `true`, are parts of any text.
+CLEAN_VARIABLES = (
+    "PATH",
+    "HOME",
+    "LANG",
+    "LD_LIBRARY_PATH",
+    "AIP_HOME",
+    "PYTHONPATH",
+    "PYTHONDONTWRITEBYTECODE",
+)
 TIMEOUT_S = 60.0  # Importing a large framework takes ten seconds on a slow disk; this is a hang.
 # Runs `main` with these arguments in a child of `inspection_server.py`, which starts sooner than an interpreter.
 SERVER: ContextVar[Callable[[Sequence[str]], None] | None] = ContextVar("aip_inspection_server", default=None)
 
 
+class Setup(NamedTuple):
+    """The conditions under which a plan's code is imported."""
+
+    plan_file: str
+    is_explicit: bool = False
+    variables: Mapping[str, str] = {}
+    workdir: str = ""
+    scratch_files: Sequence[str] = ()
+    is_clean: bool = False  # Of this process's variables, the code gets only `CLEAN_VARIABLES`.
+
+
 def inspect_code(
-    folder: Path, entries: Sequence[str], cache: Path | None = None
+    folder: Path, entries: Sequence[str], cache: Path | None = None, setup: Setup | None = None
 ) -> dict[str, dict[str, Any]]:
     """entry ("module:Class") -> manifest. Raises `PlanInvalid` with the reason for each entry that cannot be loaded."""
-    return remembered(cache, entries, lambda missing: _inspected(folder, missing))
+    return remembered(cache, entries, lambda missing: _inspected(folder, missing, setup))
 
 
 def remembered(
@@ -77,15 +99,17 @@ def _is_capability(member: ast.stmt) -> bool:
     return any(ast.unparse(mark).rpartition(".")[2] == "capability" for mark in plain)
 
 
-def _inspected(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]]:
+def _inspected(folder: Path, entries: Sequence[str], setup: Setup | None) -> dict[str, dict[str, Any]]:
     if len(folder.name) == _DIGEST_CHARS:
         from .working_copy import working_copy  # Only for a bundle: `aip plan check` stays quick.
 
         with working_copy(folder) as whole:
-            found = _run(whole, entries)
+            found = _run(whole, entries, setup)
     else:
-        found = _run(folder, entries)
+        found = _run(folder, entries, setup)
     broken = {entry: answer["error"] for entry, answer in found.items() if "error" in answer}
+    for error in broken.values():
+        error["message"] = _without_values(error["message"], setup)
     if broken:
         said = {entry: error["message"] for entry, error in sorted(broken.items())}
         problems = [text if text.startswith(entry) else f"{entry}: {text}" for entry, text in said.items()]
@@ -101,22 +125,35 @@ def environment() -> dict[str, str]:
     return {**os.environ, "PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": path}
 
 
-def _run(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]]:
+def _without_values(text: str, setup: Setup | None) -> str:
+    """An error's text with the names of the plan's variables in place of their values, which may be secrets."""
+    for name, value in sorted(setup.variables.items() if setup else (), key=lambda item: -len(item[1])):
+        if len(value) >= HIDDEN_CHARS_MIN:
+            text = text.replace(value, f"${name}")
+    return text
+
+
+def _run(folder: Path, entries: Sequence[str], setup: Setup | None) -> dict[str, dict[str, Any]]:
+    inherited, variables = environment(), setup.variables if setup else {}
+    if is_clean := bool(setup and setup.is_clean):
+        inherited = {name: value for name, value in inherited.items() if name in CLEAN_VARIABLES}
     with tempfile.TemporaryDirectory(prefix="aip-inspect-") as scratch:
         answer = Path(scratch) / "manifests.json"
         arguments = [str(folder.resolve()), str(answer), *entries]
+        if setup is not None:  # The variables go through a pipe, and never to the disk.
+            answer.with_name(_SETUP).write_text(json.dumps(setup._replace(variables={})))
         # With -P, a `types.py` beside the plan is not Python's own.
         command = [sys.executable, "-P", "-m", "aip.compute.inspection", *arguments]
         try:
-            if (server := SERVER.get()) is not None:
+            if (server := SERVER.get()) is not None and not variables and not is_clean:
                 server(arguments)
                 if answer.exists():
                     return dict(json.loads(answer.read_text()))
             done = subprocess.run(  # noqa: S603 - our own interpreter and module; entries are arguments, never a shell's
                 command,
                 cwd=folder,
-                env=environment(),
-                stdin=subprocess.DEVNULL,
+                env=inherited,
+                input=json.dumps(variables).encode(),
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
                 timeout=TIMEOUT_S,
@@ -128,7 +165,7 @@ def _run(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]]:
                 hint="move slow work out of the module's top level, for example into `on_start`",
             ) from None
         if not answer.exists():
-            tail = done.stderr.decode(errors="replace").strip().splitlines()[-3:]
+            tail = _without_values(done.stderr.decode(errors="replace"), setup).strip().splitlines()[-3:]
             raise PlanInvalid(
                 f"importing {', '.join(entries)} ended the interpreter (exit {done.returncode}): {' | '.join(tail)}"
             )
@@ -162,6 +199,9 @@ def main() -> None:
     gc.disable()  # Imports leave little garbage, and to look for it takes a fifth of this short life.
     folder, answer, *entries = sys.argv[1:]
     sys.path.insert(0, folder)
+    if (file := Path(answer).with_name(_SETUP)).exists():
+        setup = Setup(*json.loads(file.read_text()))
+        os.chdir(setup.workdir or folder)
     found: dict[str, Any] = {}
     for entry in entries:
         try:
@@ -176,4 +216,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    os.environ.update(json.load(sys.stdin))
     main()

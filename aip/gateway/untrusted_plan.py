@@ -51,6 +51,13 @@ def violations(plan: Plan, project: Project, *, has_code: bool) -> list[Problem]
             found.append(Problem("plan.guest", place.file, place.line, place.column, message, hint))
     if what := ("schedules" if plan.schedules else plan.triggers and "triggers"):  # A service has an agent.
         found.append(Problem("plan.guest", place.file, 1, 1, f"{what} need a deploy key", "leave them out"))
+    if plan.environment is not None:
+        place, message = (
+            plan.environment.position,
+            "env, env_file, workdir and scratch_files are for trusted code",
+        )
+        hint = "pass settings as `config`, or ask the platform's owner for a deploy key"
+        found.append(Problem("plan.guest", place.file, place.line, place.column, message, hint))
     return found
 
 

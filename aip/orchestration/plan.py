@@ -281,6 +281,17 @@ class PlanLimits:
 
 
 @dataclass(frozen=True, slots=True)
+class EnvironmentSpec:
+    """The settings of the processes that run a plan's own code. Paths are relative to the plan."""
+
+    position: Position
+    env: Mapping[str, str]
+    files: tuple[str, ...] | None  # `env_file`.
+    workdir: str
+    scratch_files: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
     name: str
     labels: Mapping[str, str]
@@ -302,6 +313,7 @@ class Plan:
     refuses_ungoverned: bool = False
     repeated_tools: tuple[str, ...] | None = None  # `repeat_framework_tools`.
     shows_approvers_steps: bool = False  # `approvers_see: steps`.
+    environment: EnvironmentSpec | None = None
 
     @property
     def serves(self) -> tuple[str, ...]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from ..base.formats.amounts import OF_TRIGGER
@@ -21,9 +23,14 @@ from .settings import Settings
 
 @contextmanager
 def opened(path: Path, given: Sequence[AgentType]) -> Iterator[tuple[list[AgentType], Settings]]:
-    """Read a plan, and have its folder on the import path meanwhile. Raises `PlanInvalid`."""
+    """Read a plan, and have its folder on the import path meanwhile. Raises `PlanInvalid`.
+
+    The test's own variables and working folder win over the plan's, so that a test keeps its own database.
+    """
     plan, folder = parse(read_plan(path), str(path)), path.resolve().parent
     untrusted = plan.labels.get(PLAN_SETTING, "")
+    added = {name: value for name, value in _variables_of(plan, folder).items() if name not in os.environ}
+    os.environ.update(added)
     sys.path.insert(0, str(folder))
     try:
         settings = Settings(
@@ -36,8 +43,25 @@ def opened(path: Path, given: Sequence[AgentType]) -> Iterator[tuple[list[AgentT
         )
         yield _kinds_of(plan, folder, given), settings
     finally:
+        for name in added:
+            os.environ.pop(name, None)
         if str(folder) in sys.path:
             sys.path.remove(str(folder))
+
+
+def _variables_of(plan: Plan, folder: Path) -> dict[str, str]:
+    """A test reads no stored secret, and a fresh checkout has no `.env`. So both may be missing."""
+    if (declared := plan.environment) is None:
+        return {}
+    from ..client.deployment.environment import file_values
+    from ..secret import PREFIX, is_reference
+
+    files = tuple(name for name in declared.files or () if (folder / name).exists())
+    variables = file_values(replace(declared, files=files), folder)
+    for name, text in declared.env.items():
+        if (value := os.environ.get(text.removeprefix(PREFIX)) if is_reference(text) else text) is not None:
+            variables[name] = value
+    return variables
 
 
 def _kinds_of(plan: Plan, folder: Path, given: Sequence[AgentType]) -> list[AgentType]:

@@ -138,7 +138,7 @@ class Double:
     def stored_runs(self, home: Home) -> Double:
         return self
 
-    def inspect_code(self, folder: Path, entries: Sequence[str]) -> Mapping[str, Json]:
+    def inspect_code(self, folder: Path, entries: Sequence[str], setup: object = None) -> Mapping[str, Json]:
         self.acts.append(("inspect", list(entries)))
         return {entry: self.manifests[entry] for entry in entries}
 

@@ -37,10 +37,17 @@ def nearest_files(start: Path) -> Iterator[Path]:
 
 def read_env(folder: Path) -> EnvFiles:
     """The variables of the nearest files in or above a folder, without those of lines that have a problem."""
-    found, path = EnvFiles(), folder
     try:
-        found.paths = list(nearest_files(folder))
-        for path in reversed(found.paths):
+        return read_files(list(nearest_files(folder))[::-1])
+    except OSError as error:
+        return EnvFiles(problems=[f"{folder} cannot be read: {error.strerror}"])
+
+
+def read_files(paths: list[Path]) -> EnvFiles:
+    """The variables of these files, of which the last one wins."""
+    found = EnvFiles(paths[::-1])
+    try:
+        for path in paths:
             with path.open("rb") as file:
                 data = file.read(SIZE_BYTES_MAX + 1)
             if len(data) > SIZE_BYTES_MAX:

@@ -22,6 +22,7 @@ from ...storage.settings import Home
 
 if TYPE_CHECKING:
     from ...client.interface import Json, PlatformAPI, TaskReader
+    from ...compute.inspection import Setup
 
 LOCAL = "local"
 VARIABLE = "AIP_CONTEXT"
@@ -160,10 +161,15 @@ class LocalClient:
 
         return StoredRuns(home)
 
-    def inspect_code(self, folder: Path, entries: Sequence[str]) -> Mapping[str, Json]:
+    def inspect_code(
+        self, folder: Path, entries: Sequence[str], setup: Setup | None = None
+    ) -> Mapping[str, Json]:
         from ...compute.inspection import inspect_code
 
-        return inspect_code(folder, entries, self._manifests_of(folder, entries))
+        has_settings = setup and (setup.variables or setup.workdir or setup.scratch_files or setup.is_clean)
+        return inspect_code(
+            folder, entries, None if has_settings else self._manifests_of(folder, entries), setup
+        )
 
     def _manifests_of(self, folder: Path, entries: Sequence[str]) -> Path | None:
         """The file beside the bundle of this code that a submission uses too, so that the same code is inspected once."""

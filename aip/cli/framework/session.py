@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
     from ...client import Place, Platform
     from ...client.interface import KillSwitch, PlatformAPI, TaskReader
+    from ...compute.inspection import Setup
 
 Json = Mapping[str, Any]
 
@@ -50,7 +51,9 @@ class Client(Protocol):
     def stored_runs(self, home: Home) -> TaskReader:
         """The runs that are known without a running platform."""
 
-    def inspect_code(self, folder: Path, entries: Sequence[str]) -> Mapping[str, Json]:
+    def inspect_code(
+        self, folder: Path, entries: Sequence[str], setup: Setup | None = None
+    ) -> Mapping[str, Json]:
         """The manifest of each entry (`module:Class`), read in a process of its own."""
 
     def inspect_contained(self, folder: Path, entries: Sequence[str], image: str = "") -> Mapping[str, Json]:

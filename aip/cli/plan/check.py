@@ -23,6 +23,7 @@ from ..framework.output import DrawnPlanInvalid, show_value
 from ..framework.session import current_session
 
 if TYPE_CHECKING:
+    from ...compute.inspection import Setup
     from ...governance.policy.rules import RuleBook
     from ...orchestration.parse import Problem
     from ...orchestration.plan import Plan
@@ -57,13 +58,14 @@ def parse_file(path: Path) -> Plan:
         raise DrawnPlanInvalid(error, source) from None
 
 
-def check_file(path: Path, client: Client) -> Plan:
+def check_file(path: Path, client: Client, outer: Setup | None = None) -> Plan:
     """Parse a plan, and check its calls against the capabilities of its agents."""
     from ...orchestration.parse import check
 
     plan = parse_file(path)
     with_prices(plan, path)
-    problems = check(plan, known := manifests(plan, path, client))
+    setup = _setup(plan, path, outer)
+    problems = check(plan, known := manifests(plan, path, client, setup))
     if any("folders" in one for one in known.values()):
         from ...client.deployment.folders import with_folder_agents
 
@@ -72,8 +74,24 @@ def check_file(path: Path, client: Client) -> Plan:
         raise refusal(path, "does not match its agents", problems)
     for file in (path.with_name(one.plan) for one, _ in plan.schedules):
         if not parse_file(file).serves:  # Submission refuses a service, which may be this one.
-            check_file(file, client)
+            check_file(file, client, setup)
     return plan
+
+
+def _setup(plan: Plan, path: Path, outer: Setup | None = None) -> Setup:
+    """The conditions of the import of a plan's code. A plan without an environment has that of `outer`."""
+    from ...compute.inspection import Setup
+
+    setup = (outer or Setup(""))._replace(plan_file=str(path.absolute()), is_explicit=plan.is_explicit)
+    if (declared := plan.environment) is None:
+        return setup
+    from ...client.deployment.environment import known_values, workdir_of
+
+    return setup._replace(
+        variables=known_values(declared, path.parent, current_session().home),
+        workdir=workdir_of(declared, path.parent),
+        scratch_files=declared.scratch_files,
+    )
 
 
 def refusal(path: Path, fault: str, problems: list[Problem]) -> DrawnPlanInvalid:
@@ -147,7 +165,9 @@ def _listed_tools(plan: Plan, name: str) -> list[str]:
     return [one for one in allowed or () if "*" not in one]
 
 
-def manifests(plan: Plan, path: Path, client: Client) -> Mapping[str, Mapping[str, Any]]:
+def manifests(
+    plan: Plan, path: Path, client: Client, setup: Setup | None = None
+) -> Mapping[str, Mapping[str, Any]]:
     """The capabilities of each agent, by its name in the plan."""
     folder = path.absolute().parent
     contained = {name: agent for name, agent in plan.agents.items() if agent.isolation == "container"}
@@ -157,7 +177,8 @@ def manifests(plan: Plan, path: Path, client: Client) -> Mapping[str, Mapping[st
     for image in sorted({agent.image for agent in contained.values()}):
         uses = sorted({agent.use for agent in contained.values() if agent.image == image})
         by_image[image] = client.inspect_contained(folder, uses, image)
-    known = client.inspect_code(folder, sorted(set(others.values()))) if others else {}
+    setup = setup or _setup(plan, path)
+    known = client.inspect_code(folder, sorted(set(others.values())), setup) if others else {}
     return {name: by_image[agent.image][agent.use] for name, agent in contained.items()} | {
         name: known[use] for name, use in others.items() if use in known
     }
@@ -173,7 +194,10 @@ def manifests(plan: Plan, path: Path, client: Client) -> Mapping[str, Mapping[st
 )
 @click.argument("path", metavar="PLAN", type=PLAN)
 @click.option("--no-code", is_flag=True, help="Check only the file, not the capabilities of its agents.")
-def check(session: Session, path: Path, no_code: bool) -> None:
+@click.option(
+    "--clean-env", is_flag=True, help="Import the code without the variables that this shell exports."
+)
+def check(session: Session, path: Path, no_code: bool, clean_env: bool = False) -> None:
     """Check a plan and every call in it, and show its models with their prices.
 
     Warnings, such as a task that may receive null, a model's key that is not set, or a trigger that is an operator by default,
@@ -183,7 +207,12 @@ def check(session: Session, path: Path, no_code: bool) -> None:
     from ...orchestration.parse import render
     from ...orchestration.parse.check import cautions, unknown_connectors, unused_keys
 
-    plan = parse_file(path) if no_code else check_file(path, session.client)
+    if no_code:
+        plan = parse_file(path)
+    else:
+        from ...compute.inspection import Setup
+
+        plan = check_file(path, session.client, Setup("", is_clean=clean_env))
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
     warnings += [] if no_code else rule_warnings(session, plan, path)
     if plan.triggers:

@@ -44,7 +44,7 @@ from ...base.ids import OWN_CODE, SERVED_BY, WELL_KNOWN, WORKSPACE, council_of, 
 from ...base.system.private_file import write_private
 from ...base.system.sized_cache import SizedCache
 from ...compute.bundle import digest_of, files_of, pack
-from ...compute.inspection import inspect_code, remembered
+from ...compute.inspection import Setup, inspect_code, remembered
 from ...errors import NotFound, PlanInvalid, UsageError
 from ...governance.projects import Demand
 from ...orchestration.egress import is_egress
@@ -55,6 +55,7 @@ from ...storage.settings import DEFAULT_LIMITS, Home
 from .demand import demand_of
 
 if TYPE_CHECKING:
+    from ...compute.environment import Environment
     from ...orchestration.schedules import Schedule
 
 NESTED_MAX = 8  # Levels of plans that run plans. Each level is a process that waits.
@@ -87,6 +88,8 @@ class Code(NamedTuple):
     digest: str
     folder: Path | None
     is_confined: bool = False  # It is to be rehearsed, so not even its import may act.
+    environment: Environment | None = None
+    setup: Setup | None = None
 
     def manifests(self, home: Home, entries: list[str]) -> dict[str, dict[str, Any]]:
         if not entries:
@@ -94,9 +97,10 @@ class Code(NamedTuple):
         if self.is_confined:
             from aip.actors.sandboxed import inspect_confined
 
-            return inspect_confined(self.root, entries)
+            return inspect_confined(self.root, entries, self.setup.variables if self.setup else None)
+        known_as = f"{self.digest}.{_digest(self.environment)[:12]}" if self.environment else self.digest
         return inspect_code(
-            self.folder or AIP_FOLDER.parent, entries, home.code / f"{self.digest}.manifests.json"
+            self.folder or AIP_FOLDER.parent, entries, home.code / f"{known_as}.manifests.json", self.setup
         )
 
     def contained_manifests(
@@ -198,6 +202,7 @@ def prepare(
     bundled: Callable[[], tuple[str, Path]] | None = None,
     trusted: Inspect | None = None,
     is_confined: bool = False,
+    environment: Environment | None = None,
 ) -> RunSpec:
     """Check a plan with its code and inputs, and make the spec of a run. Finds every error before a platform is involved.
 
@@ -206,7 +211,7 @@ def prepare(
     Models get the catalogue's prices of now, or keep those of `earlier`: the same run with older code. `bundled` returns
     the digest and place of the folder's bundle, for a caller that may have stored it already. With `trusted` the code is of a
     deploy key, and gets its dependencies. With `is_confined` the plan is to be rehearsed: its code is imported only in a
-    sandbox, and its schedules are left out.
+    sandbox, and its schedules are left out. `environment` is that of the service which schedules the plan.
     """
     plan = parse(source, file, DEFAULT_LIMITS)
     given = {} if inputs is None else resolve_inputs(plan, inputs, Path.cwd())
@@ -220,13 +225,14 @@ def prepare(
     owner = Owner(project, rule, density, trusted)
     root = folder.resolve()
     outer = (root / Path(file).name,)
-    spec = _spec(
-        home, run, plan, source, file, folder, bundle, outer, owner, earlier, not (submitter or project)
-    )
+    is_local = not (submitter or project)
+    bundle = _admitted(home, plan, file, root, bundle._replace(environment=environment), rule, is_local)
+    spec = _spec(home, run, plan, source, file, folder, bundle, outer, owner, earlier, is_local)
     if problems := _slots_over_budget(plan, spec.demand):
         raise invalid(file, problems)
     templates: list[tuple[bytes, RunSpec | None]] = []
     same = {"submitter": submitter, "bundled": lambda: (bundle.digest, bundle.root), **owner._asdict()}
+    same["environment"] = bundle.environment
     for declared, values in () if is_confined else plan.schedules:
         name = f"{project}.{plan.name}.{declared.name}".lstrip(".")
         named = msgspec.structs.replace(declared, name=name, created_at=now, project=project)
@@ -279,6 +285,30 @@ def prepare_schedule(
     return spec, msgspec.structs.replace(named, template=spec.run)
 
 
+def _admitted(
+    home: Home, plan: Plan, file: str, folder: Path, code: Code, rule: Rule, is_local: bool
+) -> Code:
+    """The code with the environment of a plan that passes the rule. A plan that declares none keeps that of its outer plan."""
+    if refused := list(rule(plan)):
+        raise invalid(file, refused)
+    environment, setup = code.environment, Setup(file, plan.is_explicit)
+    if plan.environment is not None:
+        from .environment import refuse_local_files, stored_environment
+
+        if not is_local:
+            refuse_local_files(plan.environment)
+        environment = stored_environment(home, plan.environment, folder, code.digest)
+    if environment is not None:
+        setup = Setup(
+            file,
+            plan.is_explicit,
+            environment.variables(home),
+            environment.workdir,
+            environment.scratch_files,
+        )
+    return code._replace(environment=environment, setup=setup)
+
+
 def _spec(
     home: Home,
     run: str,
@@ -293,8 +323,6 @@ def _spec(
     is_local: bool,
 ) -> RunSpec:
     """The spec of a plan without inputs, with those of the plans that it runs. `outer` are the files of the plans around it."""
-    if refused := list(owner.rule(plan)):
-        raise invalid(file, refused)
     plan, problems = _with_prices(plan, earlier)
     if owner.trusted:
         from .dependencies import with_dependencies
@@ -324,8 +352,9 @@ def _spec(
                 hint = "submit it by itself, and call its agents"
                 problems.append(_problem("plan.subplan", task.position, message, hint))
             before = earlier.plans.get(task.plan) if earlier else None
+            code = _admitted(home, inner, name, path.parent, bundle, owner.rule, is_local)
             plans[task.plan] = _spec(
-                home, run, inner, text, name, folder, bundle, (*outer, path), owner, before, is_local
+                home, run, inner, text, name, folder, code, (*outer, path), owner, before, is_local
             )
     here, root, serves = outer[-1].parent, outer[0].parent, plan.serves
     if any("folders" in one for one in manifests.values()):
@@ -523,12 +552,25 @@ def manifests_of(
     for agent in plan.agents.values():
         if inspect and agent.runtime_env and agent.use not in found:
             alike = {one.use for one in plan.agents.values() if one.runtime_env == agent.runtime_env}
-            found |= inspect(bundle.digest, sorted(alike - found.keys()), dict(agent.runtime_env))
+            found |= inspect(bundle.digest, sorted(alike - found.keys()), _task_environment(agent, bundle))
     found |= bundle.manifests(home, sorted(uses - found.keys()))
     return {
         name: (in_sandbox[agent.image] if is_contained(agent) else found)[agent.use]
         for name, agent in plan.agents.items()
     }
+
+
+def _task_environment(agent: AgentSpec, code: Code) -> dict[str, Any]:
+    """Ray's runtime environment for the inspection of an agent. Ray logs it, so it has only references to secrets."""
+    if code.environment is None:
+        return dict(agent.runtime_env)
+    from ...compute.environment import OF_TASK
+
+    variables = {
+        **agent.runtime_env.get("env_vars", {}),
+        OF_TASK: msgspec.json.encode(code.environment).decode(),
+    }
+    return {**agent.runtime_env, "env_vars": variables}
 
 
 def is_contained(agent: AgentSpec) -> bool:
@@ -577,6 +619,23 @@ def single(
     code = Code(*pack(folder, home.code))
     # A text equals its member but is not that member, so for "container" the code would be imported outside a sandbox.
     agent = _plain("", entry, Isolation(isolation))
+    if like is not None and like.environment:
+        from ...compute.environment import Environment, store_values
+
+        environment = Environment(**like.environment)
+        setup = Setup(
+            "",
+            bool(like.is_explicit),
+            environment.variables(home),
+            environment.workdir,
+            environment.scratch_files,
+        )
+        if environment.file_secret:  # That of the older version is removed with its bundle.
+            values = Environment(file_secret=environment.file_secret).variables(home)
+            environment = msgspec.structs.replace(
+                environment, file_secret=store_values(home, code.digest, values)
+            )
+        code = code._replace(environment=environment, setup=setup)
     if like is not None:
         agent = replace(
             agent,
@@ -674,6 +733,8 @@ def _pool_of(
     """`like` has the plan's settings for frameworks."""
     if agent.use in WELL_KNOWN.values() or (agent.use in SERVED_BY.values() and not is_contained(agent)):
         return well_known_pool(project)
+    environment = None if is_contained(agent) else code.environment
+    has_workdir = bool(environment and environment.workdir)
     spec = PoolSpec(
         "",
         {},
@@ -686,10 +747,11 @@ def _pool_of(
         agent.restart.strategy,
         agent.restart.max,
         agent.restart.within_s,
-        at_control=agent.use in AT_CONTROL or bool(agent.data),
+        at_control=agent.use in AT_CONTROL or bool(agent.data) or has_workdir,
+        environment=msgspec.to_builtins(environment) or msgspec.UNSET,
         data=agent.data or msgspec.UNSET,
         node=agent.node,
-        together=together,
+        together="" if has_workdir else together,
         is_explicit=bool(like and like.is_explicit) or msgspec.UNSET,
         refuses_ungoverned=bool(like and like.refuses_ungoverned) or msgspec.UNSET,
         repeated_tools=msgspec.UNSET if like is None or like.repeated_tools is None else like.repeated_tools,

@@ -25,7 +25,7 @@ import itertools
 import logging
 import random
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -451,12 +451,17 @@ async def _inspect(
 
 
 def inspect_for_playback(
-    folder: Path, entries: Sequence[str], features: HostFeatures, rng: random.Random
+    folder: Path,
+    entries: Sequence[str],
+    features: HostFeatures,
+    rng: random.Random,
+    variables: Mapping[str, str] | None = None,
 ) -> dict[str, dict[str, Any]]:
     """The same for trusted code whose import must not act (`playback.py`)."""
 
     async def inspect() -> dict[str, dict[str, Any]]:
         found, given = {}, played.of_this_process()
+        given.environment.update(variables or {})
         sandbox = await Sandbox.open(features, Demand(), played.LIMITS, str(folder), rng, playback=given)
         try:
             for entry in entries:

@@ -267,7 +267,7 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
             case "top_p":
                 config[key] = found.number(key, 0, 1)
             case "headers":
-                config[key] = _variables(found, key, v.HEADER_FORM)
+                config[key] = variables(found, key, v.HEADER_FORM)
             case "extra_body":
                 config[key] = _constants(found, key)
             case "fallback":
@@ -514,9 +514,9 @@ def _server_config(found: Section) -> dict[str, Any]:
             case "url":
                 config[key] = _url(found, key, v.TOOL_URL_FORM, "write https://HOST/PATH")
             case "env":
-                config[key] = _variables(found, key, v.VARIABLE_FORM)
+                config[key] = variables(found, key, v.VARIABLE_FORM)
             case "headers":
-                config[key] = _variables(found, key, v.HEADER_FORM)
+                config[key] = variables(found, key, v.HEADER_FORM)
             case "allow" | "effects":
                 config[key] = _tools(found, key)
             case "timeout":
@@ -624,7 +624,7 @@ def _words(found: Section) -> list[str] | None:
     return [word for word in read if word is not None]
 
 
-def _variables(found: Section, key: str, form: str) -> dict[str, str]:
+def variables(found: Section, key: str, form: str, *, has_words: bool = True) -> dict[str, str]:
     """Texts by name. A value whose name says that it is a secret must be a reference to one."""
     reader, what = found.reader, found.path(key)
     entries = reader.entries(found[key], what, form, "use letters, digits and _")
@@ -637,7 +637,7 @@ def _variables(found: Section, key: str, form: str) -> dict[str, str]:
     for name, value in entries.items():
         where = f"{what}.{name}"
         is_secret = _SECRET_BY_NAME.search(name) or _LIKE_A_REFERENCE.search(str(value.value))
-        read[name] = reader.secret(value, where, word=True) if is_secret else reader.text(value, where)
+        read[name] = reader.secret(value, where, word=has_words) if is_secret else reader.text(value, where)
     return {name: value for name, value in read.items() if value is not None}
 
 

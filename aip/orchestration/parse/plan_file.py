@@ -137,6 +137,10 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
             "repeat_framework_tools", v.TOOL_PATTERN_FORM, "write names of tools, such as search or get_*"
         )
         plan = replace(plan, repeated_tools=tuple(name for name, _ in tools))
+    if any(key in found for key in v.ENVIRONMENT_KEYS):
+        from .environment import environment
+
+        plan = replace(plan, environment=environment(found, plan))
     if "tasks" not in found and "agents" in found:
         _check_service(reader, found, plan)
     if "schedules" in found:

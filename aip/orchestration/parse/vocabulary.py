@@ -39,6 +39,10 @@ KNOWN: dict[str, dict[str, str]] = {
         "approvers_see": "call, or steps: approvers also read the request and the steps that led to a call; call if left out.",
         "ungoverned": "allow or refuse requests to vendors that no model of the plan answers; refuse if left out.",
         "repeat_framework_tools": "The tools of frameworks that are safe to repeat after a crash or an error; none if left out.",
+        "env": "Environment variables for the plan's own code; a value may be secret:NAME.",
+        "env_file": "A file with more such variables, such as .env, or a list of files. It is read at each submission.",
+        "workdir": "The agents' working folder, such as `.`: relative paths then reach the project's real files.",
+        "scratch_files": "Files in the copy of the code that agents may write, such as cache/*. An update loses them.",
         "outputs": "The results of the run: values with ${{ … }} over inputs, run and tasks.",
         "schedules": "Of a service: plans that run at set times, and are updated and ended with it.",
         "triggers": "Of a service: messages to its agents at set times, or for signed webhooks.",
@@ -367,6 +371,9 @@ CONNECTOR_FORM = r"^[a-z][a-z0-9_-]{0,62}$"  # Names in effects.yaml.
 CONNECTORS_MAX = 64  # For one agent.
 TOOL_FORM = r"^[A-Za-z0-9_][A-Za-z0-9_./-]{0,127}$"  # MCP, 2025-11-25.
 TOOL_OR_ANY_FORM = rf"^(\*|{TOOL_FORM[1:-1]})$"
+ENVIRONMENT_KEYS = ("env_file", "env", "workdir", "scratch_files")
+PLATFORM_VARIABLES = ("AIP_", "RAY_")
+LOCAL_PATH_FORM = r"^[^\x00-\x1f]+$"
 VARIABLE_FORM = r"^[A-Za-z_][A-Za-z0-9_]{0,127}$"
 HEADER_FORM = r"^[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}$"  # RFC 9110, 5.1.
 MONEY_FORM = r"^[0-9]{1,9}(\.[0-9]{1,6})?$"  # USD, to the micro-dollar.

@@ -32,6 +32,7 @@ class AgentType:
     refuses_ungoverned: bool = False  # Its plan has `ungoverned: refuse`.
     repeated_tools: tuple[str, ...] | None = None  # Its plan's `repeat_framework_tools`.
     is_explicit: bool = False  # Its plan has `apiVersion: aip/v2`.
+    before_import: Callable[[], None] | None = None  # Gives the process its plan's environment.
 
     def make(self) -> Agent:
         """A new instance with its configuration. Raises `UserError` where the code or its configuration is wrong."""
@@ -49,6 +50,8 @@ class AgentType:
         """Import the class. Raises `UserError` that says why it cannot be imported."""
         watch_imports()
         if self.cls is None:
+            if self.before_import is not None:
+                self.before_import()
             module, _, attribute = self.entry.partition(":")
             _add_src(self.code_root, module.partition(".")[0])
             try:

@@ -33,6 +33,7 @@ from aip.actors.records.run_spec import Addresses
 from .... import testing
 from ....agent import Agent, Context
 from ....base.ids import SERVED_BY, WORKSPACE_CLASS, project_of, type_of
+from ....compute.environment import Environment
 from ....compute.working_copy import kept_copy
 from ....errors import (
     AIPError,
@@ -291,6 +292,19 @@ def importable(folder: Path) -> Iterator[None]:
             if str(getattr(module, "__file__", None) or "").startswith(f"{folder}/"):
                 del sys.modules[name]
         sys.modules.update(aside)
+
+
+@contextlib.contextmanager
+def plan_environment(stored: StoredRun) -> Iterator[None]:
+    """Give this process the variables and the working folder of the run's agents meanwhile."""
+    fields = next((use.spec.environment for use in stored.spec.pools if use.spec.environment), None)
+    with contextlib.ExitStack() as stack:
+        if fields:
+            stack.callback(os.environ.update, dict(os.environ))
+            stack.callback(os.environ.clear)
+            stack.callback(os.chdir, os.getcwd())
+            Environment(**fields).enter(stored.home)
+        yield
 
 
 def _copied_data(stored: StoredRun, kind: str, scratch: Path) -> Callable[[], Path] | None:

@@ -64,7 +64,7 @@ def replay(
         raise UsageError("--pdb is interactive and cannot print JSON", hint="leave out -o")
     if unit and not unit.isdecimal():
         raise UsageError(f"{unit!r} is not a unit", hint=f"units are numbered from 0: {run_id}/{task}/0")
-    from .attempt import confined, find_attempt, importable, replay_attempt
+    from .attempt import confined, find_attempt, importable, plan_environment, replay_attempt
     from .debugger import Debugger
     from .journal import StoredRun
 
@@ -77,7 +77,7 @@ def replay(
         debugger = Debugger(at_entry=attempt.error is None)
     # Output of the agent goes to stderr, to keep stdout for the result. The debugger needs both.
     output = contextlib.nullcontext() if debug else contextlib.redirect_stdout(sys.stderr)
-    with output, importable(attempt.code):
+    with output, importable(attempt.code), plan_environment(stored):
         replayed = confined(partial(replay_attempt, stored, attempt, debugger), allow_side_effects)
     say_blocked(session, replayed.blocked)
     if debugger is not None and debugger.left:

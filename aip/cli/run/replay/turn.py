@@ -39,7 +39,7 @@ def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool
     The exit code is 1 if the agent departs from the record.
     """
     from ...framework.transcripts import find_transcript, transcripts_of
-    from .attempt import agent_of_transcript, confined, importable, replay_transcript
+    from .attempt import agent_of_transcript, confined, importable, plan_environment, replay_transcript
     from .debugger import Debugger
     from .journal import StoredRun
 
@@ -55,7 +55,11 @@ def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool
     stored = StoredRun.read(session.home, saved["run"])
     address, code = agent_of_transcript(stored, saved, as_test)
     debugger = Debugger(at_entry=not any(map(_has_raised, (saved, *saved["steps"])))) if debug else None
-    with contextlib.nullcontext() if debug else contextlib.redirect_stdout(sys.stderr), importable(code):
+    with (
+        contextlib.nullcontext() if debug else contextlib.redirect_stdout(sys.stderr),
+        importable(code),
+        plan_environment(stored),
+    ):
         again = confined(partial(replay_transcript, stored, saved, address, debugger), allow_side_effects)
     say_blocked(session, again.blocked)
     if debugger is not None and debugger.left:

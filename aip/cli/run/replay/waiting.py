@@ -48,6 +48,7 @@ from .attempt import (
     confined,
     entries,
     importable,
+    plan_environment,
 )
 from .journal import StoredRun, recorded_effects
 
@@ -165,7 +166,8 @@ def main() -> None:
     home = Home(Path(request.home))
     running = StoredRun.read(home, request.run)
     plan = parse(request.version.plan_source, request.version.plan_file)
-    playback = _Playback(running, replace(running, spec=request.version, plan=plan))
+    version = replace(running, spec=request.version, plan=plan)
+    playback = _Playback(running, version)
     reader, checkpoints = transcript_reader(home), recorded_effects(home)
     logs = [log for id in request.works if (log := reader.log(id)) is not None]
 
@@ -174,7 +176,7 @@ def main() -> None:
             results.write(msgspec.json.encode(await playback.play(log, checkpoints)) + b"\n")
         return Replayed()
 
-    with contextlib.ExitStack() as importing:
+    with contextlib.ExitStack() as importing, plan_environment(version):
         for folder in playback.code_folders():
             importing.enter_context(importable(folder))
         for is_sandboxed in (

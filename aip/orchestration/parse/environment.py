@@ -1,0 +1,44 @@
+"""Reads the keys `env`, `env_file`, `workdir` and `scratch_files` of a plan."""
+
+from __future__ import annotations
+
+from ...base.ids import OWN_CODE
+from ..plan import EnvironmentSpec, Isolation, Plan
+from . import vocabulary as v
+from .agents import variables
+from .reader import Section
+
+
+def environment(section: Section, plan: Plan) -> EnvironmentSpec:
+    first_key = next(key for key in v.ENVIRONMENT_KEYS if key in section)
+    env = variables(section, "env", v.VARIABLE_FORM, has_words=False) if "env" in section else {}
+    for name, text in env.items():
+        if name.startswith(v.PLATFORM_VARIABLES):
+            message = f"env.{name} would change the platform's own process"
+            section.problem("env", "plan.value", message, "choose a name without AIP_ or RAY_")
+        if "\0" in text or "${" in text:
+            message = f"env.{name} has ${{…}}, which is not expanded here, or a null character"
+            section.problem("env", "plan.value", message, "write the value itself, or secret:NAME")
+    files = None
+    if "env_file" in section and isinstance(section["env_file"].value, str):
+        files = (section.text("env_file", v.LOCAL_PATH_FORM, "write env_file: .env") or "",)
+    elif "env_file" in section:
+        files = tuple(name for name, _ in section.texts("env_file", v.LOCAL_PATH_FORM, "name a file"))
+    has_code = any(
+        agent.isolation is not Isolation.CONTAINER and not agent.use.startswith(OWN_CODE)
+        for agent in plan.agents.values()
+    )
+    runs_plans = "schedules" in section or any(task.plan for task in {**plan.tasks, **plan.closing}.values())
+    if not has_code and not runs_plans:
+        message = f"{first_key} has no effect: it does not reach sandboxes, models or tool servers"
+        section.problem(first_key, "plan.value", message, "remove it; a sandbox takes settings as `config`")
+    if "workdir" in section and any(agent.node for agent in plan.agents.values()):
+        message = "workdir is a folder of the control node, and an agent asks for another `node`"
+        section.problem("workdir", "plan.value", message, "remove one of the two")
+    return EnvironmentSpec(
+        section.reader.position(section.node.keys[first_key]),
+        env,
+        files,
+        section.text("workdir", v.LOCAL_PATH_FORM, "write workdir: .") or "",
+        tuple(name for name, _ in section.texts("scratch_files", v.LOCAL_PATH_FORM, "such as cache/*")),
+    )
