@@ -39,7 +39,8 @@ INTERNAL = {
     *(f"aip.testing.ScriptedModel.{name}" for name in ("answer", "load", "make", "overrides", "vectors")),
     "aip.testing.LocalTransport.transmit",
 }
-CLIENTS = ("AsyncPlatform", "RemotePlatform")  # Their methods are described at `Platform`.
+# Their methods are described at `Platform` and `UserClient`.
+CLIENTS = ("AsyncPlatform", "AsyncUserClient", "RemotePlatform")
 # Only the routes of `opa.app` call those of a server, and deepagents defines those of a backend.
 WITHOUT_METHODS = (*CLIENTS, "Server", "WorkspaceBackend")
 # These are objects and aliases of types, which the text of another entry describes.
@@ -51,6 +52,8 @@ MADE_BY_RUNTIME = (
     "Platform",
     "Reservation",
     "TestPlatform",
+    "UserClient",
+    "AsyncUserClient",
 )  # No public constructor.
 ITEM = re.compile(r"(?m)^- `(\w+)`:.*(?:\n .+)*")  # One name of a list, with its description.
 

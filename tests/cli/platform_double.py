@@ -271,6 +271,7 @@ class Double:
             "decision": "denied" if not approve else "approved" if answer is None else "answered",
         }
 
+    as_user = PlatformAPI.as_user
     rehearse = PlatformAPI.rehearse
 
     def rehearsal_cases(self, run_id: str) -> list[Json]:

@@ -14,13 +14,14 @@ from aip.actors.kill.service import KillService
 from aip.cli.framework.platforms import GatewayClient, LocalClient
 from aip.cli.framework.session import Client
 from aip.cli.submit import JobPlatform
-from aip.client import Platform, RemotePlatform, connect
+from aip.client import AsyncUserClient, Platform, RemotePlatform, UserClient, connect
 from aip.client.async_platform import AsyncChat, AsyncPlatform
 from aip.client.chat import ChatAPI
 from aip.client.interface import KillSwitch, PlatformAPI, RunWatcher, TaskReader
 from aip.client.local_runs import StoredRuns
 
 SHARED = {
+    "as_user",
     "call",
     "stream",
     "result",
@@ -67,9 +68,11 @@ def test_a_class_has_the_methods_of_its_interface(interface: type, kind: type, n
     assert wanted.keys() - {"options"} <= found.keys()
 
 
-@pytest.mark.parametrize(("interface", "kind"), [(PlatformAPI, AsyncPlatform), (ChatAPI, AsyncChat)])
+@pytest.mark.parametrize(
+    ("interface", "kind"), [(PlatformAPI, AsyncPlatform), (ChatAPI, AsyncChat), (UserClient, AsyncUserClient)]
+)
 def test_the_async_client_has_every_method(interface: type, kind: type) -> None:
-    for name in offered(interface).keys() - {"chat", "close"}:
+    for name in offered(interface).keys() - {"as_user", "chat", "close"}:
         method = getattr(kind, name)
         assert method.__wrapped__ is getattr(interface, name)
         assert inspect.isasyncgenfunction(method) == returned(method).startswith(("Iterator", "Generator")), (
@@ -83,7 +86,7 @@ def test_a_platform_can_be_started_with_what_aip_up_asks_for() -> None:
 
 # These need this machine's files or sockets, or act as its owner, for whom a gateway has no routes.
 ONLY_LOCAL = {
-    "requests to processes": "get ask audit bank broker effects registry shard",
+    "requests to processes": "get ask audit bank broker effects registry shard orchestrator peers record",
     "code on this machine": "deploy upgrade trial submit_spec publish_plan unpublish_plan published_plans",
     "schedules": "create_schedule schedule pause_schedule resume_schedule remove_schedule run_schedule",
     "monitoring": "metrics processes exporters breakers",

@@ -1,0 +1,10 @@
+apiVersion: aip/v2
+kind: Plan
+metadata: {name: store}
+workdir: .
+env: {DJANGO_SETTINGS_MODULE: store.settings}
+env_file: .env
+models:
+  writer: {base_url: "http://127.0.0.1:8765/v1", model: stand-in}
+agents:
+  support: {use: "store.agent:Support"}

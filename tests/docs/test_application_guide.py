@@ -1,0 +1,16 @@
+"""The guide to web applications shows only code that the tests of its examples run."""
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+
+
+def test_each_block_of_the_guide_stands_in_an_example():
+    files = [path for name in ("webshop", "django-shop") for path in (ROOT / "examples" / name).rglob("*")]
+    sources = [path.read_text() for path in files if path.suffix in (".py", ".yaml")]
+    blocks = re.findall(
+        r"(?s)```(?:py|yaml)\n(?:class .*?\n)?(.*?)```", (ROOT / "docs/guides/application.md").read_text()
+    )
+    assert len(blocks) >= 5
+    assert [block for block in blocks if not any(block in source for source in sources)] == []
