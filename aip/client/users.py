@@ -113,6 +113,9 @@ class UserClient:
 
         Args:
             id: The `id` of a row of `approvals`.
+            approve: False denies the request.
+            comment: The reason, for the audit log.
+            answer: The answer to a question.
             arguments: Corrected arguments. The call is approved with these in place of all that it had.
 
         Raises:
