@@ -34,9 +34,11 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from aip.base.system import NO_ROOM
+from aip.base.system.log_taps import keep_enabled, printed_record, tap
 from aip.base.system.private_file import write_private
 from aip.orchestration.stored_runs import LOG_FILE, OLD_LOG_FILE, SPEC_FILE
 from aip.results.runs import LogLine
+from aip.runtime.agent_error import FAILURES
 from aip.runtime.guard.conversations import conversation_owner, owner_name
 from aip.runtime.ports import Clock
 from aip.runtime.turns.context_propagation import (
@@ -268,7 +270,9 @@ class RunLogHandler(logging.Handler):
         self._logs = logs
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._logs.write(record.levelname, self.format(record))
+        text = self.format(record)
+        for line in text.splitlines() if record.name == FAILURES else [text]:
+            self._logs.write(record.levelname, line)
 
 
 class RunLogStream(OutputStream):
@@ -281,10 +285,12 @@ class RunLogStream(OutputStream):
         self.buffer = _Bytes(self)
 
     def write(self, text: str) -> int:
-        turn = CURRENT.get()
-        if turn is None or not turn.run:
+        turn, record = CURRENT.get(), printed_record()
+        if turn is not None and turn.run:
+            if record is None:
+                self._logs.printed(self._level, text, turn)
+        elif record is None or record.name != FAILURES:
             return self._beneath.write(text)
-        self._logs.printed(self._level, text, turn)
         return len(text)
 
 
@@ -311,9 +317,9 @@ def capture(runs: Path, clock: Clock) -> None:
     logs.write_partial_lines()
     handler = RunLogHandler(logs)
     handler.setFormatter(logging.Formatter("%(message)s"))
-    root = logging.getLogger()
-    root.addHandler(handler)
-    logging.getLogger("aip.agent").setLevel(logging.INFO)
+    tap(handler)
+    keep_enabled("aip.agent", logging.INFO)
+    keep_enabled(FAILURES, logging.ERROR)
     sys.stdout = RunLogStream(logs, sys.stdout, "STDOUT")
     sys.stderr = RunLogStream(logs, sys.stderr, "STDERR")
     inherit(CURRENT)

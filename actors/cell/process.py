@@ -19,6 +19,7 @@ from typing import Any
 
 from aip.base.ids import is_well_known, project_of_pool
 from aip.base.system import runnable_s
+from aip.compute.copy_guard import CopyGuard
 from aip.compute.environment import Environment
 from aip.compute.working_copy import kept_copy
 from aip.errors import AIPError, NotFound
@@ -201,6 +202,9 @@ class CellProcess(Process):
         self.cell.start()
         self._cell_drain = CellDrain(self.cell)
         capture(self.site.home.runs, self.clock)
+        if self._code_root:
+            workdir, scratch_files = self._environment.workdir, self._environment.scratch_files
+            CopyGuard(self._code_root, bool(self.pool.is_explicit), workdir, scratch_files).install()
         self.watchdog = Watchdog(self.page, limits.loop_warn_s, limits.loop_fatal_s, self._blocked)
         self.methods |= CellClient.forget_plan.by(resolver.forget_plan)
         self.task(self._report())
@@ -305,6 +309,9 @@ class CellProcess(Process):
                 repeated_tools=self.pool.tools_to_repeat,
                 is_explicit=bool(self.pool.is_explicit),
                 before_import=self._enter_environment,
+                reproduction="aip plan check --clean-env plan.yaml"
+                if self._code_root and self.pool.names
+                else "",
             )
         return made
 

@@ -47,7 +47,11 @@ UNUSED_COMMANDS = ("ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.ut
 # plan may bring another version.
 ACTORS = ("cell.process", "runs.host", "audit.process", "registry.process", "nodes.agent", "shard.process")
 POLICY_ENGINE = "regopy"  # Not regorus, which `policy.engine` of aip.yaml may rule out.
-INSPECTION = ("aip.compute.inspection_server", "pydantic.main")  # For `forked_inspection.py`.
+INSPECTION = (
+    "aip.compute.copy_guard",
+    "aip.compute.inspection_server",
+    "pydantic.main",
+)  # For `forked_inspection.py`.
 # Ray imports these in each worker before its first task, and AIP those at the end before its first agent: a fifth of a start.
 LATE_IMPORTS = (
     "ray._common.pydantic_compat",

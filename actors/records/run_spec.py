@@ -148,7 +148,10 @@ def folder(home: Home, run: str) -> Path:
 
 def write_spec(home: Home, spec: RunSpec, *more: RunSpec) -> None:
     """Write whole specifications, durably."""
+    from aip.compute.bundle import mark_used  # Clients that only read runs do without it.
+
     for one in (spec, *more):
+        mark_used(home.code / one.bundle)
         place = folder(home, one.run)
         place.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_file(place / SPEC_FILE, msgspec.msgpack.encode(one))

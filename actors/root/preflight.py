@@ -18,6 +18,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from aip.agent import Context, Turn
 from aip.base.ids import project_of_pool
+from aip.compute.copy_guard import CopyGuard
 from aip.compute.environment import OF_TASK, Environment
 from aip.compute.working_copy import kept_copy
 from aip.errors import AIPError, ErrorRecord, PlanInvalid, from_record, to_record
@@ -97,6 +98,7 @@ def try_agents(pool: PoolSpec, timeout_s: float) -> None:
     sys.path.insert(0, root)
     environment = Environment(**(pool.environment or {}))
     environment.enter()
+    CopyGuard(root, bool(pool.is_explicit), environment.workdir, environment.scratch_files).install()
     for name, entry in pool.types.items():
         kind = AgentType(name, entry, root, config=pool.configs.get(name, {}))
         try:

@@ -30,7 +30,7 @@ from .framework.command import Command
 from .framework.exit_code import ExitCode
 from .framework.output import show_value
 from .framework.session import Json, Session, person
-from .plan.check import check_file, has_models, model_warnings, parse_file
+from .plan.check import check_file, has_models, model_warnings, parse_file, read_file
 from .run.show import save_files
 
 if TYPE_CHECKING:
@@ -162,11 +162,13 @@ def submit(
     options: dict[str, Any] = {"idempotency_key": idempotency_key, "by": person(), "rank_by": rank_by}
     if update:
         options["update"] = True
-    if address and parsed.environment is not None:
+    if address:
+        from ..client.deployment.copy_warnings import warn_of_upload
         from ..client.deployment.environment import refuse_local_files
 
-        refuse_local_files(parsed.environment)
-    if address:
+        if parsed.environment is not None:
+            refuse_local_files(parsed.environment)
+        warn_of_upload(read_file(plan), plan)
         submission = {"inputs": values, **options, "detach": detach, "files": folder is not None}
         click.get_current_context().exit(submit_job(session, address, plan, submission, folder))
     with session.started_platform(lambda: check_file(plan, session.client)) as platform:

@@ -1,6 +1,8 @@
 """The compute layer: the code of agents, and the places where it runs. Begin with `bundle.py`.
 
 bundle.py        the code beside a plan, stored by its digest
+copy_guard.py    refuses writes to that copy
+environment.py   the variables and the working folder of a plan
 inspection.py    reads the manifests of agents in a child process
 sandbox          confines untrusted code
 workspace        files on which a model runs commands, in a sandbox

@@ -19,6 +19,7 @@ import codecs
 import contextlib
 import hashlib
 import io
+import json
 import os
 import re
 import shutil
@@ -30,8 +31,9 @@ from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, NamedTuple
 
+from ..base.system.private_file import write_private
 from ..base.system.sized_cache import SizedCache
-from ..errors import InvalidPayload, UsageError
+from ..errors import AIPError, InvalidPayload, Undelivered, UsageError
 from ..storage.crypto.key_pair import PRIVATE_HEAD
 from ..storage.settings import DEFAULT_LIMITS, Home, Limits
 
@@ -39,6 +41,8 @@ if TYPE_CHECKING:
     from .ignore import IgnoreFile
 
 IGNORE_FILE = ".aipignore"
+# This file of a stored bundle has its `Origin`. Its time is 0 until a run or a second submission uses the bundle.
+ORIGIN_FILE = ".aip-origin"
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
 _BUILT = ("build", "dist")  # Within `knowledge` and `skills` these are names like any other.
 FILES_MAX = 20_000
@@ -76,6 +80,64 @@ class _Chosen(NamedTuple):
     passed: list[Path]  # Links, and folders that are left out for their names.
 
 
+class Origin(NamedTuple):
+    """The project of a bundle. The bundle's folder does not tell it, since that also gets scratch files."""
+
+    folder: str  # Of the latest submission on this machine; "" for an upload.
+    paths: frozenset[str]  # Digests of the copied files' and folders' names, since documents may be sealed.
+
+    def has(self, name: str) -> bool:
+        """The project's folder also has the files that were left out of the copy, or made after it."""
+        return _name_digest(name) in self.paths or bool(
+            self.folder and os.path.isfile(os.path.join(self.folder, name))
+        )
+
+
+def _name_digest(name: str | Path) -> str:
+    return hashlib.sha256(os.fsencode(name)).hexdigest()[:16]
+
+
+def origin_of(bundle: Path) -> Origin | None:
+    """None for a bundle of an earlier release, and for any other folder."""
+    try:
+        folder, paths = json.loads((bundle / ORIGIN_FILE).read_text())
+    except (FileNotFoundError, ValueError, TypeError):
+        return None
+    return Origin(folder, frozenset(paths))
+
+
+def _write_origin(bundle: Path, folder: str, files: list[Path]) -> None:
+    paths = {*files, *(parent for file in files for parent in file.parents)}
+    path, text = bundle / ORIGIN_FILE, json.dumps([folder, sorted(map(_name_digest, paths))])
+    if not path.exists() or (folder and path.read_text() != text):
+        write_private(path, text, replace=True, sync=False)
+        path.chmod(0o644)
+
+
+def files_with_ignored(folder: Path) -> list[Path]:
+    """The first `FILES_MAX` files that a bundle would have without `.aipignore`."""
+    root, files = folder.resolve(), []
+    with contextlib.suppress(OSError):  # An ignored folder may be unreadable.
+        for path in islice(_walk(root, Home.find().root.resolve(), "", None, []), FILES_MAX):
+            files.append(path.relative_to(root))
+    return files
+
+
+@contextlib.contextmanager
+def temporary_copy(folder: Path) -> Iterator[Path]:
+    """A bundle for a check, which thus sees what agents will. A folder that cannot be submitted is checked in place."""
+    with tempfile.TemporaryDirectory(prefix="aip-check-") as scratch:
+        copy = Path(scratch).resolve()
+        try:
+            for path in (files := files_of(folder)):
+                (copy / path).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(folder / path, copy / path)
+            _write_origin(copy, str(folder.resolve()), files)
+        except (OSError, UsageError):
+            copy = folder
+        yield copy
+
+
 def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS, ignore_file: str = IGNORE_FILE) -> list[Path]:
     """The files of a bundle, relative, sorted. Raises `UsageError` that names the largest where it is too big."""
     return _choose(folder, limits, ignore_file, is_whole=False).files
@@ -109,7 +171,7 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
                     sizes.pop(file, None)
     if is_whole and in_place and fits(sizes):
         raise UsageError(
-            f"the knowledge folder {_some(in_place)} is too large to be sent with the code: "
+            f"the knowledge folder {some_names(in_place)} is too large to be sent with the code: "
             f"the limit for both is {limits.bundle_bytes_max >> 20} MiB and {FILES_MAX:,} files",
             hint="run `aip submit` on the platform's own machine, without a gateway or a project, "
             "where the folder is read in place; or make it smaller",
@@ -149,7 +211,7 @@ def files_to_copy(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
         entered = {up for one in files for up in one.parents}
         if lost := [one for one in nested if one not in entered and not served.isdisjoint(one.parents)]:
             warn_once(
-                f"warning: these links and folders of `knowledge` or `skills` are skipped: {_some(lost)}"
+                f"warning: these links and folders of `knowledge` or `skills` are skipped: {some_names(lost)}"
             )
     _warn_of_keys(folder, files, digest_of(folder, files))
     _warn_of_ignored(folder.resolve(), tuple(files))
@@ -169,12 +231,12 @@ def _warn_of_ignored(folder: Path, files: tuple[Path, ...]) -> None:
             ignored = sorted(set(files) - set(files_of(folder, ignore_file=".gitignore")))
     if ignored:
         warn_once(
-            f"warning: files that git ignores are copied with the code of {str(folder)!r}: {_some(ignored)}\n"
+            f"warning: files that git ignores are copied with the code of {str(folder)!r}: {some_names(ignored)}\n"
             f"  to keep them out, list them in {IGNORE_FILE} beside the plan"
         )
 
 
-def _some(files: list[Path]) -> str:
+def some_names(files: list[Path]) -> str:
     more = f" and {len(files) - KEYS_NAMED_MAX} more" if len(files) > KEYS_NAMED_MAX else ""
     return ", ".join(repr(str(file)) for file in files[:KEYS_NAMED_MAX]) + more
 
@@ -187,7 +249,7 @@ def _warn_of_keys(folder: Path, files: list[Path], digest: str) -> None:
     if keys := private_keys(folder, files):
         warn_once(
             f"warning: private keys are copied with the code of {str(folder)!r}, unencrypted and to every node: "
-            f"{_some(keys)}\n"
+            f"{some_names(keys)}\n"
             "  move them out of the folder, or begin their names with a dot; `aip secret set` stores a key for agents"
         )
     else:
@@ -282,15 +344,17 @@ def pack(
     )
     if in_place:
         warn_once(
-            f"warning: knowledge that is too large to be copied with the code is read in place: {_some(in_place)}\n"
+            f"warning: knowledge that is too large to be copied with the code is read in place: {some_names(in_place)}\n"
             f"  keep it there while the plan runs; to silence this, list it in {IGNORE_FILE}"
         )
     if not is_upload:
         _warn_of_ignored(root, tuple(files))
     digest = digest_of(root, files)  # Each time: sizes and times do not show every edit.
     _warn_of_keys(root, files, digest)
-    place = store / digest
-    if not renewed(place):
+    place, origin = store / digest, "" if is_upload else str(root)
+    if renewed(place):
+        _write_origin(place, origin, files)
+    else:
         store.mkdir(mode=0o700, parents=True, exist_ok=True)
         fresh = Path(tempfile.mkdtemp(prefix=".new-", dir=store))
         try:
@@ -305,11 +369,13 @@ def pack(
                 from ..documents.sealed import write_documents
 
                 write_documents(place, documents)
+            _write_origin(fresh, origin, files)
+            os.utime(fresh / ORIGIN_FILE, (0, 0))
             make_readable(fresh)
             try:
                 fresh.rename(place)
             except OSError:
-                if not place.is_dir():  # Another process packed the same code first.
+                if not renewed(place):  # Another process packed the same code first.
                     raise
         finally:
             shutil.rmtree(fresh, ignore_errors=True)
@@ -335,9 +401,42 @@ def renewed(place: Path) -> bool:
     try:
         with held(place.parent):
             os.utime(place)
+            mark_used(place)
     except FileNotFoundError:
         return False
     return True
+
+
+def mark_used(place: Path) -> None:
+    """Keep a bundle even if the submission that has packed it fails."""
+    if _is_unused(place):
+        os.utime(place / ORIGIN_FILE)
+
+
+def _is_unused(place: Path) -> bool:
+    return (place / ORIGIN_FILE).exists() and (place / ORIGIN_FILE).stat().st_mtime == 0
+
+
+@contextlib.contextmanager
+def removed_if_refused(home: Home, digest: str) -> Iterator[None]:
+    """Remove the bundle that a submission has just packed if that submission fails, unless another one uses it too."""
+    try:
+        yield
+    except Undelivered:  # The platform may have accepted the run.
+        raise
+    except AIPError:
+        from ..storage.at_rest import held
+        from .environment import remove_values
+
+        aside = home.code / f".gone-{os.urandom(8).hex()}"  # Retention removes this folder after a crash.
+        with contextlib.suppress(OSError), held(home.code):
+            if _is_unused(home.code / digest):
+                (home.code / digest).rename(aside)
+                remove_values(home, digest)
+                for path in home.code.glob(f"{digest}.*"):
+                    path.unlink()
+        shutil.rmtree(aside, ignore_errors=True)
+        raise
 
 
 def make_readable(place: Path) -> None:

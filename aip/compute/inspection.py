@@ -11,6 +11,7 @@ import ast
 import gc
 import json
 import os
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -19,6 +20,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ..base.ids import OWN_CODE
 from ..base.system.private_file import write_private
 from ..errors import ErrorRecord, PlanInvalid, UsageError, from_record, to_record
 
@@ -27,6 +29,7 @@ FILES_MAX = 1_000  # Files in which `find_entries` looks for agents.
 VERSION = 2
 _DIGEST_CHARS = 64
 _SETUP = "setup.json"
+_WARNINGS = "import_warnings"
 HIDDEN_CHARS_MIN = 8  # Shorter values, such as `1` or `true`, are parts of any text.
 CLEAN_VARIABLES = (
     "PATH",
@@ -105,6 +108,11 @@ def _inspected(folder: Path, entries: Sequence[str], setup: Setup | None) -> dic
 
         with working_copy(folder) as whole:
             found = _run(whole, entries, setup)
+    elif setup is not None and not all(entry.startswith(OWN_CODE) for entry in entries):
+        from .bundle import temporary_copy
+
+        with temporary_copy(folder) as copy:
+            found = _run(copy, entries, setup)
     else:
         found = _run(folder, entries, setup)
     broken = {entry: answer["error"] for entry, answer in found.items() if "error" in answer}
@@ -116,6 +124,11 @@ def _inspected(folder: Path, entries: Sequence[str], setup: Setup | None) -> dic
         first = next(iter(broken.values()))
         where = {"location": first["location"]} if "location" in first else {}
         raise PlanInvalid("; ".join(problems), hint=first["hint"], entries=broken, **where)
+    for answer in found.values():
+        for warning in answer.pop(_WARNINGS, ()):
+            from .bundle import warn_once
+
+            warn_once(f"warning: {warning}")
     return found
 
 
@@ -173,13 +186,15 @@ def _run(folder: Path, entries: Sequence[str], setup: Setup | None) -> dict[str,
         return found
 
 
-def _manifest(folder: Path, entry: str) -> Mapping[str, Any]:
+def _manifest(folder: Path, entry: str, setup: Setup) -> Mapping[str, Any]:
     from ..agent import manifest
     from ..runtime.turns.agent_type import AgentType
 
     if entry.count(":") != 1:
         raise UsageError(f"use: {entry!r} is not module:Class", hint="for example `use: agents:Greeter`")
-    kind = AgentType(entry, entry, str(folder)).load()
+    option = "--clean-env " if setup.is_clean else ""
+    command = f"aip plan check {option}{shlex.quote(setup.plan_file)}" if setup.plan_file else ""
+    kind = AgentType(entry, entry, str(folder), reproduction=command).load()
     # Here and not at its import, so that an agent which is deployed already keeps what it can do.
     if (check := getattr(kind, "check_framework_agent", None)) is not None:
         check()
@@ -196,16 +211,23 @@ def _location(error: Exception, folder: str) -> dict[str, str]:
 
 def main() -> None:
     """Entry of the inspecting process."""
+    from .bundle import ORIGIN_FILE
+
     gc.disable()  # Imports leave little garbage, and to look for it takes a fifth of this short life.
     folder, answer, *entries = sys.argv[1:]
     sys.path.insert(0, folder)
+    setup, warnings = Setup(""), list[str]()
     if (file := Path(answer).with_name(_SETUP)).exists():
         setup = Setup(*json.loads(file.read_text()))
         os.chdir(setup.workdir or folder)
+    if Path(folder, ORIGIN_FILE).exists() and file.exists():
+        from .copy_guard import CopyGuard
+
+        CopyGuard(folder, setup.is_explicit, setup.workdir, setup.scratch_files, warnings.append).install()
     found: dict[str, Any] = {}
     for entry in entries:
         try:
-            found[entry] = _manifest(Path(folder), entry)
+            found[entry] = {**_manifest(Path(folder), entry, setup), _WARNINGS: warnings}
         except Exception as error:  # noqa: BLE001 - any exception of the user's module is the result
             record: ErrorRecord = to_record(error)
             text = from_record(record)

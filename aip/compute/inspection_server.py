@@ -20,7 +20,13 @@ from collections.abc import Iterator, Sequence
 from ..base.system import is_linux
 from . import inspection
 
-IMPORTED = ("aip.agent", "aip.runtime.turns.activation", "aip.models.llm_agent", "pydantic.json_schema")
+IMPORTED = (
+    "aip.agent",
+    "aip.compute.copy_guard",
+    "aip.runtime.turns.activation",
+    "aip.models.llm_agent",
+    "pydantic.json_schema",
+)
 
 
 @contextlib.contextmanager

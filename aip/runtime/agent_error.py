@@ -35,8 +35,11 @@ LEAVES_MAX = 10_000  # Of a group that are counted.
 # This attribute of an exception, and detail of its error, lets the caller of a method get the exception itself.
 PACKED_ERROR = "aip_packed_error"
 LOGGED_LINES_MAX = 60  # The end of a traceback.
-FAILURES = (
-    "aip.failure"  # The logger of tracebacks. They may quote people's data, so only the run's log takes them.
+# The logger of tracebacks. They may quote people's data, so only the run's log and the application's handlers take them.
+FAILURES = "aip.failure"
+COPY_HINT = (
+    "agents run from a copy of its folder. To reach the real file, write `workdir: .` in the plan and use a relative path; "
+    "list a file that may be lost in `scratch_files`"
 )
 
 _ACTED = "aip_may_have_acted"
@@ -95,10 +98,19 @@ def log_exception(capability: str, raised: BaseException, error: AIPError) -> No
         return
     vars(raised)["__aip_logged__"] = True
     first = f"{capability} raised at {error.details.get('location')}"
+    text = "\n".join([first, *error.details["traceback"].splitlines()[-LOGGED_LINES_MAX:]])
     # With the error itself, which a cell counts against an update.
-    logging.getLogger(FAILURES).error("%s", first, extra={"error": error})
-    for line in error.details["traceback"].splitlines()[-LOGGED_LINES_MAX:]:
-        logging.getLogger(FAILURES).error("%s", line)
+    logging.getLogger(FAILURES).error("%s", text, extra={"error": error})
+
+
+def copy_hint(error: BaseException) -> str:
+    """The cure for a write to a database that `aip/compute/copy_guard.py` may have opened read-only."""
+    names = (vars(raised).get("sqlite_errorname") for raised in (error, *_raised_from(error)))
+    return (
+        f"a database beside the project's code is read-only, since {COPY_HINT}"
+        if "SQLITE_READONLY" in names
+        else ""
+    )
 
 
 def without_places(message: str) -> str:
@@ -225,7 +237,10 @@ def _own_frame(error: BaseException, code_root: str) -> traceback.FrameSummary |
     if not code_root:
         return None
     root = os.path.join(os.path.realpath(code_root), "")
-    frames = traceback.extract_tb(error.__traceback__)
+    # A name such as `<frozen os>` would count as a file of the working folder.
+    frames = [
+        frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith("<")
+    ]
     own = (frame for frame in reversed(frames) if os.path.realpath(frame.filename).startswith(root))
     return next(own, None)
 
@@ -240,7 +255,7 @@ def _hint(error: BaseException, code_root: str) -> str:
         from ..base.system.extras import hint_for
 
         return hint_for(error)
-    return ""
+    return copy_hint(error)
 
 
 def _beside_the_plan(error: FileNotFoundError, code_root: str) -> str:

@@ -219,7 +219,7 @@ async def test_a_tool_server_on_a_worker_gets_the_documents(
     monkeypatch.setattr(process.ControlClient, "documents", AsyncMock(return_value=documents))
     cell = object.__new__(process.CellProcess)
     pool, site = PoolSpec("", {}, ""), SimpleNamespace(is_control=False, node="worker")
-    vars(cell).update(pool=pool, site=site, peers=Mock(), _folders={}, _code_root="")
+    vars(cell).update(pool=pool, site=site, peers=Mock(), _folders={}, _code_root="", _enter_environment=None)
     config = {"command": ["serve"], "folder": str(tmp_path / "gone"), "packed": bundle.name}
 
     await cell._made({"tools.files": TOOL_SERVER}, {"tools.files": config})

@@ -177,3 +177,22 @@ def test_dependencies_are_installed(connect: Connect, tmp_path: Path) -> None:
     (case,) = ci.rehearsal_cases(rehearsal)
     assert case["rehearsed"] == case["control"] == case["recorded"]
     ci.cancel(run)
+
+
+def test_a_deploy_key_declares_variables_but_no_file_of_the_platform(
+    connect: Connect, home: Home, tmp_path: Path
+) -> None:
+    ci, top = connect("shop", "--deploy"), "REGION = os.environ['REGION']"
+    before = set(home.code.glob("*/"))
+    for setting in ("env_file: .env", "workdir: ."):
+        with pytest.raises(PlanInvalid, match="a gateway"):
+            ci.submit(project(tmp_path, "settings", "1", more=setting), {})
+    assert set(home.code.glob("*/")) == before
+    plan = project(tmp_path, "settings", "REGION", top=top, more=f"env: {{REGION: eu}}\n{YEARLY}")
+    plan.write_text(plan.read_text().replace("data: books", "data: books, runtime_env: {env_vars: {A: b}}"))
+    with pytest.raises(PlanInvalid) as refused:
+        connect("shop", "--role", "admin").submit(plan, {})
+    assert "are for trusted code" in str(refused.value.details)
+    run = ci.submit(plan, {}, update=True)
+    assert ci.call("settings.clerk/a", "version", {}) == "eu"
+    ci.cancel(run)

@@ -43,7 +43,7 @@ from ...base.formats.amounts import dollars
 from ...base.ids import OWN_CODE, SERVED_BY, WELL_KNOWN, WORKSPACE, council_of, new_id
 from ...base.system.private_file import write_private
 from ...base.system.sized_cache import SizedCache
-from ...compute.bundle import digest_of, files_of, pack
+from ...compute.bundle import digest_of, files_of, pack, removed_if_refused, warn_once
 from ...compute.inspection import Setup, inspect_code, remembered
 from ...errors import NotFound, PlanInvalid, UsageError
 from ...governance.projects import Demand
@@ -52,6 +52,7 @@ from ...orchestration.parse import Problem, agents, check, parse, resolve_inputs
 from ...orchestration.parse.check import unclear_conditions, unknown_connectors
 from ...orchestration.plan import USD_MICRO, AgentSpec, Isolation, Plan, Position, Restart, TaskSpec
 from ...storage.settings import DEFAULT_LIMITS, Home
+from .copy_warnings import copy_warnings
 from .demand import demand_of
 
 if TYPE_CHECKING:
@@ -226,22 +227,26 @@ def prepare(
     root = folder.resolve()
     outer = (root / Path(file).name,)
     is_local = not (submitter or project)
-    bundle = _admitted(home, plan, file, root, bundle._replace(environment=environment), rule, is_local)
-    spec = _spec(home, run, plan, source, file, folder, bundle, outer, owner, earlier, is_local)
-    if problems := _slots_over_budget(plan, spec.demand):
-        raise invalid(file, problems)
-    templates: list[tuple[bytes, RunSpec | None]] = []
-    same = {"submitter": submitter, "bundled": lambda: (bundle.digest, bundle.root), **owner._asdict()}
-    same["environment"] = bundle.environment
-    for declared, values in () if is_confined else plan.schedules:
-        name = f"{project}.{plan.name}.{declared.name}".lstrip(".")
-        named = msgspec.structs.replace(declared, name=name, created_at=now, project=project)
-        template, named = prepare_schedule(home, folder / declared.plan, values, named, by, **same)
-        templates.append((_encode(named), template))
-    if plan.triggers:
-        from .schedule import of_triggers
+    if is_local and not bundled:
+        for warning in copy_warnings(plan, root):
+            warn_once(f"warning: {file}: {warning}")
+    with removed_if_refused(home, bundle.digest):
+        bundle = _admitted(home, plan, file, root, bundle._replace(environment=environment), rule, is_local)
+        spec = _spec(home, run, plan, source, file, folder, bundle, outer, owner, earlier, is_local)
+        if problems := _slots_over_budget(plan, spec.demand):
+            raise invalid(file, problems)
+        templates: list[tuple[bytes, RunSpec | None]] = []
+        same = {"submitter": submitter, "bundled": lambda: (bundle.digest, bundle.root), **owner._asdict()}
+        same["environment"] = bundle.environment
+        for declared, values in () if is_confined else plan.schedules:
+            name = f"{project}.{plan.name}.{declared.name}".lstrip(".")
+            named = msgspec.structs.replace(declared, name=name, created_at=now, project=project)
+            template, named = prepare_schedule(home, folder / declared.plan, values, named, by, **same)
+            templates.append((_encode(named), template))
+        if plan.triggers:
+            from .schedule import of_triggers
 
-        templates += [(_encode(one), None) for one in of_triggers(plan, spec, project, by, now)]
+            templates += [(_encode(one), None) for one in of_triggers(plan, spec, project, by, now)]
     return msgspec.structs.replace(
         spec,
         triggers=plan.triggers,
@@ -291,7 +296,8 @@ def _admitted(
     """The code with the environment of a plan that passes the rule. A plan that declares none keeps that of its outer plan."""
     if refused := list(rule(plan)):
         raise invalid(file, refused)
-    environment, setup = code.environment, Setup(file, plan.is_explicit)
+    path = str(folder / Path(file).name) if is_local else file
+    environment, setup = code.environment, Setup(path, plan.is_explicit)
     if plan.environment is not None:
         from .environment import refuse_local_files, stored_environment
 
@@ -300,7 +306,7 @@ def _admitted(
         environment = stored_environment(home, plan.environment, folder, code.digest)
     if environment is not None:
         setup = Setup(
-            file,
+            path,
             plan.is_explicit,
             environment.variables(home),
             environment.workdir,
@@ -647,10 +653,11 @@ def single(
             image=image,
             node=like.node,
         )
-    if is_contained(agent):
-        manifest = code.contained_manifests(home, [entry], image)[entry]
-    else:
-        manifest = code.manifests(home, [entry])[entry]
+    with removed_if_refused(home, code.digest):
+        if is_contained(agent):
+            manifest = code.contained_manifests(home, [entry], image)[entry]
+        else:
+            manifest = code.manifests(home, [entry])[entry]
     spec = _pool_of(agent, code, project, like=like)
     for message, hint in unclear_conditions(manifest):
         raise UsageError(f"{entry}: {message}", hint=hint)

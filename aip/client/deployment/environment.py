@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ... import secret
 from ...base.formats.env_file import read_files
-from ...compute.bundle import warn_once
+from ...compute.bundle import IGNORE_FILE, origin_of, warn_once
 from ...compute.environment import Environment, store_values
 from ...errors import NotFound, PlanInvalid
 from ...orchestration.parse.vocabulary import PLATFORM_VARIABLES
@@ -26,6 +26,13 @@ def stored_environment(home: Home, declared: EnvironmentSpec, folder: Path, dige
             declared, "the values of env_file would not reach this platform's replicas", AS_SECRETS
         )
     values, workdir = file_values(declared, folder), workdir_of(declared, folder)
+    bundle = home.code / digest
+    if origin := origin_of(bundle):
+        for name in declared.files or ():
+            path = (folder / name).resolve()
+            if path.is_relative_to(origin.folder) and (bundle / path.relative_to(origin.folder)).exists():
+                message = f"env_file: {name} would be copied with the code, unencrypted"
+                raise _refusal(declared, message, f"list it in {IGNORE_FILE}, or begin its name with a dot")
     if exported := sorted(name for name, value in values.items() if os.environ.get(name, value) != value):
         warn_once(
             f"warning: agents get the value in env_file, and not the one that is exported here: {', '.join(exported)}"

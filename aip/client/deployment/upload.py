@@ -31,8 +31,8 @@ class Upload:
     def bundle(self) -> tuple[str, Path]:
         """Digest and place of its bundle."""
         if not self._digest:
-            self._digest, _ = pack(self._folder, self._store, is_upload=True)
             plan = parse(self._plan, self._file)
+            self._digest, _ = pack(self._folder, self._store, is_upload=True)
             # The plans that its tasks and schedules run are read from the folder, each time.
             if not (
                 plan.schedules

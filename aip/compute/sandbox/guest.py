@@ -31,6 +31,7 @@ from typing import Any, Literal, TextIO
 from ...agent import Agent, Capability, Context, Principal, manifest, unknown_capability
 from ...agent.files import answer_with_files, load_files
 from ...agent.method_calls import admitted
+from ...base.system.log_taps import keep_enabled, printed_record, tap, without_log_files
 from ...errors import (
     AgentFailed,
     AIPError,
@@ -42,7 +43,7 @@ from ...errors import (
     to_record,
 )
 from ...runtime import codec
-from ...runtime.agent_error import agent_error, log_exception
+from ...runtime.agent_error import FAILURES, agent_error, log_exception
 from ...runtime.current_turn import TURNS
 from ...runtime.delivery.calls import receipt_check
 from ...runtime.durable.blocked_io import BLOCKED_HINT, Watch, watch_process
@@ -98,15 +99,19 @@ async def _run(descriptor: int, playback: Playback | None) -> None:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(threads, "capability"))
     reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=descriptor))
     guest = Guest(reader, writer)
-    handler = _Forward(guest)
-    logging.basicConfig(level=logging.INFO, handlers=[handler])
+    tap(_Forward(guest))
+    logging.root.setLevel(logging.INFO)
+    keep_enabled("aip.agent", logging.INFO)
+    keep_enabled(FAILURES, logging.ERROR)
     sys.stdout, sys.stderr = _Output(guest, "stdout", sys.stdout), _Output(guest, "stderr", sys.stderr)
     inherit(_CURRENT, processes=False)
     catch_programs(_CURRENT)  # Only in an image can it start programs.
     contain(asyncio.get_running_loop(), lambda: None if _CURRENT.get() is None else CODE)
     if playback is not None:
         guest.play_back(playback)
-    await guest.serve()
+    # A sandbox cannot write beside its code, and its log is that of the run.
+    with without_log_files():
+        await guest.serve()
 
 
 class Guest:
@@ -753,8 +758,9 @@ class _Forward(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         turn = _CURRENT.get()
         if turn is not None:
-            text = record.getMessage()[:LOG_CHARS_MAX]
-            self._guest.from_any_thread(wire.Log(turn.number, min(record.levelno, logging.CRITICAL), text))
+            text, level = self.format(record), min(record.levelno, logging.CRITICAL)
+            for line in text.splitlines() if record.name == FAILURES or record.exc_info else [text]:
+                self._guest.from_any_thread(wire.Log(turn.number, level, line[:LOG_CHARS_MAX]))
 
 
 class _Output(OutputStream):
@@ -769,6 +775,8 @@ class _Output(OutputStream):
 
     def write(self, text: str) -> int:
         turn = _CURRENT.get()
+        if turn is not None and printed_record() is not None:
+            return len(text)
         # A process that the agent forks, in an image, must not write into its socket.
         if turn is not None and os.getpid() == self._pid:
             self._guest.printed(turn, self._stream, text)

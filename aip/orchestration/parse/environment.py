@@ -19,7 +19,7 @@ def environment(section: Section, plan: Plan) -> EnvironmentSpec:
         if "\0" in text or "${" in text:
             message = f"env.{name} has ${{…}}, which is not expanded here, or a null character"
             section.problem("env", "plan.value", message, "write the value itself, or secret:NAME")
-    files = None
+    files: tuple[str, ...] | None = None
     if "env_file" in section and isinstance(section["env_file"].value, str):
         files = (section.text("env_file", v.LOCAL_PATH_FORM, "write env_file: .env") or "",)
     elif "env_file" in section:

@@ -13,6 +13,7 @@ from typing import Any
 
 from ...agent import Agent, agent_of, configuration
 from ...errors import UserError
+from ..agent_error import copy_hint, own_line
 from .frameworks import watch_imports
 
 # In the configuration of code that was deployed before steps kept their types. It takes this way to reach sandboxes too.
@@ -33,6 +34,7 @@ class AgentType:
     repeated_tools: tuple[str, ...] | None = None  # Its plan's `repeat_framework_tools`.
     is_explicit: bool = False  # Its plan has `apiVersion: aip/v2`.
     before_import: Callable[[], None] | None = None  # Gives the process its plan's environment.
+    reproduction: str = ""  # A command that imports the code as this process does.
 
     def make(self) -> Agent:
         """A new instance with its configuration. Raises `UserError` where the code or its configuration is wrong."""
@@ -71,9 +73,21 @@ class AgentType:
                     f"{self.entry} cannot be imported: {type(error).__name__}: {error}",
                     hint=hint_for(error)
                     or _key_hint(error)
-                    or f"run `python -c 'import {module}'` beside the plan",
+                    or copy_hint(error)
+                    or self._import_hint(error, module),
                 ) from error
         return self.cls
+
+    def _import_hint(self, error: Exception, module: str) -> str:
+        line = own_line(error, self.code_root)
+        place = f"it is raised at {line}; " if line else ""
+        if self.reproduction:
+            return (
+                f"{place}run `{self.reproduction}` to see it again. Agents run from a copy of the folder, "
+                "without hidden files or your shell's variables: declare settings with env_file or env in the plan"
+            )
+        path = "PYTHONPATH=src " if str(Path(self.code_root, "src")) in sys.path else ""
+        return f"{place}run `{path}python -c 'import {module}'` beside the plan"
 
 
 def _key_hint(error: Exception) -> str:

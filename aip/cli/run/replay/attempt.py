@@ -33,6 +33,7 @@ from aip.actors.records.run_spec import Addresses
 from .... import testing
 from ....agent import Agent, Context
 from ....base.ids import SERVED_BY, WORKSPACE_CLASS, project_of, type_of
+from ....base.system.log_taps import without_log_files
 from ....compute.environment import Environment
 from ....compute.working_copy import kept_copy
 from ....errors import (
@@ -379,7 +380,7 @@ def confined(
     blocked: list[str] = []
 
     async def watched(scratch: str) -> Replayed:
-        with watching(Watch(blocked.append, (scratch,), asyncio.get_running_loop())):
+        with watching(Watch(blocked.append, (scratch,), asyncio.get_running_loop())), without_log_files():
             return await replay(blocked)
 
     features, before = host_features(), tempfile.tempdir

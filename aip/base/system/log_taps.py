@@ -1,0 +1,82 @@
+"""Log handlers of the platform that an application's configuration of `logging` neither sees nor removes.
+
+A handler of the root logger would turn `basicConfig` into a no-op, and `dictConfig` would remove it. So a *tap* gets each record
+from `Logger.callHandlers`, after the application's handlers, as the integration of Sentry does.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from io import TextIOWrapper
+
+_call_handlers = logging.Logger.callHandlers
+_taps: list[logging.Handler] = []
+_thread = threading.local()
+
+
+class _KeptLogger(logging.Logger):
+    """A logger that ignores `disable_existing_loggers`, which is the default of `dictConfig` and `fileConfig`."""
+
+    disabled = property(lambda _: False, lambda *_: None)
+
+
+def keep_enabled(name: str, level: int) -> None:
+    logger = logging.getLogger(name)
+    logger.__class__ = _KeptLogger
+    logger.setLevel(level)
+
+
+def tap(handler: logging.Handler) -> None:
+    """Add a tap, and leave the root logger to the application: its present handlers become taps too."""
+    _taps.extend([*logging.root.handlers, handler])
+    logging.root.handlers.clear()
+    logging.Logger.callHandlers = _call_with_taps  # type: ignore[method-assign, assignment]
+
+
+def printed_record() -> logging.LogRecord | None:
+    """The record that the application's handlers are writing in this thread. The taps get it next, so its print is a repeat."""
+    return getattr(_thread, "record", None)
+
+
+def _call_with_taps(logger: logging.Logger, record: logging.LogRecord) -> None:
+    last, handlers = logger, list(logger.handlers)
+    while last.propagate and last.parent is not None:
+        last = last.parent
+        handlers += last.handlers
+    is_silenced = all(isinstance(handler, logging.NullHandler) for handler in handlers)
+    if last is not logging.root and (is_silenced or last.name.partition(".")[0] == "ray"):
+        _call_handlers(logger, record)
+        return
+    outer, _thread.record = printed_record(), record
+    try:
+        if handlers:  # Otherwise `logging.lastResort` would print it.
+            _call_handlers(logger, record)
+    finally:
+        _thread.record = outer
+        for handler in _taps:
+            if record.levelno >= handler.level:
+                handler.handle(record)
+
+
+@contextmanager
+def without_log_files() -> Iterator[None]:
+    """Let file handlers write nowhere, unless their files are temporary. Confined code may not write, and must still load."""
+    open_file = logging.FileHandler._open
+
+    def open_allowed(self: logging.FileHandler) -> TextIOWrapper:
+        if self.baseFilename.startswith(tempfile.gettempdir() + os.sep):
+            with suppress(OSError):
+                return open_file(self)
+        self.baseFilename = os.devnull  # A rotating handler leaves a device alone.
+        return open_file(self)
+
+    logging.FileHandler._open = open_allowed  # type: ignore[method-assign]
+    try:
+        yield
+    finally:
+        logging.FileHandler._open = open_file  # type: ignore[method-assign]

@@ -1,0 +1,170 @@
+"""Keeps a write to the copy of a project from passing as a write to the project.
+
+The rule covers the copy of the code, and the working folder of a process whose plan has no `workdir`:
+
+    the file                             aip/v1        aip/v2
+    is listed in `scratch_files`         is written    is written
+    is opened by a handler of a log      warns         warns
+    exists in the project                is refused    is refused
+    is new                               warns         is refused
+
+A bundle of an earlier release does not know its project, so all writes to it only warn, and its waiting work can finish.
+
+Permission bits do not stop root, so this is an audit hook of Python (PEP 578). SQLite writes from C, so `sqlite3.connect` opens a
+refused database read-only. Other libraries in C and child processes are not seen: this prevents mistakes, and confines nothing.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import logging
+import os
+import sqlite3
+import sys
+import tempfile
+from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
+
+from ..runtime.agent_error import COPY_HINT
+from .bundle import origin_of
+
+WARNED_MAX = 100  # A process warns of this many files, once each.
+_WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+# For each path that an event changes: its place among the arguments, and that of its folder's descriptor.
+_CHANGED: dict[str, tuple[tuple[int, int | None], ...]] = {
+    "open": ((0, None),),
+    "os.truncate": ((0, None),),
+    "os.remove": ((0, 1),),
+    "shutil.rmtree": ((0, 1),),
+    "os.rename": ((0, 2), (1, 3)),
+}
+_LOG_WRITERS = ("logging", "logging.handlers", "loguru._file_sink")
+_URI_PLACE = 6  # Of `uri` among the arguments of `sqlite3.connect` after the database.
+
+_log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
+
+
+class CopyGuard:
+    """`warn` also gets each refusal, since the code may catch its error."""
+
+    def __init__(
+        self,
+        copy: str,
+        is_explicit: bool,
+        workdir: str,
+        scratch_files: Sequence[str],
+        warn: Callable[[str], None] = _log.warning,
+    ) -> None:
+        self._copy = os.path.realpath(copy)
+        self._origin = origin_of(Path(copy))
+        self._is_explicit = is_explicit
+        self._scratch_files = [os.path.normpath(pattern) for pattern in scratch_files]
+        self._warn = warn
+        self._warned: set[str] = set()
+        is_in_project = workdir or (self._origin and self._origin.folder == os.getcwd())
+        self._cwd = "" if is_in_project else os.getcwd()
+        self._is_cwd_shared = self._cwd in ("/", os.path.realpath(tempfile.gettempdir()))
+
+    def install(self) -> None:
+        """Guard this process for the rest of its life."""
+
+        def audited(event: str, arguments: tuple[Any, ...]) -> None:
+            if event in _CHANGED and (event != "open" or arguments[2] & _WRITES):
+                caller = sys._getframe().f_back
+                self._check(
+                    event, arguments, bool(caller and caller.f_globals.get("__name__") in _LOG_WRITERS)
+                )
+
+        @functools.wraps(plain_connect := sqlite3.connect)
+        def connect(database: Any, *args: Any, **kwargs: Any) -> Any:
+            if not (uri := self._read_only_uri(os.fsdecode(database))):
+                return plain_connect(database, *args, **kwargs)
+            connection = plain_connect(uri, *args[:_URI_PLACE], **{**kwargs, "uri": True})
+            connection.set_authorizer(_ignore_journal_mode)
+            return connection
+
+        sys.addaudithook(audited)
+        sqlite3.connect = sqlite3.dbapi2.connect = connect
+
+    def _check(self, event: str, arguments: tuple[Any, ...], is_log: bool) -> None:
+        if is_log and event != "open":  # A warning would enter the handler in the middle of its rotation.
+            return
+        for path_at, folder_at in _CHANGED[event]:
+            if isinstance(arguments[path_at], int) or (folder_at and arguments[folder_at] not in (None, -1)):
+                continue
+            path = os.fsdecode(arguments[path_at])
+            if not (name := self._guarded_name(path)) or (event == "open" and os.path.isdir(path)):
+                continue
+            # The event of `os.open` lacks the descriptor to which its path may be relative.
+            is_uncertain = event == "open" and arguments[1] is None and not os.path.isabs(path)
+            if (is_uncertain or event in ("os.remove", "shutil.rmtree")) and not self._is_in_project(name):
+                continue
+            if is_log or not self._is_refused(name):
+                self._warn_of_write(name)
+            else:
+                raise PermissionError(errno.EACCES, self._refusal(name))
+
+    def _read_only_uri(self, database: str) -> str:
+        """The URI that replaces a database which must not change; "" for any other. Raises if that database is missing."""
+        path, options = database, {}
+        if database.startswith("file:"):
+            path, options = unquote(urlsplit(database).path), dict(parse_qsl(urlsplit(database).query))
+        is_in_memory = path in ("", ":memory:") or options.get("vfs") == "memdb"
+        if is_in_memory or options.get("mode") in ("ro", "memory") or not (name := self._guarded_name(path)):
+            return ""
+        if not self._is_refused(name):
+            self._warn_of_write(name)
+            return ""
+        # Other plans share the working folder, so a database there is none of this project.
+        if not (os.path.exists(path) and os.path.realpath(path).startswith(self._copy + os.sep)):
+            raise sqlite3.OperationalError(self._refusal(name))
+        return f"file:{quote(os.fsencode(os.path.abspath(path)))}?{urlencode({**options, 'mode': 'ro'})}"
+
+    def _guarded_name(self, path: str) -> str:
+        """The name that the file would have in the project; "" if the rule does not cover it."""
+        real = os.path.realpath(path)
+        if real.startswith(self._copy + os.sep):
+            name = os.path.relpath(real, self._copy)
+        elif self._cwd and real.startswith(os.path.join(self._cwd, "")):
+            name = os.path.relpath(real, self._cwd)
+            is_relative = not os.path.isabs(path) and os.getcwd() == self._cwd
+            # Libraries such as SQLAlchemy make a relative path absolute. Ray and AIP have their own files in subfolders.
+            if not is_relative and (
+                self._is_cwd_shared or (os.sep in name and not self._is_in_project(name))
+            ):
+                return ""
+        else:
+            return ""
+        is_scratch = any(
+            fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}/*") for pattern in self._scratch_files
+        )
+        return "" if is_scratch or "__pycache__" in name.split(os.sep) else name
+
+    def _is_refused(self, name: str) -> bool:
+        return self._origin is not None and (self._is_explicit or self._is_in_project(name))
+
+    def _is_in_project(self, name: str) -> bool:
+        return self._origin is not None and self._origin.has(name)
+
+    def _refusal(self, name: str) -> str:
+        message = f"a write to {name} would not reach the project; {COPY_HINT}"
+        self._warn_once(message)
+        return message
+
+    def _warn_of_write(self, name: str) -> None:
+        self._warn_once(f"{name} is written outside the project, and will be lost; {COPY_HINT}")
+
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warned and len(self._warned) < WARNED_MAX:
+            self._warned.add(message)
+            self._warn(message)
+
+
+def _ignore_journal_mode(action: int, name: str | None, value: str | None, *_: str | None) -> int:
+    """Many programs set this pragma on each connection, also where they only read."""
+    is_setting = action == sqlite3.SQLITE_PRAGMA and value and (name or "").lower() == "journal_mode"
+    return sqlite3.SQLITE_IGNORE if is_setting else sqlite3.SQLITE_OK
