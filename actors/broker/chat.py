@@ -4,7 +4,7 @@
     deliver    `ask_stream(prompt, history)` → each part into the turn's log, and the journal (`live_turns.py`)
     events     a reader asks for what lies behind its cursor, and waits some time for it; it follows text at the agent's cell
 
-`aip/messaging/chats.py` has the order of turns and the limits.
+`aip/messaging/chat_order.py` has the order of turns, and `chats.py` beside it the limits.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ import msgspec
 
 from aip.base.ids import name_of_key, new_id, unversioned
 from aip.errors import AIPError, ApprovalDenied, NotFound, UsageError
-from aip.messaging import Messages, NewMessage, QueueFull, State, chat_branches, chat_views, chats
+from aip.messaging import Messages, NewMessage, QueueFull, State, chat_branches, chat_order, chat_views, chats
+from aip.messaging.approvals import waits_of
 from aip.messaging.chat_branches import Place
-from aip.messaging.chat_log import OPEN, WAITS, Chat, Turn, size_of
+from aip.messaging.chat_log import OPEN, WAITS, Chat, Turn
 from aip.messaging.chat_output import NAME_CHARS_MAX
 from aip.messaging.messages import KEPT_S, RETRY_AFTER_S
 from aip.messaging.states import Progress
@@ -47,7 +48,6 @@ from .requests import WAIT_S
 from .store import MessageStore
 
 CAPABILITY = "ask_stream"
-VIEW_BYTES_MAX = 16 * 2**20  # Of the turns in one answer.
 
 
 class BrokerChat:
@@ -144,6 +144,7 @@ class BrokerChat:
                 conversation=chat.id,
             )
             turn = Turn("", prompt, now, is_detailed=chats.has_model_loop(record.manifest), run=run)
+            turn.allows_background = chats.allows_background(record.manifest)
             known = self._accept(project, place, given[place.known :], turn, addressed, carried)
             prompts = [prompt, *(one.prompt for one in given[place.known :])]
             project.files.hold(sender, chat.key, prompts, trunk.key if trunk and trunk.user == user else "")
@@ -213,7 +214,7 @@ class BrokerChat:
         found = _turn_of(chat, turn)
         if all(chat.turns[at] is not found for at in chat.branch()):
             project.turns.stop(turn)
-        else:
+        elif not found.pauses:  # The stream of an overtaken turn may have been opened for another one.
             project.turns.leave(chat, found, stops)
 
     @handles(BrokerClient.chat_events)
@@ -252,7 +253,7 @@ class BrokerChat:
         wait: bool,
     ) -> tuple[list[TurnEvent], str]:
         log, found = project.turns.log(turn), list[TurnEvent]()
-        first = turn if turn.state not in OPEN or turn.state == State.WORKING else chat.first_open() or turn
+        first = chat_order.blocker(chat, turn) or turn
         is_at_work = turn.state in OPEN and first.state not in WAITS
         behind = log.after(cursor)
         # After a crash of the broker a reader may be ahead of the attempt that says the same again.
@@ -263,7 +264,7 @@ class BrokerChat:
         found += [chat_views.event(*one) for one in behind or ()]
         at = found[-1]["cursor"] if found else str(cursor)
         interrupts: list[Interrupt] = []
-        doubt = _doubt_of(project, first)
+        doubt, notice = _doubt_of(project, first), _notice_of(project, chat, turn)
         if first.state in OPEN and first.state != State.WORKING:
             progress = project.messages.get(first.id)[1]
             interrupts = self._interrupts(who, project, first) if first.state in WAITS else []
@@ -273,6 +274,10 @@ class BrokerChat:
                     found.append(
                         {"type": "interrupt", "cursor": at, "turn": first.id, "interrupts": interrupts}
                     )
+                    if turn.is_in_background:
+                        found[-1]["in_background"] = True
+                    if notice:
+                        found[-1]["notice"] = notice
                 elif doubt:
                     found.append({"type": "doubt", "cursor": at, "error": doubt})
                 elif first is turn and progress.state is State.ACCEPTED and progress.error:
@@ -281,6 +286,8 @@ class BrokerChat:
         if turn.state not in OPEN or not (wait or is_at_work):
             outcome = chat_views.outcome(turn, project.turns.output(turn), interrupts)
             end: TurnEvent = {"type": "end", "cursor": at}
+            if notice:
+                end["notice"] = notice
             if repeated := chat_branches.repeated(chat, turn):
                 end["repeated"] = repeated
             found.append({**end, **outcome, "error": doubt or outcome["error"]})
@@ -299,6 +306,8 @@ class BrokerChat:
 
     def _whole(self, who: Who, project: ProjectMessages, chat: Chat, turn: Turn) -> TurnView:
         shown = chat_views.whole(chat, turn, project.turns.output(turn), self._interrupts(who, project, turn))
+        if notice := _notice_of(project, chat, turn):
+            shown["notice"] = notice
         return {**shown, "error": _doubt_of(project, turn) or shown["error"]}
 
     @handles(BrokerClient.chat_resume)
@@ -380,12 +389,15 @@ class BrokerChat:
         for one in chat.open_turns() if last else ():
             await project.turns.catch_up(one.id)
         project, chat = self._find(who, conversation)
-        turns, size_bytes = list[TurnView](), 0
-        for turn in (chat.turns[at] for at in reversed(chat.branch())):
-            if len(turns) >= last or (size_bytes := size_bytes + size_of(turn)) > VIEW_BYTES_MAX:
-                break
-            turns.append(self._whole(who, project, chat, turn))
-        return {**chat_views.conversation(chat), "turns": turns[::-1]}
+        views = {
+            place: self._whole(who, project, chat, chat.turns[place])
+            for place in chat_views.latest(chat, last)
+        }
+        return {
+            **chat_views.conversation(chat),
+            "turns": list(views.values()),
+            "messages": chat_views.messages(chat, views),
+        }
 
     @handles(BrokerClient.chat_rename)
     async def _rename(self, who: Who, conversation: str, title: str) -> ConversationRow:
@@ -506,6 +518,14 @@ def _doubt_of(project: ProjectMessages, turn: Turn) -> dict[str, Any] | None:
     """The error of an effect in doubt that holds a turn. It is no interrupt: no answer in the chat ends it."""
     waits = project.messages.get(turn.id)[1].waits if turn.state == State.HELD else ()
     return chat_views.error(next((one.error for one in waits if one.kind == "doubt"), None))
+
+
+def _notice_of(project: ProjectMessages, chat: Chat, turn: Turn) -> str:
+    """Return the reason why a turn does not begin, if an earlier one waits."""
+    earlier = chat_order.blocker(chat, turn)
+    if earlier is None or earlier.state not in WAITS:
+        return ""
+    return chat_views.notice({wait.kind for wait in waits_of(*project.messages.get(earlier.id))})
 
 
 def _check_next(chat: Chat, agent: str) -> None:

@@ -176,7 +176,9 @@ class FailedWork:
             payload = project.turns.arguments(message, types.manifest(type_of(message.recipient)))
             again, (chat, turn) = msgspec.structs.replace(again, payload=payload), messages.chats.turn(id)
             written = messages.chats.send(
-                chat, again.recipient, Turn(again.id, turn.prompt, again.accepted_at)
+                chat,
+                again.recipient,
+                Turn(again.id, turn.prompt, again.accepted_at, allows_background=turn.allows_background),
             )
         now = again.accepted_at
         since = now if again.cancels else None

@@ -20,6 +20,7 @@ from typing import Any
 from aip.errors import AIPError
 from aip.messaging import Delivery, Message
 from aip.messaging.chat_log import OPEN, Chat, Output, Turn
+from aip.messaging.chat_order import agent_state
 from aip.messaging.chat_output import Answering, OpenPassage
 from aip.messaging.chats import Chats, parameters
 from aip.messaging.turn_log import TurnLog, text_of
@@ -74,7 +75,7 @@ class LiveTurns:
         """Log the parts of an attempt, and return its answer."""
         chat, place = self._chats.place(id)
         turn, self._peers = chat.turns[place], peers
-        answering = self._answering[id] = Answering(turn.output, chat.agent_state(place))
+        answering = self._answering[id] = Answering(turn.output, agent_state(chat, place))
         try:
             async with aclosing(parts):
                 async for part in parts:

@@ -244,6 +244,8 @@ class Broker(Process):
             if message.cancels:
                 labels.append((CANCEL, "1"))
             is_turn = message.id in project.messages.chats
+            if is_turn and any(turn.pauses for turn in project.messages.chats.turn(message.id)[0].turns):
+                await project.journal.durable()  # Its history depends on the order of these records.
             if is_turn or (message.cancels and message.cancels.is_turn):
                 await self.store.types.read([message.recipient])
                 payload = project.turns.arguments(

@@ -106,6 +106,7 @@ class RunSpec(msgspec.Struct, frozen=True):
     # Of a service: each encoded `Schedule` with its template, which a trigger lacks; and the fields of each `Trigger`.
     schedules: list[tuple[bytes, RunSpec | None]] = []
     triggers: tuple[dict[str, Any], ...] = ()
+    chat_approvals: str = "blocking"
     bundle: str = ""  # The digest of its folder.
     rehearsal: Rehearsal | None = None
     on_trial: OnTrial | None = None

@@ -22,7 +22,7 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 
 from aip.agent import Agent, Context
-from aip.base.ids import base_type, plain_type, project_of
+from aip.base.ids import WORKSPACE, base_type, plain_type, project_of
 from aip.errors import (
     AgentLost,
     AIPError,
@@ -69,6 +69,9 @@ def service_pool(spec: RunSpec) -> PoolUse | None:
         triggers = [one for one in spec.triggers if one["agent"] == name]
         if triggers or "triggers" in own:  # Never those that users' code has claimed.
             manifests[name] = {**own, "triggers": triggers}
+    # All agents of a chat share its workspace. An approved command must find the files that it was approved for.
+    if spec.chat_approvals == "background" and WORKSPACE not in spec.types:
+        manifests = {name: {**own, "chat_approvals": "background"} for name, own in manifests.items()}
     made = PoolSpec(
         pool,
         dict.fromkeys(kinds.values(), SERVICE),

@@ -7,15 +7,18 @@ stored turn another one: a new form needs a new field of `Turn`, as `is_detailed
 from __future__ import annotations
 
 import hashlib
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from ..models.input.chat_history import History
 from ..models.input.model_tools import cut
 from ..runtime import codec
-from .chat_log import CANCELLED, DONE, Chat, Turn
+from .chat_log import CANCELLED, DONE, HELD, Chat, Output, Position, Turn
+from .chat_order import agent_state, seen_from
+from .turn_log import Event
 
 HISTORY_BYTES_MAX = 512 * 2**10  # Of the turns that an agent gets with each new one.
 PART_BYTES_MAX = 120 * 2**10  # Of a turn's answer, and of its calls: with the longest prompt they fit.
@@ -32,32 +35,71 @@ REPLACED = "[A message that the user has since edited, removed or had answered a
 STANDS = "[These tool calls were made for a replaced message, and are not undone. Do not repeat what they have done.]"
 WITHDRAWN = "not approved: the request for approval was withdrawn when the turn ended"
 CUT_OFF = "no result: the turn ended during this call. It may have taken effect: check before you repeat it"
+NO_RESULT_YET = (
+    "no result yet: this call waits for a person's approval, and then goes on by itself. Do not call it again"
+)
+WAITS = "[This request waits for a person's approval, and goes on by itself. Do not make it again or say that it is done.]"
+ANSWERED_LATER = (
+    "[This request had to wait for a person's approval. Its outcome follows later in this conversation.]"
+)
+RESUMED = "[This is no new request. The next answer belongs to this earlier message, which had to wait for an approval:]"
+QUOTED_CHARS = 300  # A late answer repeats so much of its prompt.
+RANK_S = (
+    1e-6  # An agent orders turns by their times, so a late answer gets a time just after the turn before it.
+)
+
+
+class _Entry(NamedTuple):
+    """One prompt and answer of a history. `number` is 0 for a replaced turn."""
+
+    position: Position
+    turn: Turn
+    number: int
 
 
 def history(chat: Chat, place: int) -> History:
     """The turns before the one at this place."""
-    turn, branch = chat.turns[place], chat.branch(place)[:-1]
-    branch = branch[-turn.reach :]
-    if not turn.is_detailed:
-        plain = [_plain(one) for at in branch if _has_spoken(one := chat.turns[at])]
+    entries = sorted(_entries(chat, place), key=lambda entry: entry.position)
+    if not chat.turns[place].is_detailed:
+        plain = [_plain(turn) for _, turn, number in entries if number and _has_spoken(turn)]
         return [one for pair in _latest(plain) for one in pair if one["content"]]
-    own, sized = set(branch), []
-    for at in range(branch[0] if turn.reach else 0, place):
-        earlier = chat.turns[at]
-        has_calls = any(one.kind == "tool_call" for one in earlier.output.events)
-        if has_calls or (at in own and _has_spoken(earlier)):
-            sized.append(_detailed(earlier, at + 1 if at in own else 0))
+    sized = [
+        _detailed(turn, number)
+        for _, turn, number in entries
+        if any(event.kind == "tool_call" for event in turn.output.events) or (number and _has_spoken(turn))
+    ]
     found = [one for pair in _latest(sized) for one in pair]
     _bound_results(found)
-    if state := chat.agent_state(place):
+    if state := agent_state(chat, place):
         found = found or [{"role": "assistant", "content": "", "turn": {}}]
         found[-1]["turn"]["state"] = codec.decode(state)
     return found
 
 
+def _entries(chat: Chat, reader: int) -> Iterator[_Entry]:
+    """A turn whose answer has moved gives two entries. Only the second has its calls, so each call is next to its result."""
+    reach, branch = chat.turns[reader].reach, chat.branch(reader)[:-1]
+    own, first = set(branch), branch[-reach:][0] if reach and branch else 0
+    for place in range(reader):
+        position, turn = seen_from(chat, place, reader)
+        if position.place < first and turn.state != HELD:
+            continue
+        if position.rank:
+            if place in own and place >= first:
+                pointer = Turn(turn.id, turn.prompt, turn.at, DONE, Output((Event("text", ANSWERED_LATER),)))
+                yield _Entry(Position(place, 0), pointer, place + 1)
+            prompt = f"{RESUMED}\n{cut(turn.prompt, QUOTED_CHARS)}"
+            at = chat.turns[position.place].at + position.rank * RANK_S
+            turn = msgspec.structs.replace(turn, prompt=prompt, at=at)
+        # A late answer has the number of the turn before it, so that a summary up to it is valid only with that turn.
+        yield _Entry(
+            position, turn, branch[bisect_right(branch, position.place) - 1] + 1 if place in own else 0
+        )
+
+
 def _has_spoken(turn: Turn) -> bool:
     """A prompt that has failed without a call is left out: it may be the cause, and would fail every later turn."""
-    return turn.state == DONE or (turn.state == CANCELLED and bool(turn.output.events))
+    return turn.state == DONE or bool(turn.pauses) or (turn.state == CANCELLED and bool(turn.output.events))
 
 
 def _pair(prompt: str, answer: str, extra: bytes, **more: Any) -> History:
@@ -65,8 +107,16 @@ def _pair(prompt: str, answer: str, extra: bytes, **more: Any) -> History:
     return [{"role": "user", "content": prompt}, {"role": "assistant", "content": answer, **more}]
 
 
+def _with_state(text: str, turn: Turn) -> str:
+    """Add the reason why a turn has no answer to its text."""
+    note = {HELD: WAITS, CANCELLED: STOPPED}.get(turn.state, FAILED)
+    return f"{text}\n\n{note}".lstrip()
+
+
 def _plain(turn: Turn) -> tuple[int, History]:
     said, extra = turn.said, turn.output.extra
+    if turn.state != DONE and turn.pauses:
+        said, extra = _with_state(said, turn), b""
     return len(turn.prompt.encode()) + len(said.encode()) + len(extra), _pair(turn.prompt, said, extra)
 
 
@@ -75,8 +125,8 @@ def _detailed(turn: Turn, number: int) -> tuple[int, History]:
     prompt, said, extra = turn.prompt, turn.said, turn.output.extra
     if not number:
         prompt, said, extra = REPLACED, STANDS, b""
-    elif turn.state != DONE and rounds:
-        said, extra = f"{rest}\n\n{STOPPED if turn.state == CANCELLED else FAILED}".lstrip(), b""
+    elif turn.state != DONE and (rounds or turn.pauses):
+        said, extra = _with_state(rest, turn), b""
     elif not said.strip() and not turn.is_given:
         said = "[No text.]"  # Else the prompt would count as unanswered, and join the next one.
     said = cut(said, len(said.encode()[:PART_BYTES_MAX].decode(errors="ignore")))
@@ -95,6 +145,7 @@ def _rounds(turn: Turn) -> tuple[list[History], str]:
     """The answers that called tools, each with a result for every call; and the text after them."""
     results = {one.tool_call: WITHDRAWN for one in turn.decisions if one.decision == "withdrawn"}
     results |= {one.id: one.text for one in turn.output.events if one.kind == "tool_result"}
+    no_result = NO_RESULT_YET if turn.state == HELD else CUT_OFF
     rounds, text, last = list[History](), "", ""
     for event in turn.output.events:
         if event.kind == "text":
@@ -110,13 +161,17 @@ def _rounds(turn: Turn) -> tuple[list[History], str]:
             rounds[-1][0]["tool_calls"].append(
                 {**extra["call"], "id": id, "type": "function", "function": function}
             )
-            rounds[-1].append({"role": "tool", "tool_call_id": id, "content": results.get(event.id, CUT_OFF)})
+            rounds[-1].append(
+                {"role": "tool", "tool_call_id": id, "content": results.get(event.id, no_result)}
+            )
         last = event.kind
     return rounds, text
 
 
 def _unique(turn: Turn, id: str) -> str:
     """Some endpoints count ids from nought in each answer. Mistral takes only nine letters and digits."""
+    if turn.state == HELD:  # A graph that keeps its own messages gets this call once more, with its result.
+        return hashlib.sha256(f"{turn.id} {id} {turn.at}".encode()).hexdigest()[:9]
     return id if len(id) >= 16 else hashlib.sha256(f"{turn.id} {id}".encode()).hexdigest()[:9]
 
 

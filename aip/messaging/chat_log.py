@@ -5,6 +5,7 @@ regenerated or edited stays, so the turns form a tree. All its branches have the
 
     chats.py            stores the logs of a project
     chat_branches.py    finds the place of a client's history in them
+    chat_order.py       decides which turn is next, and where a late answer stands
     chat_context.py     shows a log to its agent
     chat_views.py       shows it to its person
 """
@@ -12,7 +13,7 @@ regenerated or edited stays, so the turns form a tree. All its branches have the
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -23,7 +24,7 @@ from .turn_log import EVENT_BYTES, Event, text_of
 
 OVERHEAD_BYTES = 500  # Of a turn beside its texts.
 GIVEN = "h-"  # Begins the ids of the turns of a given history.
-DONE, CANCELLED = "done", "cancelled"
+WORKING, HELD, DONE, CANCELLED = "working", "held", "done", "cancelled"
 WAITS = frozenset({"asking", "held", "scheduled"})
 OPEN = WAITS | {"accepted", "working"}
 
@@ -37,6 +38,21 @@ class Output(msgspec.Struct, frozen=True, array_like=True):
     extra: bytes = b""
     state: bytes = b""  # Only where it has changed.
     left_out: tuple[str, ...] = ()  # What the model has not got of the conversation's files.
+    keeps_order: bool = False  # The agent has asked that no later turn overtakes this one.
+
+
+class Position(NamedTuple):
+    """An answer stands behind the prompt at `place`. That prompt's own answer has the rank 0, and late answers follow it."""
+
+    place: int
+    rank: int
+
+
+class Pause(msgspec.Struct, frozen=True, array_like=True):
+    """The output of a waiting turn, as the turns that have overtaken it see it."""
+
+    position: Position
+    output: Output
 
 
 class Decision(msgspec.Struct, frozen=True, array_like=True):
@@ -67,6 +83,12 @@ class Turn(msgspec.Struct, array_like=True):
     rating: str = ""
     comment: str = ""  # Of the rating.
     effects: dict[str, str] = {}  # The names of those that any agent has begun for it, by their ids.
+    # `chat_order.py` explains these fields.
+    allows_background: bool = False  # Its plan lets it overtake other turns, and be overtaken.
+    has_begun: bool = False
+    is_in_background: bool = False
+    pauses: tuple[Pause, ...] = ()
+    moved_to: Position | None = None
 
     @property
     def said(self) -> str:
@@ -118,12 +140,10 @@ class Chat(msgspec.Struct, array_like=True, tag="begun"):
             place -= self.turns[place].back
         return found[::-1]
 
-    def agent_state(self, before: int) -> bytes:
-        return next((one.output.state for one in reversed(self.turns[:before]) if one.output.state), b"")
-
 
 def size_of(turn: Turn) -> int:
-    return OVERHEAD_BYTES + len(turn.prompt.encode()) + output_bytes(turn.output)
+    paused_bytes = sum(output_bytes(pause.output) for pause in turn.pauses)
+    return OVERHEAD_BYTES + len(turn.prompt.encode()) + output_bytes(turn.output) + paused_bytes
 
 
 def output_bytes(output: Output) -> int:

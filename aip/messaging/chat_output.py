@@ -6,6 +6,7 @@
     {"tool": NAME, "result": "…", "id"}               its result
     {"spent": {"tokens", "usd_micro", …}}             the usage so far
     {"state": {…}}                                    what the agent wants back with the next turn
+    {"keeps_order": True}                             no later turn may overtake this one (`chat_order.py`)
     {"answer": …, "usage", "extra", "left_out"}       the answer
 
 Any agent can stream anything, so parts of another form are left out.
@@ -53,13 +54,20 @@ class Answering:
         self._state = self._taken_state = before.state
         self._earlier_state = state
         self._has_text = False
+        self._keeps_order = before.keeps_order
         self._left_out: tuple[str, ...] = ()
         self.effects: set[str] = set()  # Calls of effects without a result.
         self.passage: OpenPassage | None = None
 
     def output(self) -> Output:
         return Output(
-            self.log.events(), dict(self._usage), self._answer, self._extra, self._state, self._left_out
+            self.log.events(),
+            dict(self._usage),
+            self._answer,
+            self._extra,
+            self._state,
+            self._left_out,
+            self._keeps_order,
         )
 
     def saved(self) -> None:
@@ -77,6 +85,7 @@ class Answering:
             self._extra,
             state,
             self._left_out,
+            self._keeps_order,
         ), True
 
     def add(self, part: Any) -> bool:
@@ -107,6 +116,8 @@ class Answering:
                 gaps = part["left_out"] if isinstance(part.get("left_out"), list) else []
                 self._left_out = tuple(cut(_text(one), LEFT_OUT_CHARS_MAX) for one in gaps[:LEFT_OUT_MAX])
                 self._show(answer)
+            case {"keeps_order": True}:
+                self._keeps_order = True
             case {"spent": usage}:
                 self._count(usage)
             case {"state": dict(state)}:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -11,14 +11,23 @@ from ..documents.passages import citations
 from ..errors import ErrorRecord
 from ..file import FILES_MAX, links_in
 from ..models.input.model_tools import cut
-from ..results.chat import ConversationRow, Interrupt, TurnEvent, TurnOutcome, TurnView
+from ..results.chat import ChatMessage, ConversationRow, Interrupt, TurnEvent, TurnOutcome, TurnView
 from ..results.messages import WaitingMessage
 from ..runtime import codec
-from .chat_log import DONE, Chat, Output, Turn, call_of
+from .chat_log import DONE, OPEN, Chat, Output, Turn, call_of, size_of
+from .chat_order import position_of
 from .chat_output import UNITS
 from .turn_log import Cursor, Event, text_of
 
 RESULT_CHARS_MAX = 16_000  # Are shown of a tool's result.
+VIEW_BYTES_MAX = (
+    15 * 2**20
+)  # Of the turns in one view. It has a text up to four times, and a packet has 64 MiB.
+AWAITED = {
+    "approval": "an approval",
+    "question": "your answer to its question",
+    "doubt": "an operator to check whether an action took place",
+}
 
 
 def conversation(chat: Chat) -> ConversationRow:
@@ -49,7 +58,52 @@ def outcome(turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnOutc
     }
     if output.left_out:
         shown["left_out"] = list(output.left_out)
+    if turn.pauses:
+        shown["overtaken"] = True
+    if turn.is_in_background:
+        shown["in_background"] = True
     return shown
+
+
+def notice(kinds: Container[str]) -> str:
+    """Tell a person why their message has no answer yet. An earlier turn has waits of these kinds."""
+    awaited = (
+        " and for ".join(words for kind, words in AWAITED.items() if kind in kinds) or "a time or an event"
+    )
+    return f"This message is answered after an earlier one, which waits for {awaited}."
+
+
+def latest(chat: Chat, last: int) -> list[int]:
+    """Return the places of the last turns, and of the overtaken turns that still wait or were answered among them."""
+    branch, places, size_bytes = chat.branch() if last > 0 else [], list[int](), 0
+    for place in reversed(branch):
+        turn = chat.turns[place]
+        if len(places) < last or (
+            turn.pauses and (turn.state in OPEN or position_of(turn, place).place >= branch[-last])
+        ):
+            if (
+                size_bytes := size_bytes + size_of(msgspec.structs.replace(turn, pauses=()))
+            ) > VIEW_BYTES_MAX:
+                break
+            places.append(place)
+    return places[::-1]
+
+
+def messages(chat: Chat, views: Mapping[int, TurnView]) -> list[ChatMessage]:
+    """Return the prompts and answers of the turns at these places, in the order in which they came."""
+    by_position: dict[tuple[int, int], ChatMessage] = {}
+    for place, view in views.items():
+        by_position[place, -1] = prompt = ChatMessage(
+            role="user", text=view["prompt"], turn=view["turn"], state=view["state"], interrupts=[], notice=""
+        )
+        by_position[position_of(chat.turns[place], place)] = {
+            **prompt,
+            "role": "assistant",
+            "text": view["text"],
+            "interrupts": view["interrupts"],
+            "notice": view.get("notice", ""),
+        }
+    return [by_position[position] for position in sorted(by_position)]
 
 
 def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnView:

@@ -3,9 +3,8 @@
 A turn is a message to the person's own agent (`aip/runtime/guard/conversations.py`), and has that message's id and state. Its
 prompt, events and answer stay here when the message is forgotten, until the conversation is deleted.
 
-**Order.** A turn is delivered when all before it have ended, also while one of them waits for a person outside its line. So the
-turns before it never change again, and each of its attempts gets the same `history`: the attempts are one piece of durable work,
-and the agent needs no state to remember.
+**Order.** `chat_order.py` says when a turn is delivered. Each of its attempts gets the same `history`: the attempts are one piece
+of durable work, and the agent needs no state to remember.
 
 **Storage.** `Chats` is pure, as `Messages` is, whose journal has its records. Memory has the conversations with open turns and
 those used last. All are in a map on the journal's pages, in which those of a person are neighbours:
@@ -34,7 +33,7 @@ from ..errors import ErrorRecord, InvalidPayload, NotFound, Refused, UsageError
 from ..models.input.chat_history import Exchange, History
 from ..results.chat import RATINGS
 from ..runtime.journal.paged_map import PagedMap, Root
-from . import chat_context
+from . import chat_context, chat_order
 from .chat_log import (
     CANCELLED,
     DONE,
@@ -49,6 +48,7 @@ from .chat_log import (
     size_of,
     squeezed,
 )
+from .states import Wait
 from .turn_log import Event, merged, text_of
 
 PROMPT_BYTES_MAX = 256 * 2**10  # Some 60,000 tokens.
@@ -230,8 +230,7 @@ class Chats:
         """Whether a message is a turn that waits for an earlier one."""
         if id not in self._turns:
             return False
-        chat, turn = self.turn(id)
-        return chat.first_open() is not turn
+        return chat_order.blocker(*self.turn(id)) is not None
 
     def history(self, id: str) -> History:
         """The turns before this one, for its agent."""
@@ -378,12 +377,20 @@ class Chats:
         self._changed(chat, turn)
 
     def changed(
-        self, id: str, state: str, error: ErrorRecord | None, decisions: Sequence[Decision] = ()
+        self,
+        id: str,
+        state: str,
+        error: ErrorRecord | None,
+        decisions: Sequence[Decision] = (),
+        waits: Sequence[Wait] = (),
     ) -> None:
         """Take over the new state of a turn's message."""
         chat, turn = self.turn(id)
         turn.state, turn.error = state, None if state in OPEN or state == CANCELLED else error
         turn.decisions += tuple(decisions)
+        for overtaken in chat_order.advance(chat, turn, waits):
+            self._grow(chat, output_bytes(overtaken.output))
+            self._unstored[overtaken.id] = None
         for one in chat.open_turns() if state in WAITS else ():
             one.has_waited = True
             self._store_turn(chat, self._turns[one.id][2])
@@ -581,6 +588,11 @@ def has_model_loop(manifest: Any) -> bool:
     return {"model", "tools", "steps_max", "budget"} <= set(
         (manifest.get("config") or {}).get("properties", ())
     )
+
+
+def allows_background(manifest: Any) -> bool:
+    """Whether a type's turns may wait in the background. Only `history` can tell an agent of a turn that waits."""
+    return manifest.get("chat_approvals") == "background" and "history" in parameters(manifest)
 
 
 def is_for_chat(manifest: Any) -> bool:

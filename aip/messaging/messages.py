@@ -8,7 +8,7 @@ person can send them again, as new messages. Lack of room forgets neither them n
 next. A message that asks, is held or is scheduled is outside its line, and joins it at the end; one that has stalled keeps
 its place (`retries.keeps_place`). All versions of an agent's code
 share a line, since a message names the version that was the newest when it was sent, and an upgrade gives it to another one.
-The turns of a chat wait for each other also outside their line (`chats.py`).
+The turns of a chat wait for each other also outside their line (`chat_order.py`).
 
 **Clean-ups.** A message that is cancelled, expires or loses its service after its durable work may have begun gets a *clean-up*
 in the same record: a further message for the same work, which the agent gets with the label `aip.cancel`, so that the work's
@@ -91,7 +91,8 @@ RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sen
 
 # The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers, 4 chats,
 # 5 several waits of one message, 6 conversations with branches, in pages, 7 clean-ups, 8 outside events, turns' effects
-# and decided requests. In version 9, an event whose claim is released goes from `done` back to `accepted`.
+# and decided requests. In version 9, an event whose claim is released goes from `done` back to `accepted`, and
+# turns overtake each other.
 FORM = Form((Lift(),) * 8)
 
 Written = tuple[int, bytes]
@@ -675,7 +676,7 @@ class Messages:
             self.on_clean_up(message, progress)
         if id in self.chats:
             decisions = list(_decisions(self.chats.turn(id)[1], before, progress))
-            self.chats.changed(id, progress.state.value, progress.error, decisions)
+            self.chats.changed(id, progress.state.value, progress.error, decisions, progress.waits)
         if before.waits and before.state is progress.state:
             return  # A decision while it is at work.
         self.webhooks.changed(id, progress.at)

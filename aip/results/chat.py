@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NotRequired, Required, TypedDict
+from typing import Any, Literal, NotRequired, Required, TypedDict
 
 RATINGS = ("good", "bad")
 
@@ -39,6 +39,9 @@ class TurnOutcome(TypedDict):
     error: dict[str, Any] | None
     interrupts: list[Interrupt]
     left_out: NotRequired[list[str]]  # What the model has not got of the files, as sentences.
+    in_background: NotRequired[bool]  # The turn awaits approval, and later messages are answered meanwhile.
+    overtaken: NotRequired[bool]  # Another turn has gone on while this one awaited approval.
+    notice: NotRequired[str]  # This sentence tells the person why an earlier turn holds this one up.
 
 
 class TurnEvent(TypedDict, total=False):
@@ -63,6 +66,9 @@ class TurnEvent(TypedDict, total=False):
     error: dict[str, Any] | None
     interrupts: list[Interrupt]
     left_out: list[str]
+    in_background: bool
+    overtaken: bool
+    notice: str
     repeated: list[str]  # Tools with an effect that a regenerated answer has called once more.
 
 
@@ -76,6 +82,17 @@ class TurnView(TurnOutcome):
     rating: str  # `good`, `bad`, or empty.
     comment: str
     cursor: str
+
+
+class ChatMessage(TypedDict):
+    """The prompt of a turn, or its answer so far. A prompt has no `interrupts` and no `notice`."""
+
+    role: Literal["user", "assistant"]
+    text: str
+    turn: str
+    state: str
+    interrupts: list[Interrupt]
+    notice: str
 
 
 class ConversationRow(TypedDict):
@@ -93,4 +110,5 @@ class ConversationRow(TypedDict):
 
 
 class ConversationView(ConversationRow):
-    turns: list[TurnView]
+    turns: list[TurnView]  # Turns are in the order in which they were sent.
+    messages: list[ChatMessage]  # A late answer stands where it came.

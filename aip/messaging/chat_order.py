@@ -1,0 +1,97 @@
+"""The order of a conversation's turns, and of their answers. Pure.
+
+Turns begin in the order in which they were sent, and share a line, so only one is at work. A turn begins when each earlier one
+has ended or waits *in the background*. A turn waits there if its plan allows that, if it waits for approvals alone, and if its
+agent has not asked to keep the order. Other waits block: the next message may be the answer to a question, and a model could
+repeat an effect that is in doubt.
+
+A turn in the background is *overtaken* when another one goes on. It then gets a `Pause`, which is a copy of its output so far.
+When it goes on itself, its answer moves behind the latest turn that has begun:
+
+    sent                        the history of this turn
+    1  Refund A17               -
+    2  When are you open?       1 with its pause
+       (1 is approved)
+    3  Thanks                   the prompt of 1, 2, the answer of 1
+
+A turn reads only pauses and ended answers whose `Position` is before it, and no such position is given out once it has begun.
+So all its attempts get the same history. Pauses and positions follow from the states in the journal, and have no records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from ..runtime.waits import approval_in
+from .chat_log import HELD, OPEN, WORKING, Chat, Pause, Position, Turn
+from .states import Wait
+
+BACKGROUND_MAX = 10  # With so many turns in the background, the next one waits. Each is work for an approver.
+
+
+def blocker(chat: Chat, turn: Turn) -> Turn | None:
+    """Return the earlier turn that keeps an open turn from beginning."""
+    if turn.has_begun or turn.state not in OPEN:
+        return None
+    open_turns = chat.open_turns()
+    for count, earlier in enumerate(open_turns):
+        if earlier.is_in_background:
+            continue
+        if count and not earlier.has_begun and (count >= BACKGROUND_MAX or not earlier.allows_background):
+            return open_turns[0]
+        return None if earlier is turn else earlier
+    return None
+
+
+def advance(chat: Chat, turn: Turn, waits: Sequence[Wait]) -> Iterator[Turn]:
+    """Update the order after a turn has changed its state. Yield each other turn that has got a pause."""
+    turn.has_begun |= turn.state == WORKING
+    turn.is_in_background = turn.state == HELD and _may_be_overtaken(turn, waits)
+    if turn.pauses:
+        latest = max(place for place, other in enumerate(chat.turns) if other.has_begun)
+        turn.moved_to = Position(latest, 1 + max(_ranks(chat, latest), default=0))
+    elif turn.state != WORKING:
+        return
+    for place, other in enumerate(chat.turns):
+        if other.is_in_background and other is not turn:
+            position = position_of(other, place)
+            if not other.pauses or other.pauses[-1].position != position:
+                other.pauses += (Pause(position, other.output),)
+                yield other
+
+
+def _ranks(chat: Chat, place: int) -> Iterator[int]:
+    return (turn.moved_to.rank for turn in chat.turns if turn.moved_to and turn.moved_to.place == place)
+
+
+def _may_be_overtaken(turn: Turn, waits: Sequence[Wait]) -> bool:
+    if not turn.allows_background or turn.output.keeps_order or not waits:
+        return False
+    # A prompt that awaits approval itself must not reach the agent in the history of the next turn.
+    return all(
+        (asked := approval_in(wait.error)) is not None and (asked.goes_on or turn.output.events)
+        for wait in waits
+    )
+
+
+def position_of(turn: Turn, place: int) -> Position:
+    """Return the present position of a turn's answer."""
+    return turn.moved_to or Position(place, 0)
+
+
+def seen_from(chat: Chat, place: int, reader: int) -> tuple[Position, Turn]:
+    """Return the turn at `place` and the position of its answer, as they were when the turn at `reader` began."""
+    turn = chat.turns[place]
+    position = position_of(turn, place)
+    if not turn.pauses or (turn.state not in OPEN and position.place < reader):
+        return position, turn
+    pause = next(pause for pause in reversed(turn.pauses) if pause.position.place < reader)
+    return pause.position, msgspec.structs.replace(turn, state=HELD, output=pause.output, decisions=())
+
+
+def agent_state(chat: Chat, reader: int) -> bytes:
+    """Return the agent's state for the turn at `reader`. An overtaken turn never replaces the state of a later one."""
+    states = (seen_from(chat, place, reader)[1].output.state for place in reversed(range(reader)))
+    return next(filter(None, states), b"")
