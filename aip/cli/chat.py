@@ -6,10 +6,11 @@ on a terminal only, and never by a line of piped input or by keys that were type
 
 from __future__ import annotations
 
+import select
 import shlex
 import sys
 import uuid
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
@@ -28,7 +29,7 @@ from ..errors import (
     UsageError,
 )
 from ..file import File, opened, with_links
-from .chat_view import TurnView, show_prompt, show_turn
+from .chat_view import TurnView, by_answer, show_prompt, show_turn
 from .framework import text
 from .framework.arguments import KEY_VALUE
 from .framework.command import Command
@@ -43,6 +44,7 @@ ENDED = frozenset({"done", "failed", "refused", "cancelled", "expired"})
 RECALLED = 3  # Ended turns that `--continue` shows again.
 READ_MAX = 30  # Turns that it reads: those, and all that can wait.
 INPUT_CHARS_MAX = 2**20  # Of one message from a pipe. The platform has its own limit.
+POLL_S = 1.0  # The prompt looks so often whether a turn in the background has gone on.
 LEAVING = ("/exit", "/quit")
 AGENT_COLUMNS = (Column("AGENT", lambda row: row["agent"]), Column("ABOUT", lambda row: row["doc"]))
 
@@ -148,6 +150,10 @@ def _messages(message: str | None) -> Iterator[str]:
         raise UsageError(f"the input is not valid text: {error}", hint="send UTF-8") from None
 
 
+class _News(Exception):
+    """A turn in the background has gone on while the prompt waited for a line."""
+
+
 class Talk:
     """One conversation, for as long as the command runs."""
 
@@ -159,6 +165,8 @@ class Talk:
         self._is_attended = can_ask(session)
         self._followed: list[str] = []
         self._open: list[Json] = []  # Turns from before this command that have not ended.
+        self._is_conversing = False
+        self._background: dict[str, Json] = {}  # Turns that await other approvers, each with its last event.
         self.attached: list[str] = []  # Links for the next message.
 
     def attach(self, *paths: str) -> None:
@@ -188,12 +196,17 @@ class Talk:
             )
         self._agent, self._conversation = found["agent"], conversation
         if recalls and self._is_attended:
-            for turn in [one for one in found["turns"] if one["state"] in ENDED][-RECALLED:]:
+            for turn in [one for one in by_answer(found) if one["state"] in ENDED][-RECALLED:]:
                 show_turn(self._session, turn)
         if recalls:
             self._open = [one for one in found["turns"] if one["state"] not in ENDED]
         while self._open and not self._is_attended:
-            self._follow(self._open.pop(0)["turn"])
+            if (waiting := self._open.pop(0)).get("in_background"):
+                self._session.say(
+                    f"an earlier message still waits for an approval: {text.line(waiting['prompt'])}"
+                )
+            else:
+                self._follow(waiting["turn"])
 
     def converse(self) -> None:
         """Ask what a person types, until Ctrl-D. An error ends the turn, and not the conversation."""
@@ -201,12 +214,15 @@ class Talk:
             import readline  # noqa: F401  # With it `input` edits lines, and has a history.
 
         self._session.say(f"{text.line(self._agent)}: Ctrl-C stops an answer, Ctrl-D leaves")
+        self._is_conversing = True
         while True:
             try:
                 if self._open:
                     show_prompt(self._session, self._open[0])
                     self._follow(self._open.pop(0)["turn"])
-                elif (line := _typed()) is None or line.strip() in LEAVING:
+                elif (
+                    line := _typed(self._has_news if self._background else None)
+                ) is None or line.strip() in LEAVING:
                     return
                 elif line.startswith("/file "):
                     self.attach(
@@ -217,10 +233,27 @@ class Talk:
                     self.save(line.strip()[5:].strip() or ".")
                 elif line.strip() or self.attached:
                     self.ask(line)
-            except (KeyboardInterrupt, click.Abort):
-                continue  # The turn has been stopped.
+            except (KeyboardInterrupt, click.Abort, _News):
+                continue  # The turn has been stopped, or another one is to be shown.
             except AIPError as error:
                 report_error(self._session, error)
+
+    def _has_news(self) -> bool:
+        """Whether a turn in the background has gone on. It is then followed next."""
+        try:
+            turns = self._api.conversation(self._conversation, last=READ_MAX)["turns"]
+        except AIPError as error:
+            if error.retryable:  # The platform restarts, and the next look asks again.
+                return False
+            self._background.clear()
+            raise
+        self._open += [
+            turn
+            for turn in turns
+            if turn["turn"] in self._background
+            and turn["interrupts"] != self._background[turn["turn"]]["interrupts"]
+        ]
+        return bool(self._open)
 
     def ask(self, message: str) -> None:
         """Send a message and follow its turn. Raises the turn's error, and `KeyboardInterrupt` once it is stopped."""
@@ -252,7 +285,7 @@ class Talk:
         view = TurnView(self._session)
         self._followed.append(turn)
         try:
-            event = self._show(turn, view, "", ())
+            event = self._show(turn, view, self._background.pop(turn, {}).get("cursor", ""), ())
             while event["type"] == "interrupt":
                 if (
                     len(several := event["interrupts"]) > 1
@@ -261,6 +294,12 @@ class Talk:
                     for one in several:
                         view.note(f"    {_call_of(one) or text.line(one['question'])}", "yellow")
                 others = [one["id"] for one in event["interrupts"] if not self._attend(one, view)]
+                if self._is_conversing and event.get("in_background") and len(others) == len(several):
+                    view.note("  you can go on talking; the outcome appears here")
+                    self._background[turn] = event
+                    return
+                if others:
+                    view.note("  Ctrl-C stops the turn; it continues if you close the terminal")
                 event = self._show(turn, view, event["cursor"], others)
         except (KeyboardInterrupt, click.Abort):
             self._stop(turn, view)
@@ -327,7 +366,6 @@ class Talk:
             view.note(
                 f"  waiting for {text.line(', '.join(interrupt['approvers']))}: aip approve {interrupt['id']}"
             )
-            view.note("  Ctrl-C stops the turn; it continues if you close the terminal")
             return False
         _drop_typed_ahead()
         if interrupt["kind"] == "question":
@@ -387,9 +425,16 @@ def _call_of(interrupt: Json) -> str:
     return name and f"{name} {text.exact_json(interrupt['arguments'])}"
 
 
-def _typed() -> str | None:
-    """A line from the terminal. None: Ctrl-D or Ctrl-C."""
+def _typed(has_news: Callable[[], bool] | None) -> str | None:
+    """A line from the terminal. None: Ctrl-D or Ctrl-C. Raises `_News` if `has_news` is true first."""
     try:
+        if has_news:  # `input` cannot be interrupted, so the terminal itself edits this line.
+            click.echo("you> ", nl=False, err=True)
+            while not select.select([sys.stdin], [], [], POLL_S)[0]:
+                if has_news():
+                    click.echo(err=True)
+                    raise _News
+            return line.rstrip("\n") if (line := sys.stdin.readline()) else None
         if sys.stdout.isatty():
             return input("you> ")
         click.echo("you> ", nl=False, err=True)

@@ -42,6 +42,8 @@ class TurnView:
                     "failed, and will be retried" if event["type"] == "retry" else "waiting for an operator"
                 )
                 self.note(f"  {what}: {said}")
+            case "interrupt" if "notice" in event:
+                self.note(f"  {text.line(event['notice'])}", "yellow")
             case "reset":
                 self._cited.clear()
                 self._has_text = False
@@ -81,6 +83,12 @@ def cost(usage: Mapping[str, int]) -> str:
     return f"{dollars(usage.get('usd_micro', 0))}, {text.count(usage.get('tokens', 0), 'token')}"
 
 
+def by_answer(conversation: Json) -> list[Json]:
+    """Return the turns in the order of their answers. The gateway of an earlier release sends no `messages`."""
+    places = {message["turn"]: place for place, message in enumerate(conversation.get("messages", ()))}
+    return sorted(conversation["turns"], key=lambda turn: places.get(turn["turn"], 0))
+
+
 def show_prompt(session: Session, turn: Json) -> None:
     from rich.text import Text
 
@@ -97,3 +105,5 @@ def show_turn(session: Session, turn: Json) -> None:
     if turn["state"] != "done":
         why = f": {text.line(turn['error']['message'])}" if turn["error"] else ""
         view.note(f"  {turn['state']}{why}")
+    if "notice" in turn:
+        view.note(f"  {text.line(turn['notice'])}", "yellow")

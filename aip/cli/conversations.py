@@ -8,7 +8,7 @@ import click
 
 from ..base.formats.amounts import dollars
 from .chat import last_conversation
-from .chat_view import show_turn
+from .chat_view import by_answer, show_turn
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, show_rows, show_value
@@ -71,7 +71,7 @@ def show(session: Session, id: str) -> None:
         found = platform.chat.conversation(_find(platform.chat, id))
 
     def render() -> None:
-        for turn in found["turns"]:
+        for turn in by_answer(found):
             show_turn(session, turn)
 
     show_value(session, found, render)

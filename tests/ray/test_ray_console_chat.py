@@ -413,3 +413,32 @@ def test_a_turn_is_rated_and_found_by_its_rating(page: Any, lamps: str, running:
     (row,) = running.transcripts(run=lamps, rating="bad")["transcripts"]
     assert "rated bad It repeats me" in CommandLine(running.home)("transcript", "show", row["id"])
     assert row["id"] in CommandLine(running.home)("transcript", "list", "--rating", "bad", "-o", "json")
+
+
+def test_a_person_talks_on_while_requests_wait(page: Any, running: Platform, tmp_path: Path) -> None:
+    with scripted(obeying) as server:
+        plan = (
+            PLAN.replace("URL", server.url)
+            .replace("aip/v1", "aip/v2")
+            .replace("{name: lamps}", "{name: bulbs}")
+        )
+        (tmp_path / "lamps.py").write_text(AGENTS)
+        (tmp_path / "plan.yaml").write_text(plan)
+        run = running.submit(tmp_path / "plan.yaml", {})
+        try:
+            go_to(page, "Services")
+            page.get_by_role("link", name="Chat with bulbs.clerk").click()
+            for order in "AB":
+                expect(say(page, f"refund {order}")).to_contain_text("Waits for an approval")
+            expect(say(page, "Open?")).to_contain_text("Well: Open?")
+            expect(say(page, "look never").locator("summary")).to_contain_text("look, running")
+            page.get_by_role("button", name="Stop the answer").click()
+            turns = page.locator(".turn")
+            expect(turns.last).to_contain_text("Stopped")
+            turns.nth(1).get_by_role("button", name="Withdraw").click()
+            expect(turns.last).to_contain_text("refund B")
+            turns.first.get_by_role("button", name="Approve").click()
+            expect(turns.last).to_contain_text("Well: It is refunded.")
+            expect(page.locator(".prompt")).to_have_text(["Open?", "look never", "refund B", "refund A"])
+        finally:
+            running.cancel(run)

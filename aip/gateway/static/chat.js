@@ -6,7 +6,7 @@ import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly, get, keep, post, readOnce, request} from './api.js'
 import {upload} from './files.js'
 import {address, cost, icon, joined, moment, text} from './parts.js'
-import {apply, isAtWork, isOpen, turnView} from './turn.js'
+import {apply, isAtWork, isInForeground, isOpen, turnView} from './turn.js'
 
 const LISTED = 50 // Conversations, and
 const TURNS = 50 // turns of one, until more are asked for.
@@ -58,7 +58,7 @@ export function chatPage(app) {
     one.found = found
     one.sent = one.sent.filter(sent => !found.turns.some(turn => turn.turn === sent.turn))
     app.later(0)
-    const turn = found.turns.find(isOpen)
+    const turn = found.turns.find(turn => turn.state === 'working') ?? found.turns.find(isAtWork) ?? found.turns.find(isOpen)
     if (!turn) return Infinity
     if (!isAtWork(turn)) return WAITING_EVERY_MS
     const events = `${pathOf(one.id)}/turns/${turn.turn}/events?after=${encodeURIComponent(turn.cursor)}`
@@ -72,7 +72,13 @@ export function chatPage(app) {
   /** The agent of the conversation, or for a new one that of the address, else the first. */
   const agentName = () => open.found?.agent ?? (query().get('chat') || list.agents?.[0]?.agent || '')
   const agent = () => list.agents?.find(one => one.agent === agentName())
-  const turns = () => [...(open.found?.turns ?? []), ...open.sent]
+
+  /** The turns in the order of their answers. A turn that was overtaken moves down when it goes on. */
+  function turns() {
+    const byId = new Map(open.found?.turns.map(turn => [turn.turn, turn]))
+    const answers = open.found?.messages.filter(message => message.role === 'assistant') ?? []
+    return [...answers.map(message => byId.get(message.turn)), ...open.sent]
+  }
 
   // What a person does
 
@@ -170,8 +176,15 @@ export function chatPage(app) {
 
   function stop() {
     focusBox()
-    app.perform(() => change('/stop', {}))
+    // A request in the background has a button of its own, so that stopping an answer does not withdraw it.
+    const bodies = turns().some(turn => turn.in_background || (turn.overtaken && isOpen(turn)))
+      ? turns().filter(turn => turn.turn && isInForeground(turn)).reverse().map(({turn}) => ({turn})) : [{}]
+    app.perform(async () => {
+      for (const body of bodies) await change('/stop', body)
+    })
   }
+
+  const withdraw = ({turn}) => app.perform(() => change('/stop', {turn}))
 
   const rename = () => app.ask({
     title: 'Rename the conversation', button: 'Rename', fields: [{name: 'title', label: 'Title', value: open.found.title, required: true}],
@@ -247,7 +260,7 @@ export function chatPage(app) {
       open.last = Math.min(open.last * 2, MORE_MAX)
       open.reading.now()
     }
-    const may = {resume, rate, shown, toggle: app.may('viewer') && toggle}
+    const may = {resume, withdraw, rate, shown, toggle: app.may('viewer') && toggle}
     return html`<div class="log" id="log" role="log" tabindex="0" aria-label="Messages" aria-busy=${turns().some(isAtWork)}><div>
       ${found?.turn_count > found?.turns.length && open.last < MORE_MAX ? html`<button class="quiet" @click=${earlier}>Earlier messages</button>` : nothing}
       ${turns().length ? html`<ol>${turns().map(turn => turnView(app, turn, may))}</ol>` : welcome()}</div></div>`
@@ -270,7 +283,7 @@ export function chatPage(app) {
       <button type="button" class="quiet" @click=${() => document.getElementById('files').click()}>Attach</button>
       <textarea id="message" rows="1" dir="auto" aria-label="Message" placeholder=${agent() ? `Message ${text(agentName())}` : 'Message'}
         .value=${open.draft} @input=${event => type(open, event.target.value)} @keydown=${pressed}></textarea>
-      ${open.id && turns().some(isOpen) ? html`<button type="button" class="stop" aria-label="Stop the answer" @click=${stop}>Stop</button>` : nothing}
+      ${open.id && turns().some(isInForeground) ? html`<button type="button" class="stop" aria-label="Stop the answer" @click=${stop}>Stop</button>` : nothing}
       <button class="main" ?disabled=${!maySend()}>Send</button></form>`
   }
 

@@ -17,7 +17,8 @@ const RATINGS = {good: 'Good', bad: 'Bad…'}
 const IN_DOUBT = 'Waits until an operator has checked whether an action took place'
 
 export const isOpen = turn => !ENDED.includes(turn.state)
-export const isAtWork = turn => ['accepted', 'working'].includes(turn.state)
+export const isAtWork = turn => ['accepted', 'working'].includes(turn.state) && !turn.notice
+export const isInForeground = turn => isOpen(turn) && !turn.in_background
 
 /** Add an event of its stream to a turn. */
 export function apply(turn, event) {
@@ -108,9 +109,9 @@ function interrupt(app, one, resume) {
 }
 
 /** `shown`: the transcript that is open, as `{turn, transcript}`. `toggle` opens or closes one; without it there is no button. */
-export function turnView(app, turn, {resume, rate, shown, toggle}) {
+export function turnView(app, turn, {resume, withdraw, rate, shown, toggle}) {
   const error = turn.state !== 'cancelled' && !isOpen(turn) && turn.error
-  const status = turn.retry ? `Trying again: ${turn.retry.message}` : turn.state === 'held' && !turn.interrupts.length ? IN_DOUBT : TOLD[turn.state]
+  const status = turn.retry ? `Trying again: ${turn.retry.message}` : turn.state === 'held' && !turn.interrupts.length ? IN_DOUBT : turn.notice ?? TOLD[turn.state]
   const isShown = shown?.turn === turn.turn
   return html`<li class="turn"><h2 class="sr">You</h2>${prompt(withoutFiles(turn.prompt))}${files(app, turn.prompt, {kind: 'own'})}
     <h2 class="sr">The agent</h2>
@@ -121,6 +122,7 @@ export function turnView(app, turn, {resume, rate, shown, toggle}) {
     ${isOpen(turn) && !isAtWork(turn) ? turn.interrupts.map(one => interrupt(app, one, resume)) : nothing}
     ${error ? html`<p class="failure"><b>${text(error.message)}</b> ${text(error.hint)}</p>` : nothing}
     <p class="facts dim">${isAtWork(turn) ? icon('running') : nothing}<span>${joined([status, !isOpen(turn) && moment(turn.at_s), ...cost(turn.usage)])}</span>
+      ${turn.in_background ? html`<button class="quiet" @click=${() => withdraw(turn)}>Withdraw</button>` : nothing}
       ${turn.turn.startsWith('m-') && !isOpen(turn) ? Object.entries(RATINGS).map(([rating, label]) =>
         html`<button class="quiet" aria-pressed=${turn.rating === rating} @click=${() => rate(turn, rating)}>${label}</button>`) : nothing}
       ${toggle && turn.turn.startsWith('m-') && !isAtWork(turn)

@@ -7,7 +7,8 @@ assistant-ui regenerates only the last step of an answer, so its run ends in a t
 the gateway has not seen. The new turn therefore runs no tool: its model is told the results of the old one.
 
 A run reads its turns from their first event on, and sends what the client's `messages` lack (`ag_ui_messages.py`). So a run after
-a broken stream, a resume and a repeated resume are the same thing.
+a broken stream, a resume and a repeated resume are the same thing. A run reads on past a turn that waits in the background,
+and ends with that turn's interrupts.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from .host import (
     in_words,
     parsed,
     text_in,
+    turns_by_answer,
     turns_from,
 )
 
@@ -124,8 +126,14 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
         named += [turn_named(one.id) for one in said[-1:]]
     place = next(filter(None, named), None)
     turns = list(await turns_from(host, agent, *place)) if place else []
-    if turns:
-        await _resume(host, turns[0], given.resume or ())
+    shown = {name[1] for message in said if (name := turn_named(message.id))}
+    if place and given.resume and any(turn.get("overtaken") for turn in turns):
+        # The client has the answers of the turns in between.
+        ids = {name[1] for name in named if name}
+        ids |= {turn["turn"] for turn in turns if turn["state"] in (*OPEN, "done")} - shown
+        turns = [turn for turn in await turns_by_answer(host, agent, place[0]) if turn["turn"] in ids]
+    for turn in turns:
+        await _resume(host, turn, given.resume or ())
     asked = said[: max((at + 1 for at, one in enumerate(said) if one.role == "user"), default=0)]
     *history, last = _history(asked) or [{}]
     if place and not given.resume and last.get("role") == "user":
@@ -137,12 +145,33 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
         if last.get("role") != "user":
             raise UsageError("the user's message is empty")
         # An agent may ask before it has said anything. Then a resume has the turn's own message last.
-        if not any(one["prompt"] == last["content"] for one in turns):
+        passed = shown & {
+            turn["turn"] for turn in turns if turn.get("in_background") or turn.get("overtaken")
+        }
+        if not any(turn["prompt"] == last["content"] and turn["turn"] not in passed for turn in turns):
             turn = await _send(host, agent, given, said, history, last["content"])
+            turns = turns or await _awaited(host, agent, turn["conversation"], said)
             turns = [one for one in turns if one["conversation"] == turn["conversation"]] + [turn]
     if not turns:
         raise UsageError("the run has no turn to continue", hint="end `messages` with a user's message")
     return turns
+
+
+async def _awaited(host: Host, agent: str, conversation: str, said: Sequence[Message]) -> list[Json]:
+    """Return the turns whose calls still await approval as far as the client knows. It has written on without a `resume`."""
+    answered = {call for message in said if isinstance(call := getattr(message, "toolCallId", None), str)}
+    ids = {
+        name[1]
+        for message in said
+        if (name := turn_named(message.id))
+        and any(call.id not in answered for call in message.tool_calls or ())
+    }
+    return [
+        turn
+        for turn in (await turns_by_answer(host, agent, conversation) if ids else ())
+        if turn["turn"] in ids
+        and (turn.get("in_background") or (turn["decisions"] and turn["state"] in (*OPEN, "done")))
+    ]
 
 
 def _lacks_only_the_answer(said: Sequence[Message], turns: Sequence[Json]) -> bool:
@@ -229,7 +258,7 @@ async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGen
     ids = {"threadId": given.thread_id, "runId": given.run_id}
     yield {"type": "RUN_STARTED", **ids, "protocolVersion": VERSION}
     messages = Messages([one.model_dump(by_alias=True, exclude_unset=True) for one in given.messages])
-    usages = []
+    usages, interrupts = [], dict[str, Json]()
     for turn in turns:
         messages.begin(turn)
         async with aclosing(host.events(turn["conversation"], turn["turn"])) as found:
@@ -241,19 +270,22 @@ async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGen
                     yield one
         if event.get("left_out"):
             yield {"type": "CUSTOM", "name": LEFT_OUT_EVENT, "value": event["left_out"]}
-        if event["state"] in OPEN:
-            break
-        usages.append(event["usage"])
-    finished: dict[str, Any] = {"type": "RUN_FINISHED", **ids, "outcome": {"type": "success"}}
-    if event["state"] in OPEN:
+        if event["state"] not in OPEN:
+            usages.append(event["usage"])
+            continue
         asked = [_interrupt(turn, one) for one in event["interrupts"] or [None]]
         if event["error"] and not event["interrupts"]:
             asked = [{**asked[0], "message": f"{IN_DOUBT} Resume to see whether it has ended."}]
-        finished["outcome"] = {"type": "interrupt", "interrupts": asked}
+        interrupts |= {interrupt["id"]: interrupt for interrupt in asked}
+        if not event.get("in_background"):
+            break
+    if event["state"] not in (*OPEN, "done", "cancelled"):
+        raise error_in(event)
+    finished: dict[str, Any] = {"type": "RUN_FINISHED", **ids, "outcome": {"type": "success"}}
+    if interrupts:
+        finished["outcome"] = {"type": "interrupt", "interrupts": list(interrupts.values())}
     elif event["state"] == "cancelled":
         finished["outcome"] = {"type": "cancelled"}
-    elif event["state"] != "done":
-        raise error_in(event)
     elif event["answer"] is not None:
         finished["result"] = event["answer"]
     if any(one["tokens"] for one in usages):

@@ -10,14 +10,15 @@ conversation. If it repeats one, the answer ends with a note.
 
 **Waits.** The protocol cannot pause. If a turn waits for a person or sleeps, the answer says so and ends with a `Bookmark`. The
 client sends that back in its history, and the next answer begins where this one stopped. After a question, the user's next
-message is its answer and no turn. No message is ever an approval.
+message is its answer and no turn. No message is ever an approval. While turns wait in the background, each answer ends with
+a bookmark for every turn whose outcome the client lacks.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -30,6 +31,7 @@ from .completions import Request, unknown_model
 from .host import (
     IN_DOUBT,
     OPEN,
+    RECENT_TURNS,
     Host,
     Json,
     approval_in_words,
@@ -39,6 +41,7 @@ from .host import (
     history_of,
     in_words,
     text_in,
+    turns_by_answer,
     turns_from,
 )
 
@@ -49,7 +52,7 @@ REPEATED = "[Done once more: an earlier answer to the same message had already c
 
 _REPEATED = re.compile(rf"(?:{BREAK})?{re.escape(REPEATED)}[^\]\n]{{1,2000}}\]")
 _BOOKMARK = re.compile(
-    r"\(aip:([\w.:-]{1,128})/(m-[0-9a-z]{1,40})/([0-9]{1,9})(?:/([0-9a-f]{8}))?\)", re.ASCII
+    r"\(aip:([\w.:-]{1,128})/(m-[0-9a-z]{1,40})/([0-9]{1,9})(?:/([0-9a-f]{8}))?(/only)?\)", re.ASCII
 )
 
 
@@ -61,16 +64,23 @@ class Bookmark:
     turn: str
     shown_chars: int
     question: str = ""  # `_short` of the question that the answer has put.
+    is_alone: bool = False  # Else it also stands for all later turns.
 
     def __str__(self) -> str:
-        return (
-            f"(aip:{self.conversation}/{self.turn}/{self.shown_chars}{self.question and f'/{self.question}'})"
-        )
+        ending = (self.question and f"/{self.question}") + ("/only" if self.is_alone else "")
+        return f"(aip:{self.conversation}/{self.turn}/{self.shown_chars}{ending})"
 
     @staticmethod
     def ending(text: str) -> Bookmark | None:
-        found = _BOOKMARK.fullmatch(text.rstrip().rpartition("\n")[2].strip())
-        return found and Bookmark(found[1], found[2], int(found[3]), found[4] or "")
+        match = _BOOKMARK.fullmatch(text.rstrip().rpartition("\n")[2].strip())
+        return match and Bookmark(match[1], match[2], int(match[3]), match[4] or "", bool(match[5]))
+
+    @staticmethod
+    def all_ending(text: str) -> list[Bookmark]:
+        """Return the bookmarks that make up the last line of a text."""
+        words = text.rstrip().rpartition("\n")[2].split(maxsplit=RECENT_TURNS)
+        marks = [mark for word in words if (mark := Bookmark.ending(word))]
+        return marks if len(marks) == len(words) else []
 
 
 @dataclass(slots=True)
@@ -79,7 +89,7 @@ class Reply:
 
     host: Host
     turns: Sequence[Json]
-    shown_chars: int = 0  # Of the first turn.
+    marks: Sequence[Bookmark] = ()  # The previous answer has ended with these.
     usages: list[Json] = field(default_factory=list)  # Of the turns that have ended.
     left_out: list[str] = field(default_factory=list)  # Of their files.
     has_failed: bool = False
@@ -105,8 +115,11 @@ class Reply:
 
     async def _pieces(self) -> AsyncGenerator[str | None, None]:
         """None stands between two paragraphs."""
-        for turn in self.turns:
-            skipped, read_chars = self.shown_chars if turn is self.turns[0] else 0, 0
+        shown_chars = {mark.turn: mark.shown_chars for mark in self.marks}
+        unread, waiting = list(self.turns), list[Json]()
+        while unread:
+            turn = unread.pop(0)
+            skipped, read_chars = shown_chars.get(turn["turn"], 0), 0
             async with aclosing(self.host.events(turn["conversation"], turn["turn"])) as events:
                 async for event in events:
                     if event["type"] == "text":
@@ -119,8 +132,11 @@ class Reply:
                         skipped = read_chars = 0
             yield None
             if event["state"] in OPEN:
-                yield _waiting(turn, event, read_chars)
-                return
+                shown_chars[turn["turn"]] = read_chars
+                waiting.append(event)
+                if event.get("in_background"):
+                    continue
+                break
             self.usages.append(event["usage"])
             self.left_out += event.get("left_out", ())
             yield note_of(event)
@@ -138,6 +154,26 @@ class Reply:
                 raise error
             yield f"The earlier request has ended without an answer: {in_words(error_in(event))}"
             yield None
+        if waiting:
+            yield self._last_paragraphs(waiting, unread, shown_chars)
+
+    def _last_paragraphs(
+        self, ends: Sequence[Json], unread: Sequence[Json], shown_chars: Mapping[str, int]
+    ) -> str:
+        """Say what the open turns wait for, and add their bookmarks. The last of them holds up the `unread` turns."""
+        paragraphs = [turn["notice"] for turn in (*ends, *unread)[-1:] if "notice" in turn]
+        questions = dict.fromkeys((turn["turn"] for turn in (*ends, *unread)), "")
+        for end in ends:
+            words, questions[end["turn"]] = _waiting(end)
+            paragraphs.append(words)
+        is_overtaken = any(turn.get("overtaken") for turn in self.turns) or (
+            "in_background" in ends[0] and ends[0]["turn"] != self.turns[-1]["turn"]
+        )
+        marks = [
+            str(Bookmark(self.turns[-1]["conversation"], id, shown_chars.get(id, 0), question, is_overtaken))
+            for id, question in questions.items()
+        ]
+        return BREAK.join((*dict.fromkeys(paragraphs), " ".join(marks) if is_overtaken else marks[0]))
 
 
 async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: float) -> Reply:
@@ -153,16 +189,23 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
         ):  # The note is no part of the turn, by whose text a conversation is found.
             message.content = without_note(_REPEATED.sub("", text_in(message.content)))
     *history, last = history_of((one.role, text_in(one.content)) for one in asked.messages)
-    text, waited = last["content"], []
-    mark = Bookmark.ending(next((one["content"] for one in history[::-1] if one["role"] == "assistant"), ""))
+    text = last["content"]
+    marks = Bookmark.all_ending(
+        next((one["content"] for one in history[::-1] if one["role"] == "assistant"), "")
+    )
     user = digest(named) if (named := asked.safety_identifier or asked.user) else ""
     tool_choice = "none" if "none" in (asked.tool_choice, asked.function_call) else ""
-    if mark:
-        waited = list(await turns_from(host, asked.model, mark.conversation, mark.turn, user))
-    if mark and mark.question and waited:
-        was_open = await _answer(host, waited[0], mark.question, text)
-        if was_open or (history[-1]["role"] == "assistant" and waited[0]["state"] in (*OPEN, "done")):
-            return Reply(host, waited, mark.shown_chars)
+    waited = await _marked(host, asked.model, marks, user)
+    questions = {mark.turn: mark.question for mark in marks if mark.question}
+    if asking := next((turn for turn in waited if turn["turn"] in questions), None):
+        was_open = await _answer(host, asking, questions[asking["turn"]], text)
+        if was_open or (history[-1]["role"] == "assistant" and asking["state"] in (*OPEN, "done")):
+            # The answered turn is the request's own, so the outcomes that have come meanwhile stand before it.
+            return Reply(
+                host,
+                sorted(waited, key=lambda turn: turn["state"] in OPEN) if marks[0].is_alone else waited,
+                marks,
+            )
     options: dict[str, Any] = {
         "agent": asked.model,
         "history": _without_answers(history),
@@ -172,7 +215,7 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
         "branch": True,
         "user": user,
         "tool_choice": tool_choice,
-        "conversation": mark.conversation if mark and waited else "",
+        "conversation": marks[0].conversation if waited else "",
     }
     if (asked.stream or user) and not (key or is_retry or waited):
         options["run"] = digest(now_s)  # A person has sent it, and may have pressed "regenerate".
@@ -190,17 +233,35 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     elif waited and turn["conversation"] != waited[0]["conversation"]:
         waited = [] if waited[0]["state"] in OPEN else waited[:1]  # A fork does not wait behind it.
     elif len(waited) > 1:  # It may have replaced some of them.
-        waited = list(await turns_from(host, asked.model, turn["conversation"], ids[0], user))[:-1]
-    return Reply(host, [*waited, turn], mark.shown_chars if mark and waited else 0)
+        waited = [
+            other for other in await _marked(host, asked.model, marks, user) if other["turn"] != turn["turn"]
+        ]
+    return Reply(host, [*waited, turn], marks)
+
+
+async def _marked(host: Host, agent: str, marks: Sequence[Bookmark], user: str) -> list[Json]:
+    """Return the turns whose outcomes the client lacks."""
+    if not marks:
+        return []
+    if not marks[0].is_alone:
+        return list(await turns_from(host, agent, marks[0].conversation, marks[0].turn, user))
+    ids = {mark.turn for mark in marks}
+    return [
+        turn
+        for turn in await turns_by_answer(host, agent, marks[0].conversation, user)
+        if turn["turn"] in ids
+    ]
 
 
 def _without_answers(history: Sequence[dict[str, str]]) -> list[dict[str, str]]:
     """The history as its turns have it: a question and its answer are a part of the agent's message."""
     said: list[tuple[str, str]] = []
     for before, one in zip([None, *history], history, strict=False):
-        mark = Bookmark.ending(before["content"]) if before and before["role"] == "assistant" else None
+        marks = Bookmark.all_ending(before["content"]) if before and before["role"] == "assistant" else []
         said.append(
-            ("assistant", f"> {one['content']}") if mark and mark.question else (one["role"], one["content"])
+            ("assistant", f"> {one['content']}")
+            if any(mark.question for mark in marks)
+            else (one["role"], one["content"])
         )
     return history_of(said)
 
@@ -224,8 +285,8 @@ def _short(question: Json) -> str:
     return digest(question["id"])[:8]
 
 
-def _waiting(turn: Json, end: Json, shown_chars: int) -> str:
-    """The last paragraphs of an answer whose turn has not ended."""
+def _waiting(end: Json) -> tuple[str, str]:
+    """Return the words for what a turn waits for, and `_short` of the question that they put."""
     asked, question = next(iter(end["interrupts"]), None), ""
     if asked is None and end["error"]:
         words = f"{IN_DOUBT} Write again later for the outcome."
@@ -238,7 +299,7 @@ def _waiting(turn: Json, end: Json, shown_chars: int) -> str:
     else:
         held = (_held(one) for one in end["interrupts"] if one["kind"] != "question")
         words = f"{BREAK.join(held)} Write again afterwards for the outcome."
-    return f"{words}{BREAK}{Bookmark(turn['conversation'], turn['turn'], shown_chars, question)}"
+    return words, question
 
 
 def _held(asked: Json) -> str:

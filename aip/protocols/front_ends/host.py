@@ -9,6 +9,7 @@ import hashlib
 import json
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import dropwhile
 from typing import Any, Protocol, TypeVar
 
 import msgspec
@@ -96,15 +97,25 @@ def digest(*values: Any) -> str:
     return hashlib.sha256(msgspec.json.encode(values)).hexdigest()[:32]
 
 
+async def _recent(host: Host, agent: str, conversation: str, user: str) -> Json:
+    with suppress(NotFound):
+        view = await host.conversation(conversation, RECENT_TURNS)
+        if view["agent"] == agent and view["user"] in ("", user):
+            return view
+    return {"turns": [], "messages": []}
+
+
 async def turns_from(host: Host, agent: str, conversation: str, turn: str, user: str = "") -> Sequence[Json]:
     """A recent turn of the client with this agent, and those after it; none if there is no such turn."""
-    with suppress(NotFound):
-        found = await host.conversation(conversation, RECENT_TURNS)
-        ids = [one["turn"] for one in found["turns"]]
-        if found["agent"] == agent and found["user"] in ("", user) and turn in ids:
-            turns: Sequence[Json] = found["turns"][ids.index(turn) :]
-            return turns
-    return ()
+    turns = (await _recent(host, agent, conversation, user))["turns"]
+    return list(dropwhile(lambda earlier: earlier["turn"] != turn, turns))
+
+
+async def turns_by_answer(host: Host, agent: str, conversation: str, user: str = "") -> Sequence[Json]:
+    """Return the recent turns of the client with this agent, in the order of their answers."""
+    view = await _recent(host, agent, conversation, user)
+    turns = {turn["turn"]: turn for turn in view["turns"]}
+    return [turns[message["turn"]] for message in view["messages"] if message["role"] == "assistant"]
 
 
 def as_text(value: Any) -> str:
