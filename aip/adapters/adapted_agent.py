@@ -191,6 +191,8 @@ class AdaptedAgent(Agent):
             keep = None
             if has_log and history is not None and turn.context is not ctx:
                 keep = await self._resume(ctx, turn)
+                if declared(type(turn.context), KEPT) or not turn.keys.is_explicit:
+                    yield {"keeps_order": True}  # A late turn would overwrite what newer ones have kept.
             elif history and declared(type(turn.context), KEPT) and turn.keys.is_explicit:
                 raise UsageError(
                     f"{type(turn.context).__name__} has fields that are `aip.Kept`, and the caller keeps this history",

@@ -112,6 +112,8 @@ class LangGraphAgent(AdaptedAgent):
         )  # Nobody could call `resume`.
         built = await self._built(turn)
         state, stream = ChatState(built, turn, self.made_at), AnswerStream(built, prompt, turn.is_chat)
+        if turn.is_chat and conversation_owner(ctx.agent) and state.has_lasting_values:
+            yield {"keeps_order": True}  # The values of a late turn cannot be merged with newer ones.
         graph = built
         is_volatile = not _has_checkpointer(built) or _forgets(built)
         # Not by `asks`: a call that waits for an approval goes on as a message.

@@ -63,6 +63,12 @@ class ChatState:
             self.earlier if getattr(reducer, "__module__", "").startswith("langgraph") else [*kept, *history]
         )
 
+    @property
+    def has_lasting_values(self) -> bool:
+        """Whether the graph can pass anything but its messages on to the next turn."""
+        names = _state_in(self._graph, dict.fromkeys(self._graph.channels))
+        return bool(self._lasting or names.keys() - OF_ONE_TURN)
+
     @staticmethod
     def has_begun(now: Any) -> bool:
         return now.metadata is not None and now.metadata["step"] > NO_STEP

@@ -314,6 +314,7 @@ class Plan:
     repeated_tools: tuple[str, ...] | None = None  # `repeat_framework_tools`.
     shows_approvers_steps: bool = False  # `approvers_see: steps`.
     environment: EnvironmentSpec | None = None
+    chat_approvals: str = "blocking"
 
     @property
     def serves(self) -> tuple[str, ...]:

@@ -80,7 +80,7 @@ def test_the_defaults_of_v2_are_the_safe_ones():
 
 
 def test_the_upgrade_keeps_comments_and_spells_out_the_former_defaults():
-    added = 'kind: Plan\nungoverned: allow\nuntrusted: allow\nrepeat_framework_tools: ["*"]\n'
+    added = 'kind: Plan\nungoverned: allow\nuntrusted: allow\nrepeat_framework_tools: ["*"]\nchat_approvals: blocking\n'
     expected = (
         PLAN.replace("aip/v1", "aip/v2")
         .replace("kind: Plan\n", added)

@@ -398,6 +398,7 @@ def _spec(
         plans=plans,
         plan=plan.name,
         serves=serves,
+        chat_approvals=plan.chat_approvals,
         demand=demand_of(plan, types, pools, [inner.demand for inner in plans.values()], owner.density),
     )
 

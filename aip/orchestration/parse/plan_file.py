@@ -130,6 +130,8 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     )
     ungoverned = found.choice("ungoverned", v.UNGOVERNED) or ("refuse" if is_explicit else "allow")
     plan = replace(plan, is_explicit=is_explicit, refuses_ungoverned=ungoverned == "refuse")
+    chat_approvals = found.choice("chat_approvals", v.CHAT_APPROVALS)
+    plan = replace(plan, chat_approvals=chat_approvals or ("background" if is_explicit else "blocking"))
     if found.choice("approvers_see", v.APPROVERS_SEE) == "steps":
         plan = replace(plan, shows_approvers_steps=True)
     if "repeat_framework_tools" in found:

@@ -113,6 +113,7 @@ def _plan() -> Schema:
                 _section("untrusted", {"approvers": approvers}, ("approvers",)),
             ]
         },
+        "chat_approvals": {"enum": list(v.CHAT_APPROVALS)},
         "approvers_see": {"enum": list(v.APPROVERS_SEE)},
         "ungoverned": {"enum": list(v.UNGOVERNED)},
         "repeat_framework_tools": _texts(v.TOOL_PATTERN_FORM),

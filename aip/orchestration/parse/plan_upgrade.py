@@ -34,6 +34,8 @@ def upgraded(data: bytes, file: str) -> Upgraded:
     root, text = read(data, file, DEFAULT_LIMITS), text_of(data, file, DEFAULT_LIMITS)
     editor = _Editor(text)
     settings: dict[str, Any] = {key: value for key, value in FORMER_DEFAULTS.items() if key not in root.value}
+    if plan.serves and "chat_approvals" not in root.value:  # Only a service has chats.
+        settings["chat_approvals"] = plan.chat_approvals
     editor.add(root, settings, max(("apiVersion", "kind"), key=root.keys.__getitem__))
     for trigger in plan.triggers:
         if "role" not in trigger and "delivers" not in trigger:

@@ -36,6 +36,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "finally": "Tasks that run last, after success, failure and cancellation; not after a kill.",
         "transcripts": "How long transcripts are kept: 1m to 3660d, or off for no longer than their work; 30d if left out.",
         "untrusted": "approval, deny, allow or {approvers: […]}: for writes after outside text was read; approval if left out.",
+        "chat_approvals": "background, or blocking: a turn that awaits approval holds up its chat; background if left out.",
         "approvers_see": "call, or steps: approvers also read the request and the steps that led to a call; call if left out.",
         "ungoverned": "allow or refuse requests to vendors that no model of the plan answers; refuse if left out.",
         "repeat_framework_tools": "The tools of frameworks that are safe to repeat after a crash or an error; none if left out.",
@@ -395,6 +396,7 @@ PRICE_USD_MAX = 10_000  # Per million tokens; a higher price is a mistake.
 SLOT_PRICE_USD_MAX = 10_000  # Of a slot and hour, likewise.
 TRANSCRIPTS = "aip.transcripts"  # The label with `transcripts`: "off", or whole seconds.
 TOOL_PATTERN_FORM = r"^[A-Za-z0-9_.*-]{1,128}$"
+CHAT_APPROVALS = ("background", "blocking")
 APPROVERS_SEE = ("call", "steps")
 UNGOVERNED = ("allow", "refuse")
 UNTRUSTED = ("approval", "deny", "allow")
