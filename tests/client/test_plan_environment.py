@@ -141,3 +141,11 @@ async def test_a_test_keeps_its_own_variables(home: Home, monkeypatch: pytest.Mo
         assert await platform.call("support/a", "setting", name="SHOP_DB") == "test"
         assert "AIP_URL" not in os.environ
     assert "SHOP_KEY" not in os.environ
+
+
+def test_an_agent_with_a_workdir_cannot_ask_for_another_node(home: Home) -> None:
+    plan = project(home, "workdir: .")
+    plan.write_text(plan.read_text().replace("Support'", "Support', node: gpu"))
+    with pytest.raises(PlanInvalid) as refused:
+        prepared(home, plan)
+    assert "runs on the control node only" in str(refused.value.details)

@@ -335,7 +335,7 @@ def _spec(
 
         plan = with_dependencies(plan, bundle.root)
     manifests = manifests_of(home, plan, bundle, owner.trusted)
-    problems += [*_check_once(plan, manifests), *_unknown_connectors(home, plan), *_misplaced(plan)]
+    problems += [*_check_once(plan, manifests), *_unknown_connectors(home, plan), *_misplaced(plan, bundle)]
     problems += _not_well_known(plan)
     problems += _unknown_councils(home, plan, owner.project)
     plans: dict[str, RunSpec] = {}
@@ -465,17 +465,19 @@ def _unknown_connectors(home: Home, plan: Plan) -> list[Problem]:
     return list(unknown_connectors(plan, parse_yaml(file.read_bytes()).connectors if file.exists() else ()))
 
 
-def _misplaced(plan: Plan) -> list[Problem]:
+def _misplaced(plan: Plan, code: Code) -> list[Problem]:
     """Agents that request a kind of node, but run on the control node only."""
+    has_workdir = bool(code.environment and code.environment.workdir)
     return [
         _problem(
             "plan.value",
             agent.position,
             f"agents.{agent.name}.node: {agent.use} runs on the control node only",
-            "leave node out",
+            "leave node out" if agent.use in AT_CONTROL else "leave node out, or the plan's workdir",
         )
         for agent in plan.agents.values()
-        if agent.node and agent.use in AT_CONTROL
+        if agent.node
+        and (agent.use in AT_CONTROL or (has_workdir and not is_own(agent.use) and not is_contained(agent)))
     ]
 
 

@@ -32,9 +32,6 @@ def environment(section: Section, plan: Plan) -> EnvironmentSpec:
     if not has_code and not runs_plans:
         message = f"{first_key} has no effect: it does not reach sandboxes, models or tool servers"
         section.problem(first_key, "plan.value", message, "remove it; a sandbox takes settings as `config`")
-    if "workdir" in section and any(agent.node for agent in plan.agents.values()):
-        message = "workdir is a folder of the control node, and an agent asks for another `node`"
-        section.problem("workdir", "plan.value", message, "remove one of the two")
     return EnvironmentSpec(
         section.reader.position(section.node.keys[first_key]),
         env,
