@@ -352,14 +352,16 @@ class Platform(LocalConnection, PlatformAPI):
         return list(cases_of(self.home, run_id))
 
     def _submit(self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool) -> str:
+        from ..compute.bundle import removed_if_refused
         from .deployment.idempotency import first_run
         from .deployment.unreplicated_data import data_warnings
 
         spec = self._spec_of(plan_path, inputs, by, idempotency_key=key, rank_by=rank_by)
         self._warn(data_warnings(self.home, spec))
-        if update:
-            return self.submit_spec(spec, update=True)
-        return first_run(self.home, spec, self.submit_spec(spec))
+        with removed_if_refused(self.home, spec.bundle):
+            if update:
+                return self.submit_spec(spec, update=True)
+            return first_run(self.home, spec, self.submit_spec(spec))
 
     def submit_spec(self, spec: RunSpec, *, update: bool = False, of_others: bool = True) -> str:
         """Submit a prepared run. Without `of_others`, an update is limited to services of the same person."""

@@ -35,6 +35,7 @@ from ..runtime.batcher import REQUESTS_MAX
 from . import patient_http
 from .chat import ChatAPI
 from .deployment.build import read_plan
+from .deployment.copy_warnings import warn_of_upload
 from .http_values import EVENT, JSON, MSGPACK, encode_body
 from .interface import Call, Json, Place, PlatformAPI, Sent
 from .lifetime import GRACE_S, HEARTBEAT_S, remaining_s, timed_out
@@ -622,6 +623,7 @@ class RemotePlatform(PlatformAPI):
 
 
 def _with_folder(plan_path: Path, inputs: Json | None) -> Json:
+    warn_of_upload(read_plan(plan_path), plan_path)
     return {
         "plan": read_plan(plan_path).decode(errors="replace"),
         "file": plan_path.name,

@@ -15,6 +15,7 @@ from ..client import Platform
 from ..client.deployment.unreplicated_data import data_warnings
 from ..client.stored_task import stored_drawing, stored_values
 from ..client.view_patches import Patch, ViewPatches
+from ..compute.bundle import removed_if_refused
 from ..errors import AIPError
 from ..governance.projects import Role
 from ..governance.projects.quota import USD
@@ -142,7 +143,8 @@ async def submit(request: Request) -> Response:
     spec = await service.prepared(
         caller, body.plan.encode(), body.file, body.inputs, body.bundle, key, body.rank_by
     )
-    run = await service.submit(caller, spec, update=body.update)
+    with removed_if_refused(service.home, spec.bundle):
+        run = await service.submit(caller, spec, update=body.update)
     warnings = data_warnings(service.home, spec)
     return json_response({"run": run, **({"warnings": warnings} if warnings else {})}, 201)
 

@@ -8,6 +8,7 @@ so does the conversation of another person (`privacy.py`).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import os
 import platform as machine
@@ -47,6 +48,7 @@ from ..client.deployment.idempotency import first_run
 from ..client.deployment.own_agents import continue_own_agents
 from ..client.deployment.project_use import StoredBytes
 from ..client.deployment.upload import Upload
+from ..compute.bundle import removed_if_refused
 from ..errors import AIPError, BulkheadFull, NotFound, PlatformUnavailable
 from ..governance.audit.entry import batch_by
 from ..governance.kill import Fence
@@ -502,10 +504,11 @@ class Service:
             return asyncio.run_coroutine_threadsafe(request, loop).result()
 
         def work() -> RunSpec:
-            with tempfile.TemporaryDirectory(prefix="aip-plan-") as place:
+            with tempfile.TemporaryDirectory(prefix="aip-plan-") as place, contextlib.ExitStack() as stack:
                 folder = Path(place)
                 upload = Upload(plan, file, bundle, folder, self.home.code)
                 if caller.deploys:  # Before any of the code runs.
+                    stack.enter_context(removed_if_refused(self.home, upload.bundle()[0]))
                     detail = {"person": caller.person, "credential": caller.key, "code": upload.bundle()[0]}
                     self.record([("code.trusted", project.name, detail)])
                 untrusted = partial(violations, project=project, has_code=upload.has_code)
