@@ -535,7 +535,8 @@ class Orchestrator(Process):
         senders += self.control.living.keys() & self._brokers()
         found = dict.fromkeys(senders, Role.SENDER)
         for name, pool in self._pools.items():
-            role = Role.OWN_AGENTS if pool.spec.at_control and not pool.spec.data else Role.AGENTS
+            is_own = pool.spec.at_control and not (pool.spec.data or pool.spec.code_root)
+            role = Role.OWN_AGENTS if is_own else Role.AGENTS
             found |= dict.fromkeys(self.pools.supervisors[name].living, role)
         return found
 

@@ -2,11 +2,14 @@
 
 The rule covers the copy of the code, and the working folder of a process whose plan has no `workdir`:
 
-    the file                             aip/v1        aip/v2
-    is listed in `scratch_files`         is written    is written
-    is opened by a handler of a log      warns         warns
-    exists in the project                is refused    is refused
-    is new                               warns         is refused
+    the file                                    aip/v1        aip/v2
+    is listed in `scratch_files`                is written    is written
+    is opened by a handler of a log             warns         warns
+    exists in the project; an effect writes     is refused    is refused
+    is any other                                warns         is refused
+
+Released programs keep caches beside their code, which a local run has left in the project too. So `aip/v1` refuses only the
+write for which a receipt would say that the outside world has changed.
 
 A bundle of an earlier release does not know its project, so all writes to it only warn, and its waiting work can finish.
 
@@ -30,6 +33,7 @@ from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from ..runtime.agent_error import COPY_HINT
+from ..runtime.current_turn import IS_IN_EFFECT
 from .bundle import origin_of
 
 WARNED_MAX = 100  # A process warns of this many files, once each.
@@ -43,6 +47,7 @@ _CHANGED: dict[str, tuple[tuple[int, int | None], ...]] = {
     "os.rename": ((0, 2), (1, 3)),
 }
 _LOG_WRITERS = ("logging", "logging.handlers", "loguru._file_sink")
+_CHANGES_ROWS = (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE)
 _URI_PLACE = 6  # Of `uri` among the arguments of `sqlite3.connect` after the database.
 
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
@@ -81,8 +86,15 @@ class CopyGuard:
 
         @functools.wraps(plain_connect := sqlite3.connect)
         def connect(database: Any, *args: Any, **kwargs: Any) -> Any:
-            if not (uri := self._read_only_uri(os.fsdecode(database))):
+            name, uri = self._guarded_database(os.fsdecode(database))
+            if not name:
                 return plain_connect(database, *args, **kwargs)
+            if not uri:
+                # An effect may use this connection later, and SQLite authorizes a cached statement only once.
+                uncached: dict[str, Any] = {"cached_statements": 0} if len(args) < _URI_PLACE else {}
+                connection = plain_connect(database, *args, **{**kwargs, **uncached})
+                connection.set_authorizer(functools.partial(self._authorize, name))
+                return connection
             connection = plain_connect(uri, *args[:_URI_PLACE], **{**kwargs, "uri": True})
             connection.set_authorizer(_ignore_journal_mode)
             return connection
@@ -108,21 +120,35 @@ class CopyGuard:
             else:
                 raise PermissionError(errno.EACCES, self._refusal(name))
 
-    def _read_only_uri(self, database: str) -> str:
-        """The URI that replaces a database which must not change; "" for any other. Raises if that database is missing."""
+    def _authorize(
+        self, name: str, action: int, table: str | None, _: object, schema: str | None, *__: object
+    ) -> int:
+        if action in _CHANGES_ROWS and schema == "main" and table != "sqlite_master":
+            if self._is_refused(name):
+                self._refusal(name)
+                return sqlite3.SQLITE_DENY
+            self._warn_of_write(name)
+        return sqlite3.SQLITE_OK
+
+    def _guarded_database(self, database: str) -> tuple[str, str]:
+        """Return the guarded name of a database, and its read-only URI if it must not change. Raises if it is then missing."""
         path, options = database, {}
         if database.startswith("file:"):
             path, options = unquote(urlsplit(database).path), dict(parse_qsl(urlsplit(database).query))
         is_in_memory = path in ("", ":memory:") or options.get("vfs") == "memdb"
         if is_in_memory or options.get("mode") in ("ro", "memory") or not (name := self._guarded_name(path)):
-            return ""
+            return "", ""
         if not self._is_refused(name):
-            self._warn_of_write(name)
-            return ""
+            if not os.path.exists(path):
+                self._warn_of_write(name)
+            return name, ""
         # Other plans share the working folder, so a database there is none of this project.
         if not (os.path.exists(path) and os.path.realpath(path).startswith(self._copy + os.sep)):
             raise sqlite3.OperationalError(self._refusal(name))
-        return f"file:{quote(os.fsencode(os.path.abspath(path)))}?{urlencode({**options, 'mode': 'ro'})}"
+        return (
+            name,
+            f"file:{quote(os.fsencode(os.path.abspath(path)))}?{urlencode({**options, 'mode': 'ro'})}",
+        )
 
     def _guarded_name(self, path: str) -> str:
         """The name that the file would have in the project; "" if the rule does not cover it."""
@@ -145,7 +171,9 @@ class CopyGuard:
         return "" if is_scratch or "__pycache__" in name.split(os.sep) else name
 
     def _is_refused(self, name: str) -> bool:
-        return self._origin is not None and (self._is_explicit or self._is_in_project(name))
+        return self._origin is not None and (
+            self._is_explicit or (IS_IN_EFFECT.get() and self._is_in_project(name))
+        )
 
     def _is_in_project(self, name: str) -> bool:
         return self._origin is not None and self._origin.has(name)

@@ -3,11 +3,25 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
 # A cell and a sandbox each keep the running turn in a variable of their own.
 TURNS: list[ContextVar[Any]] = []
+IS_IN_EFFECT = ContextVar("aip_is_in_effect", default=False)
+
+
+@contextmanager
+def in_effect() -> Iterator[None]:
+    """Mark the code of the block as the action of an effect."""
+    before = IS_IN_EFFECT.get()
+    IS_IN_EFFECT.set(True)
+    try:
+        yield
+    finally:
+        IS_IN_EFFECT.set(before)  # A token would fail where the collector closes a coroutine.
 
 
 def current_turn() -> Any:

@@ -39,6 +39,7 @@ from ...errors import (
 )
 from .. import codec
 from ..agent_error import agent_error, mark_acted
+from ..current_turn import in_effect
 from ..durable import guesses
 from ..durable.keyless import KEYLESS, PLACED
 from ..envelope import OWN, Envelope, Kind
@@ -189,7 +190,8 @@ async def _perform(
 
     handled = sys.exception()
     try:
-        result = await _act(turn, action, timeout_s)
+        with in_effect():
+            result = await _act(turn, action, timeout_s)
     except GeneratorExit:
         raise
     except asyncio.CancelledError:
