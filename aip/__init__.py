@@ -12,6 +12,7 @@ from .storage.settings import VERSION
 if TYPE_CHECKING:
     from .agent import Agent, AgentRef, Context, Principal, Reservation, agent_of, capability
     from .client import AsyncPlatform, Platform, connect
+    from .client.embedded import embed
     from .errors import AgentFailed, AIPError, EffectFailed, EffectInDoubt
     from .file import File
     from .message import Message
@@ -44,6 +45,7 @@ __all__ = [
     "agent_of",
     "capability",
     "connect",
+    "embed",
 ]
 
 _MODULES = {
@@ -61,6 +63,7 @@ _MODULES = {
     "Platform": "client",
     "Service": "runtime.durable.declarations",
     "connect": "client",
+    "embed": "client.embedded",
 }
 
 

@@ -22,8 +22,6 @@ from http.client import HTTPConnection, HTTPException
 from typing import Any, Protocol
 
 import msgspec
-import ray
-from ray.util.metrics import Gauge
 
 from aip.base.system import resident_bytes
 from aip.errors import AIPError
@@ -117,6 +115,8 @@ class MetricsReporter:
 
 def exporter() -> str:
     """Host and port at which Prometheus scrapes Ray's agent on this node."""
+    import ray
+
     here = ray.get_runtime_context().get_node_id()
     node = next(node for node in ray.nodes() if node["NodeID"] == here)
     return f"{node['NodeManagerAddress']}:{node['MetricsExportPort']}"
@@ -168,10 +168,11 @@ def cell_measures(cell: Cell, breakers: Breakers) -> Iterator[Measure]:
 class MetricsCollector:
     """Adds up the metrics of a node, in its agent."""
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, *, has_exporter: bool = True) -> None:
+        self._has_exporter = has_exporter
         self._node = node
         self._totals = NodeMetrics()
-        self._gauges: dict[str, Gauge] = {}
+        self._gauges: dict[str, Any] = {}
         self._exporter = ""
 
     @handles(NodeClient.measured)
@@ -180,7 +181,8 @@ class MetricsCollector:
 
     @handles(NodeClient.metrics)
     async def _metrics(self) -> NodeTotals:
-        self._exporter = self._exporter or await asyncio.to_thread(exporter)
+        if self._has_exporter and not self._exporter:
+            self._exporter = await asyncio.to_thread(exporter)
         now = time.monotonic()
         processes = [
             msgspec.to_builtins(one.process) | {"node": self._node} for one in self._totals.latest(now)
@@ -196,7 +198,9 @@ class MetricsCollector:
                     tags[key] = label
                 self._gauge(name, tuple(tags)).set(value, tags)
 
-    def _gauge(self, name: str, tags: tuple[str, ...]) -> Gauge:
+    def _gauge(self, name: str, tags: tuple[str, ...]) -> Any:
+        from ray.util.metrics import Gauge
+
         gauge = self._gauges.get(name)
         if gauge is None:
             metric = metric_of(name)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import inspect
 import json
 import logging
@@ -25,9 +24,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
-import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from aip.base.system.ownership import owned
 from aip.errors import AIPError, NotFound, PlatformUnavailable, Refused
 from aip.governance.audit import Batch
 from aip.governance.audit.feed import AuditFeed
@@ -57,24 +55,20 @@ from ..clients.orchestrator import OrchestratorClient
 from ..ipc.label_sync import LabelSync
 from ..ipc.link import Endpoint, Handler
 from ..ipc.paths import NodePaths
-from ..ipc.peers import NAMESPACE, RUN, NotOpen, Peers, Position
+from ..ipc.peers import RUN, NotOpen, Peers, Position
 from ..ipc.platform_keys import credentials_of, is_admitted, link_key, write_client_key
 from ..ipc.request import Client, handlers_of, handles
 from ..records.frozen import Patience, end_frozen, keep_watching, succeed
 from ..records.health import BEAT_S, HealthPage, Pulse, read_pulses
-from .clock import clock_of
+from .host import host_for
 from .metrics import MetricsReporter
 
 ADMITTED_WITHIN_S = 120.0  # A process may be on a new node before the agent of that node.
 # At Python's 700 new objects, a process with thousands of calls in flight spends a fifth of its time in collections.
 GC_THRESHOLDS = 20_000, 2, 10
-COLLECT_EVERY_S = 30.0
-COLLECT_SHARE_MAX = 0.002  # Of the time.
 ENFORCER_FROZEN_S = 10.0  # For the node agent, while it has a kill order to enforce.
 REFUSALS_NOTED_EVERY_S = 1.0  # Repeated requests without proof fill no log: one entry a second,
 REASONS_NOTED_MAX = 16  # with this many different reasons and their numbers.
-# One per class: Ray pickles each new one, analyses it, and sends it to every worker.
-_REMOTE: dict[type[Process], Any] = {}
 
 
 class _RayRequest(NamedTuple):
@@ -116,7 +110,8 @@ class Process:
         _keep_unwrapped(cls)
 
     def __init__(self, site: NodePaths, name: str, generation: int) -> None:
-        self.site = site.on(ray.get_runtime_context().get_node_id() if ray.is_initialized() else "")
+        self.host = host_for(site)
+        self.site = site.on(self.host.node_id())
         self.name = name
         self.generation = generation
         self.rng = random.Random(os.urandom(16))
@@ -132,6 +127,10 @@ class Process:
     def __repr__(self) -> str:
         return f"aip:{self.name}#{self.generation}"
 
+    @property
+    def is_open(self) -> bool:
+        return self._opened
+
     async def open(self) -> dict[str, Any]:
         """Prepare the process. A repeated call has no effect, since a restarted supervisor repeats it."""
         if not self._opened:
@@ -140,7 +139,7 @@ class Process:
             sockets = Path(self.site.sockets)
             self._link_key = link_key(self.site.home)
             write_client_key(sockets, self._link_key)
-            self.clock = clock_of(self.site)
+            self.clock = self.host.clock(self.site)
             self.label_sync = LabelSync(
                 SessionLabels(stores.LABELS.at(self.site.home)), self.site.node, self._ask_labels, sockets
             )
@@ -154,21 +153,20 @@ class Process:
                 credentials_of(self.site.home).salt,
             )
             self.meter = MetricsReporter(self)
-            log_as_json(self)
+            self.host.opening(self)
             self.page = HealthPage(self.site.health, self.name)
             await succeed(self.page)
             self.page.blocked("")
             if self.site.is_replicated and self.site.is_control:
                 self.replicas = Replicas(self.peers.flush_replicas)
                 use_replicas(self.replicas)
-            gc.set_threshold(*GC_THRESHOLDS)
             await self.opened()
             self.endpoint = await self._listen(self.name, self.methods)
             self.begin()
             self.task(self._beat())
-            if self.watches_node_agent or not (self.site.is_control or self.name == self.site.node):
+            watches = self.watches_node_agent or not (self.site.is_control or self.name == self.site.node)
+            if watches and not self.host.is_embedded:
                 self.task(self._watch_node_agent())
-            self.task(_keep_collecting())
             self.task(self.meter.run())
             if self.name != AuditClient.process:
                 self.task(self.feed.run())
@@ -180,13 +178,13 @@ class Process:
         prover = PeerProver(identity, partial(peer_key, self._link_key))
         peers = Peers(Path(self.site.sockets), prover, self.site.node, self.clock)
         peers.label_sync, peers.run_hosts = self.label_sync, self.site.limits.run_hosts
-        return peers
+        return owned(peers, Peers.abandon)
 
     async def _listen(self, name: str, methods: dict[str, Handler]) -> Endpoint:
         """Answer requests under the name of this process, or of a run in it."""
         if self.replicas is not None and self.waits_for_replicas:
             methods.update({method: partial(_limit_waiting, one) for method, one in methods.items()})
-        endpoint = Endpoint(methods, PeerVerifier(name, self._link_key), self._refuse)
+        endpoint = owned(Endpoint(methods, PeerVerifier(name, self._link_key), self._refuse), Endpoint.abort)
         await endpoint.open(self.peers.socket(name))
         return endpoint
 
@@ -283,8 +281,8 @@ class Process:
         await self._left.wait()
 
     def depart(self) -> None:
-        """Leave by own decision. Ray lets an actor exit only within one of its calls."""
-        ray.get_runtime_context().current_actor.leave.remote()
+        """Leave by own decision."""
+        self.host.depart(self.name)
 
     async def leave(self) -> None:
         await self.closing()
@@ -295,7 +293,7 @@ class Process:
         with contextlib.suppress(OSError):
             self.page.path.unlink()
         self._left.set()  # Ray ends an actor only when none of its calls is running, and `watch` always is.
-        ray.actor.exit_actor()
+        self.host.exit()
 
     def task(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         task = asyncio.ensure_future(work)
@@ -340,42 +338,9 @@ class Process:
         await AuditClient(self.peers, timeout_s=APPEND_WITHIN_S).append(batch)
 
 
-async def _keep_collecting() -> None:
-    """The thresholds count objects, not bytes: under a light load, ended turns would hold their prompts for half an hour."""
-    took_s = 0.0
-    while True:
-        await asyncio.sleep(max(COLLECT_EVERY_S, took_s / COLLECT_SHARE_MAX))
-        began_s = time.thread_time()
-        gc.collect()
-        took_s = time.thread_time() - began_s
-
-
 def _limit_waiting(handler: Handler, payload: bytes) -> Awaitable[bytes]:
     """Without a majority of the replicas a client gets an error. The platform's own processes wait, as for a slow disk."""
     return within_patience(handler, payload) if PEER.get() == VISITOR else handler(payload)
-
-
-def spawn(
-    kind: type[Process], site: NodePaths, name: str, generation: int, *arguments: Any, **options: Any
-) -> Any:
-    """Start an actor, on the control node unless `options` name another.
-
-    Ray does not restart it (`max_restarts=0`): its supervisor decides.
-    """
-    settings: dict[str, Any] = {
-        "name": name,
-        "namespace": NAMESPACE,
-        "lifetime": "detached",
-        "num_cpus": 0,
-        "max_restarts": 0,
-        "max_concurrency": 10_000,
-        "enable_task_events": False,
-        "scheduling_strategy": NodeAffinitySchedulingStrategy(site.control, soft=False),
-    }
-    settings.update(options)
-    if kind not in _REMOTE:
-        _REMOTE[kind] = ray.remote(kind)
-    return _REMOTE[kind].options(**settings).remote(site, name, generation, *arguments)
 
 
 TEXT_CHARS_MAX = 8_000  # Of a message, and of the end of a traceback. Collectors cut longer lines anywhere.

@@ -330,6 +330,22 @@ def capture(runs: Path, clock: Clock) -> None:
     sys.unraisablehook = lambda error: contextvars.Context().run(hook, error)
 
 
+def listening(runs: Path, clock: Clock) -> Callable[[], None]:
+    """Send only `ctx.log` and the tracebacks of turns to the logs of runs, and return the function that ends this."""
+    handler = RunLogHandler(RunLogs(runs, clock))
+    handler.setFormatter(logging.Formatter("%(message)s"))
+    loggers = logging.getLogger("aip.agent"), logging.getLogger(FAILURES)
+    for logger in loggers:
+        keep_enabled(logger.name, logger.level or logging.INFO)
+        logger.addHandler(handler)
+
+    def stop() -> None:
+        for logger in loggers:
+            logger.removeHandler(handler)
+
+    return stop
+
+
 def tell_in_own_context(loop: asyncio.AbstractEventLoop, told: dict[str, Any]) -> None:
     """Log the error of a task that was never awaited in the context of that task.
 

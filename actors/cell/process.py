@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import sys
 import time
 from collections.abc import Iterable, Mapping
 from functools import cache, partial
@@ -19,7 +18,7 @@ from typing import Any
 
 from aip.base.ids import is_well_known, project_of_pool
 from aip.base.system import runnable_s
-from aip.compute.copy_guard import CopyGuard
+from aip.base.system.ownership import owned
 from aip.compute.environment import Environment
 from aip.compute.working_copy import kept_copy
 from aip.errors import AIPError, NotFound
@@ -36,12 +35,10 @@ from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.trial import Tally
 from aip.runtime.turns.agent_type import PLAIN_RESULTS, AgentType
-from aip.runtime.turns.context_propagation import contain
 from aip.telemetry.metrics import Measure
 
 from ..base.metrics import cell_measures
 from ..base.process import Process
-from ..base.run_log import capture
 from ..base.waker import Waker
 from ..clients.cell import CellClient, PeerTransport
 from ..clients.checkpoints import NodeCellCheckpoints, ShardCheckpoints
@@ -106,19 +103,17 @@ class CellProcess(Process):
         super().__init__(site, name, generation)
         self.pool = pool
         self._joined = asyncio.Event()
+        self._takes_frames = False
         self._folders: dict[str, str] = {}  # Of code, by its digest.
         self._environment = Environment(**(pool.environment or {}))
         # A missing secret fails each call with its name, and not the start of the cell.
         self._enter_environment = cache(self._environment.enter)
 
     async def opened(self) -> None:
-        # For `Home.find` in agents. Neither an external Ray nor another node has it, and ~/.aip may be another platform's.
-        os.environ["AIP_HOME"] = self.site.root
         if not self.site.is_control:
             self._ask_control_for_secrets()
         self._code_root = await self._here(self.pool.code_root)
-        if self._code_root and self._code_root not in sys.path:
-            sys.path.insert(0, self._code_root)
+        self.host.opening_cell(self.site, self.pool, self._code_root)
         limits = self.site.limits
         is_node_cell = bool(node_of_cell(self.name))
         self.placement = Placement(Membership(epoch=0), self.site.node)
@@ -156,7 +151,7 @@ class CellProcess(Process):
             guard=guard,
             clock=self.clock,
             rng=self.rng,
-            executor=executor_of(limits),
+            executor=owned(executor_of(limits), lambda threads: threads.shutdown(wait=False)),
             resolver=resolver,
             budgets=self.ledger,
             effects=StampedEffects(
@@ -191,21 +186,14 @@ class CellProcess(Process):
             self.cell.services.keep_at_control = partial(
                 OrchestratorClient(self.peers).keep_at_control, self.name
             )
-        loop = asyncio.get_running_loop()
-        # Of `asyncio.to_thread`, whose calls may be given up as well.
-        loop.set_default_executor(executor_of(limits))
-        contain(loop)
         self._outcomes = CellOutcomes(self.cell)
         self.methods |= handlers_of(self._outcomes)
         if not self.site.is_control:  # The control node's agent relays each frame to a reader.
             self.cell.router.frames.text_gather_s = GATHER_S
         self.cell.start()
         self._cell_drain = CellDrain(self.cell)
-        capture(self.site.home.runs, self.clock)
-        if self._code_root:
-            workdir, scratch_files = self._environment.workdir, self._environment.scratch_files
-            CopyGuard(self._code_root, bool(self.pool.is_explicit), workdir, scratch_files).install()
-        self.watchdog = Watchdog(self.page, limits.loop_warn_s, limits.loop_fatal_s, self._blocked)
+        fatal_s = None if self.host.is_embedded else limits.loop_fatal_s
+        self.watchdog = owned(Watchdog(self.page, limits.loop_warn_s, fatal_s, self._blocked), Watchdog.leave)
         self.methods |= CellClient.forget_plan.by(resolver.forget_plan)
         self.task(self._report())
         self.task(self.policy.follow())
@@ -236,8 +224,10 @@ class CellProcess(Process):
 
     @handles(CellClient.deliver)
     async def _deliver(self, frame: bytes) -> bytes:
-        if not self._joined.is_set():
+        if not self._takes_frames:
             await self._joined.wait()  # Without a membership this cell would not know what it owns.
+            await self.host.until_deployed()
+            self._takes_frames = True
         return await self.cell.receive(frame)
 
     @handles(CellClient.membership)
@@ -299,7 +289,7 @@ class CellProcess(Process):
                 config |= marks
             if entry == TOOL_SERVER and not self.site.is_control:
                 await self._fetch_server_folder(config)
-            made[name] = AgentType(
+            kind = AgentType(
                 name,
                 entry,
                 self._code_root,
@@ -313,6 +303,7 @@ class CellProcess(Process):
                 if self._code_root and self.pool.names
                 else "",
             )
+            made[name] = self.host.agent_type(self.pool, kind)
         return made
 
     async def _fetch_server_folder(self, config: Mapping[str, Any]) -> None:

@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
+import math
 import os
 import sys
 import threading
@@ -54,11 +56,17 @@ class Hold:
 
 class Watchdog:
     def __init__(
-        self, page: HealthPage, warn_s: float, fatal_s: float, on_blocked: Callable[[str, str, float], None]
+        self,
+        page: HealthPage,
+        warn_s: float,
+        fatal_s: float | None,
+        on_blocked: Callable[[str, str, float], None],
     ) -> None:
+        """Without `fatal_s` the loop and the process are not the cell's own, and the watchdog only reports."""
+        self._owns_process = fatal_s is not None
         self._page = page
         self._warn_s = warn_s
-        self._fatal_s = fatal_s
+        self._fatal_s = math.inf if fatal_s is None else fatal_s
         self._on_blocked = on_blocked
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
@@ -79,7 +87,8 @@ class Watchdog:
         idle_s = time.monotonic() - time.process_time()
         while not self._leaving:
             time.sleep(LOOK_EVERY_S)
-            if not (self._loop.is_running() or (runner and runner.is_alive()) or self._leaving):
+            is_running = self._loop.is_running() or (runner and runner.is_alive())
+            if self._owns_process and not (is_running or self._leaving):
                 print("aip: a callback ended this cell's loop; it goes on", file=sys.__stderr__, flush=True)
                 runner = threading.Thread(target=self._run_again, name="aip-loop", daemon=True)
                 runner.start()
@@ -102,8 +111,12 @@ class Watchdog:
                 named = agent
                 text = f"{agent} blocks its cell's loop at {where}"
                 self._page.blocked(text)
-                print(f"aip: {text}", file=sys.__stderr__, flush=True)
-                self._loop.call_soon_threadsafe(self._on_blocked, agent, where, held_s)
+                if self._owns_process:
+                    print(f"aip: {text}", file=sys.__stderr__, flush=True)
+                else:
+                    logging.getLogger("aip.embedded").warning("%s", text)
+                with contextlib.suppress(RuntimeError):  # An application may have closed the loop meanwhile.
+                    self._loop.call_soon_threadsafe(self._on_blocked, agent, where, held_s)
             if held_s >= self._fatal_s:
                 print(
                     f"aip: {agent} held the loop for {held_s:.0f} s; this cell ends",

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, cast
 import msgspec
 
 from aip.base.ids import is_well_known, sender_of
+from aip.base.system.ownership import owned
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
@@ -132,7 +133,8 @@ class ClientCell:
         self._credentials = credentials
         self._limits = limits
         self.address = f"client/{name}"
-        self.peers = peers or Peers(sockets, prover)
+        self.peers = peers or owned(Peers(sockets, prover), Peers.abandon)
+        self._is_of_program = peers is not None
         self._fence = fence
         self.gate = ReadyGate(self.peers, lambda: self.placement.membership)
         self._sequence = 0
@@ -178,6 +180,8 @@ class ClientCell:
         self.live_text = self._cell.live_text
         self._cell.start()
         self._endpoint = Endpoint(handlers_of(self) | CellClient.deliver.by(self._cell.receive))
+        if not self._is_of_program:
+            owned(self._endpoint, Endpoint.abort)
         await self._endpoint.open(self.peers.socket(self.name))
         self._tasks = [asyncio.ensure_future(self._feed.run()), asyncio.ensure_future(self._renew())]
 

@@ -229,6 +229,13 @@ class Endpoint:
         os.replace(fresh, path)  # At any time there is a listener: the old one or the new one.
         self.path = path
 
+    def abort(self) -> None:
+        """Drop all connections without an answer, as a killed process does."""
+        if self._server is not None:
+            self._server.close()
+        for connection in list(self._connections):
+            connection._abort()
+
     async def close(self) -> None:
         """Take no more requests. Those that were read have `LAST_ANSWERS_S` to end, and are cancelled then."""
         if self._server is not None:

@@ -34,6 +34,7 @@ class NodePaths:
     node: str = CONTROL
     limits: Limits = DEFAULT_LIMITS  # From aip.yaml on the control node, when the platform started.
     is_replicated: bool = False  # Whether the home has replicas (`aip/consensus`).
+    is_embedded: bool = False  # Whether the processes are tasks of an application (`base/host.py`).
 
     @property
     def is_control(self) -> bool:

@@ -110,6 +110,7 @@ class Peers:
         self.where: NodeOf = lambda cell: None
         self.run_hosts = DEFAULT_LIMITS.run_hosts
         self.label_sync: LabelSync | None = None
+        self._is_abandoned = False
         self._connections: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Future[Connection]] = {}
 
@@ -186,6 +187,7 @@ class Peers:
         )
 
     async def _open(self, name: str) -> Connection:
+        self._check_not_abandoned()
         opening = self._opening.get(name)
         if opening is None:
             # Most names never come again: each run and each client has its own.
@@ -197,6 +199,7 @@ class Peers:
             opening.add_done_callback(lambda _: self._opening.pop(name, None))
         connection = await asyncio.shield(opening)
         self._connections[name] = connection
+        self._check_not_abandoned()
         return connection
 
     def socket(self, name: str) -> Path:
@@ -235,6 +238,16 @@ class Peers:
     def close(self) -> None:
         for name in list(self._connections):
             self.forget(name)
+
+    def abandon(self) -> None:
+        """Close for good, as a killed process does. A task of it that tries a further request is cancelled."""
+        self._is_abandoned = True
+        self.close()
+
+    def _check_not_abandoned(self) -> None:
+        if self._is_abandoned:
+            self.close()
+            raise asyncio.CancelledError
 
 
 async def through_ray(

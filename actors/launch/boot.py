@@ -28,6 +28,11 @@ def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None 
 
     An idle platform ends itself after `limits.idle_stop_s`, but not on a Ray that another program started.
     """
+    if platform.is_embedded:
+        raise PlatformUnavailable(
+            f"the application that holds {home.root} does not answer",
+            hint=f"see the log of process {platform.pid}",
+        )
     if idle_stop_s is None:
         idle_stop_s = 0.0 if platform.is_guest else platform.in_force.idle_stop_s
     record.check_ray_version(
@@ -72,7 +77,7 @@ def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None 
 def _start(home: Home, platform: record.PlatformRecord, idle_stop_s: float) -> None:
     import ray
 
-    from ..base.process import spawn
+    from ..base.ray_host import spawn
     from ..root.orchestrator import NAME, Orchestrator
     from .step import join_ray
 

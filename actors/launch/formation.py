@@ -37,7 +37,7 @@ from aip.consensus.settings import (
 from aip.errors import NoMajority, NotFound, PlatformUnavailable, UsageError
 from aip.storage.at_rest import sealing_of
 
-from ..base.process import spawn
+from ..base.ray_host import spawn
 from ..consensus.folders import PREFIX, MemberFolders, on_node, pinned_to
 from ..consensus.member import MemberProcess, MemberTransport, group_key, running_members
 from ..consensus.restore import NEVER_COMPLETE, restore_home

@@ -1,4 +1,4 @@
-"""Starts, finds and ends the Ray of an embedded platform: one head per AIP_HOME.
+"""Starts, finds and ends a platform's own Ray: one head per AIP_HOME.
 
 `start` runs `ray start --head --block` as a detached child in its own session. The head outlives the program that started it,
 until `stop` or a shutdown of the machine. This module starts Ray only; `boot` starts the actors.
@@ -44,7 +44,7 @@ import uuid
 from dataclasses import replace
 from pathlib import Path
 
-from aip.errors import AIPError, PlatformUnavailable
+from aip.errors import AIPError, PlatformUnavailable, Unavailable
 from aip.governance.kill.nodes import NodeReports
 from aip.storage import stores
 from aip.storage.settings import Home
@@ -100,17 +100,7 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
                     hint="`aip down` ends it",
                 )
             return running
-        refuse_half_restored(home)
-        _make_room(home)
-        _refuse_shared_nodes(home)
-        stale = read_record(home)
-        if stale is not None:
-            _refuse_moved(home, stale)
-            on_progress("cleaning up after a platform that did not end well")
-            end(home, stale, grace_s=1.0)
-        _forget_processes(home)  # A copy of a running home has those of the original.
-        _forget_key(home)
-        limits = _limits(home)
+        limits = clear_for_start(home, on_progress)
         formation = replicas.formation_of(home, options)
         options = keys.with_holders(home, options, replicas.with_nodes(home, options, formation))
         keys.before_ray(home, may_restore=options.restore or options.restore_if_lost)
@@ -151,6 +141,7 @@ def stop(
         if record is None:
             _forget_key(home)
             return Stopped(None)
+        refuse_embedded(find(home))
         _make_room(home)
         if drain_s is None:
             mark_as_asked(record)  # Otherwise Ray's head drains on SIGTERM.
@@ -167,10 +158,39 @@ def stop(
             on_progress("stopping Ray")
             stopped = end(home, record, grace_s)
             head_log_path(home).unlink(missing_ok=True)  # After a failed start it stays, and says why.
-        _forget_processes(home)
-        stopped = replace(stopped, unsigned=_sign_audit_log(home))
-        _forget_key(home)
-        return stopped
+        return replace(stopped, unsigned=clear_after_end(home))
+
+
+def clear_for_start(home: Home, on_progress: Progress) -> dict[str, float]:
+    """Check a home in which no platform runs, clean up after its last one, and return its limits."""
+    refuse_half_restored(home)
+    _make_room(home)
+    _refuse_shared_nodes(home)
+    stale = read_record(home)
+    if stale is not None:
+        _refuse_moved(home, stale)
+        on_progress("cleaning up after a platform that did not end well")
+        end(home, stale, grace_s=1.0)
+    _forget_processes(home)  # A copy of a running home has those of the original.
+    _forget_key(home)
+    return _limits(home)
+
+
+def clear_after_end(home: Home) -> str:
+    """Forget an ended platform and sign its audit log. Returns the reason if that cannot be signed."""
+    _forget_processes(home)
+    unsigned = _sign_audit_log(home)
+    _forget_key(home)
+    return unsigned
+
+
+def refuse_embedded(record: PlatformRecord | None) -> None:
+    """Raise `Unavailable` for a platform that an application holds."""
+    if record is not None and record.is_embedded:
+        raise Unavailable(
+            f"the platform of {record.home.root} runs inside an application, process {record.pid}",
+            hint="stop the application first; `aip kill platform` stops only its agents",
+        )
 
 
 def _make_room(home: Home) -> None:
@@ -302,7 +322,7 @@ def add_nodes(home: Home, count: int = 1, options: LaunchOptions | None = None) 
     """Start further Ray nodes for the running platform, as processes of this machine."""
     with locked(home):
         running = find(home)
-        if running is None or running.is_guest:
+        if running is None or running.is_guest or running.is_embedded:
             raise PlatformUnavailable(f"no platform with a Ray of its own runs in {home.root}")
         return local_nodes.start(running, options or LaunchOptions(), count)
 

@@ -32,6 +32,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 import time
@@ -130,14 +131,15 @@ class NodeAgent(Process):
 
     async def opened(self) -> None:
         self._links = link_key(self.site.home)
-        metrics = MetricsCollector(self.name)
+        metrics = MetricsCollector(self.name, has_exporter=not self.host.is_embedded)
         self.methods |= handlers_of(metrics, NodeWitness(self.site.home, self.name))
         self._overrun_since: dict[tuple[str, int], float] = {}  # cell and generation -> first seen
         self._obeys: set[tuple[str, int]] = set()  # Cells without covered turns under the current orders.
-        self.task(metrics.export())
-        self.task(keep_scraping())
-        self.task(keep_trimming())
-        self.task(self._watch_processes())
+        if not self.host.is_embedded:
+            self.task(metrics.export())
+            self.task(keep_scraping())
+            self.task(keep_trimming())
+            self.task(self._watch_processes())
         self.task(self._enforce())
         self.fence.allocate_ahead()
         if self.name == CONTROL:
@@ -288,6 +290,15 @@ class NodeAgent(Process):
     def _end_by_order(self, page: Health, agents: list[str]) -> None:
         """Send SIGKILL, the only signal that ends a process which is stopped inside native code."""
         detail = {"pid": page.pid, "silent_s": round(page.beat_age_s, 1), "blocked_by": page.blocked_by}
+        if (
+            self.host.is_embedded
+        ):  # The signal would end the application. The guard still refuses the agent's calls.
+            self._obeys.add((page.name, page.generation))
+            self.feed.note("cell.outlived_order", page.name, detail | {"agents": agents})
+            logging.getLogger("aip.embedded").error(
+                "%s still runs after a kill order: restart this process to end it", ", ".join(agents)
+            )
+            return
         self.feed.note("cell.killed_by_order", page.name, detail | {"agents": agents})
         try:
             os.kill(page.pid, signal.SIGKILL)
@@ -378,7 +389,7 @@ def count_agents(pages: Iterable[Health], epoch: int, *, has_lease: bool, ahead_
         cells=len(cells),
         agents=sum(page.agents for page in cells),
         mail=sum(page.waiting for page in cells),
-        memory_bytes=sum(resident_bytes(page.pid) for page in pages),
+        memory_bytes=sum(map(resident_bytes, {page.pid for page in pages})),
         silent=tuple(page.name for page in pages if not page.ok)[:SILENT_NAMED_MAX],
         has_lease=has_lease,
         ahead_s=ahead_s,

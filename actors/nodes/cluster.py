@@ -27,14 +27,13 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
 from aip.compute.attestation.settings import rules_of
 from aip.errors import AIPError, Unavailable
 from aip.runtime.supervision.supervisor import ChildSpec, ChildState, Restart
 from aip.runtime.tick import next_tick
 
+from ..base.host import SLOTS as SLOTS
+from ..base.host import host_for, on_node
 from ..base.process import ADMITTED_WITHIN_S
 from ..base.supervisor import Branch, Child
 from ..ipc.paths import CONTROL, NodePaths, node_name
@@ -52,7 +51,6 @@ LEAVE_S = 16.0  # Cells need their time to stop, and a second more, before the n
 EVIDENCE_WITHIN_S = 90.0  # The kernel tries for a minute if the processor is busy.
 REFUSED_AGAIN_S = 30.0  # A person has to act first; and each attempt starts a process.
 ENDED_ON_PURPOSE = frozenset({1, 3, 4})  # Of Ray's `NodeDeathInfo`: shut down, drained, and drained as idle.
-SLOTS = "agent_slots"  # Ray's resource for agents.
 
 
 def slots_of(kind: str) -> str:
@@ -99,7 +97,7 @@ class ClusterNodes:
     async def now(self) -> Mapping[str, Mapping[str, Any]]:
         """The running nodes that stay, freshly read."""
         async with self._reading:
-            self.update(*await asyncio.to_thread(_ask_ray))
+            self.update(*await asyncio.to_thread(host_for(self._site).nodes))
         return {name: node for name, node in self.living.items() if name not in self.leaving}
 
     def update(self, found: list[dict[str, Any]], draining: Mapping[str, int] = MappingProxyType({})) -> None:
@@ -184,11 +182,10 @@ class ClusterNodes:
         return CONTROL if ray_node == self._site.control else node_name(ray_node)
 
     def _agent(self, name: str, ray_node: str) -> Child:
-        pinned = NodeAffinitySchedulingStrategy(ray_node, soft=False)
         return Child(
             ChildSpec(name, restart=Restart.TEMPORARY),
             NodeAgent,
-            options={"scheduling_strategy": pinned},
+            options=on_node(ray_node),
             welcome=partial(self.admit, name),
         )
 
@@ -229,9 +226,3 @@ def _claims(evidence: Evidence, path: Path, data: bytes) -> Claims:
     from aip.compute.attestation import rules  # Most platforms need neither its parser nor its cryptography.
 
     return rules.verify(evidence, rules.load(path), time.time(), data)
-
-
-def _ask_ray() -> tuple[list[dict[str, Any]], dict[str, int]]:
-    from ray._private.state import state  # Ray's public API does not list draining nodes.
-
-    return ray.nodes(), state.get_draining_nodes()

@@ -14,7 +14,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
-import ray
 
 EVERY_S = 60.0
 ENDED_KEPT_MAX = 100  # Processes, with some 30 KB each.
@@ -35,6 +34,8 @@ async def keep_trimming() -> None:
 
 
 def _folder() -> Path:
+    import ray
+
     here = ray.get_runtime_context().get_node_id()
     node = next(node for node in ray.nodes() if node["NodeID"] == here)
     return Path(node["RayletSocketName"]).parent.parent / "logs"

@@ -27,6 +27,9 @@ from aip.errors import Corrupt, PlatformUnavailable, UsageError
 from aip.storage.settings import DEFAULT_LIMITS, VERSION, Home, Limits
 
 MARKER = "AIP_PLATFORM_ID"
+EMBEDDED = (
+    "embedded:"  # The address of a platform in an application goes on with `PID:BIRTH` of that process.
+)
 LOOPBACK = "127.0.0.1"
 TLS_SETTINGS = ("RAY_USE_TLS", "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT")
 LOCK_WAIT_S = 120.0  # Longer than any working start or stop.
@@ -57,6 +60,11 @@ class PlatformRecord:
     def is_guest(self) -> bool:
         """Whether another program started Ray. The platform then starts and ends its actors only (`launch/external_ray.py`)."""
         return bool(self.host_node_id)
+
+    @property
+    def is_embedded(self) -> bool:
+        """Whether the platform runs inside the application whose process is `pid` (`launch/embedded.py`)."""
+        return self.address.startswith(EMBEDDED)
 
     @property
     def home(self) -> Home:

@@ -99,6 +99,8 @@ def carries_marker(process: psutil.Process, value: str, marker: str = MARKER) ->
 
 def owned_processes(record: PlatformRecord) -> list[psutil.Process]:
     """All running processes that provably descend from the record's head, the head first, without this one."""
+    if record.is_embedded:
+        return []  # The application and its children are never signalled.
     if record.is_guest:
         return _guests(record)
     every = [process for process in all_processes() if process.pid != os.getpid()]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from aip.base.system import has_argument, has_variable
+from aip.base.system import birth_of, has_argument, has_variable
 from aip.storage.settings import Home
 
 from .platform import MARKER, PlatformRecord, read_record
@@ -23,6 +23,8 @@ def find(home: Home) -> PlatformRecord | None:
 
 def head_is_alive(record: PlatformRecord) -> bool:
     """Whether the recorded pid is a running process with the record's id; on a foreign Ray, the joined raylet."""
+    if record.is_embedded:  # An application outlives the platform that it has closed.
+        return record.address.endswith(f":{birth_of(record.pid)}") and Path(record.temp_dir).is_dir()
     if record.is_guest:
         return has_argument(record.pid, f"--node_id={record.host_node_id}")
     return leader_is_alive(record.pid, record.platform_id)

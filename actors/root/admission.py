@@ -19,6 +19,7 @@ from aip.orchestration.run_lifecycle import BY_KILL_ORDER, ENDED
 from aip.orchestration.stored_runs import last_view
 from aip.runtime.journal.disk_space import is_no_room, with_room
 
+from ..base.host import host_for
 from ..base.process import Process
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import RunClient
@@ -63,7 +64,7 @@ class Runs:
         self.slot_markets = SlotMarkets(
             home, self._start, self._slots, self.money, note, is_unpaid=self.is_unpaid
         )
-        self.queue = RunQueue(home, self.slot_markets.begin)
+        self.queue = RunQueue(home, self.slot_markets.begin, host_for(self.process.site).slots)
         # The second of two submissions under one key waits for the outcome of the first.
         self.accepting: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._home, self._active = home, self.declarations.active
@@ -138,6 +139,7 @@ class Runs:
         return run.run
 
     async def refuse_unplaceable(self, run: RunSpec) -> None:
+        host_for(self.process.site).check_run(run)
         density = self.process.site.limits.density
         if any(slot_requests(run, density)):
             nodes = (await self.pools.cluster.now()).values()

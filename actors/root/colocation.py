@@ -24,16 +24,9 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
-from ray.util.placement_group import (
-    get_placement_group,
-    placement_group,
-    placement_group_table,
-    remove_placement_group,
-)
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
 from aip.errors import PlatformUnavailable
 
+from ..base.host import on_node
 from ..nodes.cluster import ClusterNodes, slots_of
 from ..records.pool import Pool, PoolSpec
 from ..records.run_spec import PoolUse
@@ -127,7 +120,7 @@ class Colocation:
                 self._moved(group, node)
             if group in self._runs:
                 self._kept.add(group)
-        return {"scheduling_strategy": NodeAffinitySchedulingStrategy(living[node]["NodeID"], soft=False)}
+        return on_node(living[node]["NodeID"])
 
     def _of(self, group: str) -> list[Pool]:
         return [pool for pool in self._pools() if pool.spec.together == group]
@@ -137,6 +130,8 @@ class Colocation:
 
     async def _find(self, spec: PoolSpec) -> str:
         """Find a node with room for the largest active run. Waits as long as a cell of the group is wanted."""
+        from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
+
         group, slots = spec.together, slots_of(spec.node)
         runs = [*self._runs.get(group, {}).values(), room([PoolUse(spec, {})], self._density)]
         wanted = max(runs, key=lambda run: run[slots])
@@ -160,6 +155,8 @@ class Colocation:
 
 def remove_reservations() -> None:
     """Remove reservations of an orchestrator that ended while it waited for one."""
+    from ray.util.placement_group import get_placement_group, placement_group_table, remove_placement_group
+
     for found in placement_group_table().values():
         if found["name"].startswith(RESERVATION) and found["state"] != "REMOVED":
             remove_placement_group(get_placement_group(found["name"]))

@@ -31,7 +31,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-import ray
 
 from aip.errors import AIPError
 from aip.governance.kill.nodes import NodeReports
@@ -55,7 +54,7 @@ from ..audit.process import AuditLog
 from ..bank.process import Bank
 from ..bank.slot_payments import SlotMoney
 from ..base.process import Process
-from ..base.supervisor import Branch, Child, RayProcesses
+from ..base.supervisor import Branch, Child
 from ..broker.process import Broker
 from ..clients.audit import AuditClient
 from ..clients.bank import BankClient
@@ -127,11 +126,13 @@ class Orchestrator(Process):
         self._drained: asyncio.Task[Drained] | None = None
         self._ended_children = 0
         self.vendors = Vendors()
-        # After a restart by Ray, no other process calls `open`.
-        threading.Thread(target=self._open_after_restart, name="aip-open", daemon=True).start()
+        if not self.host.is_embedded:  # After a restart by Ray, no other process calls `open`.
+            threading.Thread(target=self._open_after_restart, name="aip-open", daemon=True).start()
 
     def _open_after_restart(self) -> None:
         """Call `open` until it arrives: a call is lost while Ray still takes this actor for dead."""
+        import ray
+
         me = ray.get_runtime_context().current_actor
         while not self._opened:
             me.open.remote()
@@ -258,7 +259,8 @@ class Orchestrator(Process):
         self.task(self._await_adoption())
         self.clerk = Clerk(self, self._new_supervisor)
         self.task(self.runs.keep())
-        self.task(AutoscalerRequests(self._slots_needed, self.cluster.room, self.feed.note).keep())
+        if not self.host.is_embedded:
+            self.task(AutoscalerRequests(self._slots_needed, self.cluster.room, self.feed.note).keep())
         self.task(self._watch_over())
         self.task(self.readiness.keep())
         self.task(self.schedules.keep())
@@ -300,7 +302,7 @@ class Orchestrator(Process):
         return Branch(
             name,
             SupervisorSpec(strategy, restarts_max, window_s, ordered=ordered),
-            RayProcesses(self.site),
+            self.host.children(self.site),
             first_generation=first,
             rng=self.rng,
             clock=time.monotonic,
@@ -402,15 +404,16 @@ class Orchestrator(Process):
             self.clerk.supervise(name)
         else:
             # Every other part depends on control and state: the orchestrator restarts itself and adopts the running actors.
-            os._exit(1)
+            self.host.restart_orchestrator()
 
     async def _restore(self) -> None:
         """Declare the pools of the journal, with the processes that survived the last orchestrator."""
         pools = list(self._declarations.pools.values())
-        alive = await asyncio.to_thread(ray.util.list_named_actors)
+        alive = await asyncio.to_thread(self.host.survivors)
         self.cluster.adopt(alive)
         self.run_supervisors.adopt(alive)
-        await asyncio.to_thread(remove_reservations)
+        if not self.host.is_embedded:
+            await asyncio.to_thread(remove_reservations)
         # The broker may have messages to deliver, and the bank settlements in doubt.
         has_work = {BROKER: stores.has_messages(self.site.home), BANK: (self.site.home.state / BANK).exists()}
         for name in ON_DEMAND:
@@ -489,6 +492,7 @@ class Orchestrator(Process):
                 self._used_at = now
             is_busy = bool(self.runs.accepting) or self.pools.naming.locked() or self._drained is not None
             is_due = self._ended_children >= self.site.limits.ended_processes_max and not is_busy
+            is_due &= not self.host.is_embedded  # Only Ray keeps records of ended processes.
             if is_due or self.run_supervisors.generations_used > GENERATIONS_PER_TERM // 2:
                 await self._restart()
 
@@ -497,7 +501,7 @@ class Orchestrator(Process):
         self.feed.note("process.recycled", self.name, {"ended_processes": self._ended_children})
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.feed.flush(), WATCH_EVERY_S)
-        os._exit(1)
+        self.host.restart_orchestrator()
 
     def _slots_needed(self) -> dict[str, int]:
         return needs(
@@ -541,9 +545,7 @@ class Orchestrator(Process):
         return found
 
     def _stop_platform(self) -> None:
-        from ..records.processes import stop_from_inside
-
-        stop_from_inside(self.site.home)
+        self.host.stop_platform(self.site)
 
     # Status
 

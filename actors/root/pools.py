@@ -12,7 +12,6 @@ from functools import cached_property, partial
 from typing import Any
 
 import msgspec
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from aip.base.ids import is_well_known, pool_of, project_of, project_of_pool
 from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
@@ -24,6 +23,7 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.supervision.runner import Living
 from aip.runtime.supervision.supervisor import CHILDREN_MAX, ChildSpec, Strategy
 
+from ..base.host import host_for, on_node
 from ..base.process import Process, check_sender
 from ..base.supervisor import Branch, Child
 from ..cell.process import CellProcess
@@ -91,6 +91,7 @@ class Pools:
         manifests: Mapping[str, Any],
         predecessors: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
+        host_for(self.process.site).check_pool(spec)
         async with self.naming:
             for pool in self.by_name.values():
                 if pool.spec.run:
@@ -267,11 +268,7 @@ class Pools:
             await self.cluster.now()
             if own not in self.cluster.living:
                 raise PlatformUnavailable(f"{own} was lost")
-            return {
-                "scheduling_strategy": NodeAffinitySchedulingStrategy(
-                    self.cluster.living[own]["NodeID"], soft=False
-                )
-            }
+            return on_node(self.cluster.living[own]["NodeID"])
         nodes = self._staying()
         # Ray packs single cells, so that nodes become empty.
         if (
@@ -281,8 +278,7 @@ class Pools:
             or not (node := self.spreading.choose(pool, cell, nodes))
         ):
             return {}
-        near = NodeAffinitySchedulingStrategy(nodes[node]["NodeID"], soft=True, _spill_on_unavailable=True)
-        return {"scheduling_strategy": near}
+        return on_node(nodes[node]["NodeID"], soft=True, _spill_on_unavailable=True)
 
     def _follow_callers(self) -> bool:
         """Start and end node cells. True if the membership has changed."""
@@ -470,7 +466,9 @@ class Pools:
         return list(self._staying().values())
 
     def cells_max(self) -> int:
-        """A few cells share the cores of an embedded platform; more would only add processes."""
+        """A few cells share the cores of one machine, and those in an application would all share one thread."""
+        if self.process.site.is_embedded:
+            return 1
         return max(4, 2 * (os.cpu_count() or 1)) if self.cluster.has_room_here else CHILDREN_MAX
 
 

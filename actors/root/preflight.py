@@ -13,8 +13,6 @@ from pathlib import Path
 from typing import Any, NoReturn, cast
 
 import msgspec
-import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from aip.agent import Context, Turn
 from aip.base.ids import project_of_pool
@@ -26,6 +24,7 @@ from aip.runtime.agent_error import agent_error, own_line
 from aip.runtime.turns.agent_type import AgentType
 from aip.storage.settings import Home
 
+from ..base.host import on_node
 from ..records.pool import INSTALL_S, PoolSpec
 
 CAUSE_CHARS_MAX = 1_000  # The end of pip's output has the reason.
@@ -33,10 +32,12 @@ CAUSE_CHARS_MAX = 1_000  # The end of pip's output has the reason.
 
 async def in_environment(runtime_env: Mapping[str, Any], home: Home, work: Callable[[], Any]) -> Any:
     """The result of `work` in that environment. Raises its errors, and `PlanInvalid` if it cannot run."""
-    here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
+    import ray
+
+    here = on_node(ray.get_runtime_context().get_node_id())
     try:
         once = ray.remote(num_cpus=0, max_calls=1, max_retries=0, runtime_env=dict(runtime_env))(_run)
-        task = once.options(scheduling_strategy=here).remote(home.root, work)
+        task = once.options(**here).remote(home.root, work)
         try:
             result = await asyncio.wait_for(task, INSTALL_S)
         finally:

@@ -15,8 +15,6 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-import ray
-
 from aip.governance.projects import FairScheduler, ProjectStore, RunQueued
 from aip.governance.projects.project import DEFAULT
 from aip.governance.projects.quota import PoolAgents
@@ -32,13 +30,8 @@ GROWTH = 2  # A long queue requests this multiple of the current slots, up to th
 Start = Callable[[str], Awaitable[None]]
 
 
-def slots_of_ray() -> int:
-    """All slots of the cluster, including used ones. Nodes that an autoscaler may add are not among them."""
-    return int(ray.cluster_resources().get("agent_slots", 0))
-
-
 class RunQueue:
-    def __init__(self, home: Home, start: Start, capacity: Callable[[], int] = slots_of_ray) -> None:
+    def __init__(self, home: Home, start: Start, capacity: Callable[[], int]) -> None:
         self._home = home
         self._projects = ProjectStore(home)
         self._start = start

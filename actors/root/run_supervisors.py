@@ -25,8 +25,9 @@ from aip.runtime.supervision.runner import Living, OnChange
 from aip.runtime.supervision.supervisor import ChildSpec, Restart, SupervisorSpec
 from aip.storage.settings import Home
 
+from ..base.host import host_for
 from ..base.process import Process
-from ..base.supervisor import Branch, Child, RayProcesses
+from ..base.supervisor import Branch, Child
 from ..clients.run import run_process
 from ..clients.run_host import RunHostClient
 from ..ipc.peers import RUN, RUN_HOST, host_of
@@ -185,7 +186,7 @@ class _Supervised:
         self._is_stopped = False
         self._may_be_hosted = not needs_own_process(spec, 0)
         self._is_nested = spec.submitted_by.startswith("run/")
-        self._actors = RayProcesses(process.site)
+        self._actors = host_for(process.site).children(process.site)
         self._client = RunHostClient(process.peers, self.host)
         self.branch = Branch(
             "runs",

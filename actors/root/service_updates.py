@@ -14,7 +14,7 @@ import msgspec
 
 from aip.compute.bundle import renewed
 from aip.compute.inspection import inspect_code
-from aip.errors import AIPError, Denied, NotFound, PlatformUnavailable, UsageError
+from aip.errors import AIPError, Denied, NotFound, PlatformUnavailable, Unavailable, UsageError
 from aip.governance.kill.orders import PLAN
 from aip.governance.projects import DEFAULT
 from aip.runtime.ports import CellLost, NotSent
@@ -60,6 +60,7 @@ class ServiceUpdates:
     ) -> dict[str, Any]:
         from ..sandboxed import inspect_confined
 
+        self._refuse_if_embedded()
         refuse_in_lockdown(self.process.kill_check)
         work = partial(
             inspect_confined if is_confined else inspect_code, self.process.site.home.code / digest, entries
@@ -104,6 +105,13 @@ class ServiceUpdates:
             fresh = updated(known, spec)
             await self._replace(known, fresh, is_bound, INSTALL_S if preflight else CELLS_S, is_watched)
             return run
+
+    def _refuse_if_embedded(self) -> None:
+        if self.process.host.is_embedded:
+            raise Unavailable(
+                "this platform runs inside an application, and installs no other code",
+                hint="deploy the application itself, or run the platform on Ray with `aip up`",
+            )
 
     def _one_at_a_time(self, service: PoolUse) -> asyncio.Lock:
         return self.runs.accepting.setdefault(f"update {service.spec.pool}", asyncio.Lock())
@@ -155,6 +163,7 @@ class ServiceUpdates:
             await self._replace(known, fresh, is_bound=False, within_s=INSTALL_S, is_watched=False)
 
     async def _try_agents(self, spec: RunSpec, run: str) -> None:
+        self._refuse_if_embedded()
         names = f"run/{run}", f"{PLAN}{spec.plan}", f"tenant:{spec.project or DEFAULT}"
         refuse_in_lockdown(self.process.kill_check, *names)
         site = self.process.site

@@ -134,6 +134,7 @@ def _only_foreground(home: Home) -> Iterator[None]:
 def _start(home: Home, options: LaunchOptions, say: Callable[[str], None]) -> Platform:
     """Start a platform that never stops from idleness, or adopt the running one if it is such."""
     if (running := find(home)) is not None:
+        launcher.refuse_embedded(running)
         with closing(Platform(home, running)) as platform:
             can_stay = platform.answers() and not platform.get(platform.orchestrator.status())["idle_stop_s"]
         if can_stay:

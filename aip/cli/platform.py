@@ -156,6 +156,10 @@ def up(
     if idle_stop is not None:
         options["idle_stop_s"] = idle_stop
     running = find(session.home)
+    if running is not None and running.is_embedded:
+        from aip.actors.launch.launcher import refuse_embedded
+
+        refuse_embedded(running)
     with closing(session.client.connect(session.home, **options)) as platform:
         status = platform.status()
     if running is not None:

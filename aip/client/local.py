@@ -564,6 +564,7 @@ class Platform(LocalConnection, PlatformAPI):
             call, convert = super()._prepared(call)
             return replace(call, began_s=time.monotonic()), convert
         with time_limit(call.remaining_s + GRACE_S):
+            self._await_takeover(of_draining=True)  # Cells that drain refuse new calls.
             return super()._prepared(call)
 
     def _address(self, target: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import secrets
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import aclosing
@@ -11,6 +12,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from ..errors import PlatformUnavailable
+from ..storage.settings import Home
 from .chat import ChatAPI
 from .chat_events import turn_events
 from .lifetime import HEARTBEAT_S, remaining_s, within
@@ -42,7 +44,16 @@ def _waited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
         async def send() -> Any:
             return await getattr(await self._client(), method.__name__)(**bound.arguments)
 
-        result = self._platform.get(send())
+        if bound.arguments.get("key") == "":
+            bound.arguments["key"] = secrets.token_hex(16)
+        self._platform._await_takeover()
+        try:
+            result = self._platform.get(send())
+        except PlatformUnavailable:
+            if self._platform.home != Home.embedded:
+                raise
+            self._platform._await_takeover()  # Each request of a chat is safe to repeat at the next worker.
+            result = self._platform.get(send())
         return self._shown(result) if isinstance(result, dict) else result
 
     return wraps(method)(request)

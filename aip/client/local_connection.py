@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import AsyncGenerator, Coroutine, Generator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -28,6 +29,8 @@ T = TypeVar("T")
 # This limits a request to an actor. Calls to agents are messages, with deadlines of their own.
 ANSWER_TIMEOUT_S = 120.0
 LEAVE_TIMEOUT_S = 15.0  # A client that closes sends its last audit entries, unless the platform is frozen.
+TAKEOVER_S = 60.0  # This covers the drain of one worker and the start of the next.
+TAKEOVER_LOOK_S = 0.05
 
 
 class ProgramPeers(Peers):
@@ -86,11 +89,11 @@ else:
         def __get__(self, client: LocalConnection | None, owner: type | None = None) -> Any:
             if client is None:
                 return self
-            with client._changing:
-                parts = client._current().parts
-                if self.attrname not in parts:
-                    parts[self.attrname] = self.func(client)
-                return parts[self.attrname]
+            client._await_takeover()
+            parts = client._current().parts
+            if self.attrname not in parts:  # Of two threads that get here, both return the first value.
+                parts.setdefault(self.attrname, self.func(client))
+            return parts[self.attrname]
 
 
 __all__ = ["LocalConnection", "ProgramPeers", "close_parts", "has_ended", "next_part", "per_start"]
@@ -128,6 +131,26 @@ class LocalConnection:
             if self._start is None:
                 raise PlatformUnavailable(f"no platform runs in {self.home.root}")
             return self._start
+
+    def _await_takeover(self, *, of_draining: bool = False) -> None:
+        """In a worker of an application that embeds the platform, wait while it passes from one worker to the next."""
+        if self.home != Home.embedded or asyncio._get_running_loop() is not None:
+            return
+        from aip.actors.launch.drain import was_asked
+
+        limit_s = remaining_s()
+        until_s = time.monotonic() + (TAKEOVER_S if limit_s is None else limit_s)
+        while self.home == Home.embedded and not self._is_closed:
+            with contextlib.suppress(PlatformUnavailable):
+                record = self._current().record
+                if head_is_alive(record) and not (of_draining and was_asked(record)):
+                    return
+            if time.monotonic() > until_s:
+                raise PlatformUnavailable(
+                    f"no worker has taken over the platform in {self.home.root} in time",
+                    hint="see the application's log, under the logger aip.embedded",
+                )
+            time.sleep(TAKEOVER_LOOK_S)
 
     def _follow(self, record: PlatformRecord) -> None:
         earlier = self._start

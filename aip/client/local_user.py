@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 
 
 class _Platform(approvals.WaitSource, Connection, Protocol):
-    def _current(self) -> object: ...
-
     @property
     def _calls(self) -> Caller: ...
 
@@ -53,7 +51,7 @@ class LocalUser:
         return ChatClient(cell, self._person, self._role, person=claims, budget=payer)
 
     def approvals(self, *, limit: int | None = None, **wanted: Any) -> list[ApprovalRow]:
-        self._platform._current()  # Without a platform, the list would be empty and not an error.
+        _ = self._platform.record  # Without a platform, the list would be empty and not an error.
         return approvals.listed(self._platform, self._reader, limit, **wanted)
 
     def decide_approval(self, id: str, approve: bool, **details: Any) -> Decided:

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, BinaryIO
 import msgspec
 
 from ..base.system import shared_words, sync_data
+from ..base.system.ownership import owned
 from ..base.system.private_file import append_whole, write_private
 from ..errors import Corrupt
 
@@ -67,6 +68,7 @@ class SessionLabels:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._path = folder / "labels.jsonl"
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
+        owned(self, SessionLabels.close)
         self._words = shared_words(folder / "labels")
         self._index: LabelIndex | None = None
         self._is_locked = False
@@ -277,9 +279,11 @@ class SessionLabels:
         return found
 
     def close(self) -> None:
-        os.close(self._fd)
-        if self._index is not None:
-            self._index.close()
+        file, self._fd = self._fd, -1
+        if file >= 0:
+            os.close(file)
+            if self._index is not None:
+                self._index.close()
 
 
 def _digest(fd: int, size_bytes: int) -> bytes:

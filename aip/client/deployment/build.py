@@ -57,6 +57,7 @@ from .demand import demand_of
 
 if TYPE_CHECKING:
     from ...compute.environment import Environment
+    from ...compute.imported_code import ImportedCode
     from ...orchestration.schedules import Schedule
 
 NESTED_MAX = 8  # Levels of plans that run plans. Each level is a process that waits.
@@ -77,6 +78,8 @@ Rule = Callable[[Plan], Iterable[Problem]]
 
 Inspect = Callable[[str, list[str], dict[str, Any]], dict[str, Any]]
 """Reads the manifests of a bundle, by its digest, for some classes in a runtime environment."""
+
+IMPORTED: dict[Path, ImportedCode] = {}  # The code of the application in this process, by its data directory.
 
 _encode = msgspec.msgpack.Encoder().encode
 _ordered = msgspec.msgpack.Encoder(order="deterministic")
@@ -99,6 +102,8 @@ class Code(NamedTuple):
             from aip.actors.sandboxed import inspect_confined
 
             return inspect_confined(self.root, entries, self.setup.variables if self.setup else None)
+        if (imported := IMPORTED.get(home.root)) and self.folder in (None, imported.bundle):
+            return imported.manifests(entries)
         known_as = f"{self.digest}.{_digest(self.environment)[:12]}" if self.environment else self.digest
         return inspect_code(
             self.folder or AIP_FOLDER.parent, entries, home.code / f"{known_as}.manifests.json", self.setup
@@ -220,6 +225,8 @@ def prepare(
         keys_of(plan, given)  # Raises errors of names now, not in the run.
     now = time.time()
     run = new_id("r", now, random.Random(os.urandom(16)))
+    if not bundled and (imported := IMPORTED.get(home.root)) and imported.folder == folder.resolve():
+        bundled = imported.stored  # Its files may have changed since they were imported.
     bundle = Code(
         *(bundled() if bundled else pack(folder, home.code, is_whole=bool(submitter or project))), is_confined
     )

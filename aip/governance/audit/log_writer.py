@@ -35,6 +35,7 @@ from typing import Any, NoReturn, Self
 import msgspec
 
 from ...base.system import sync_data
+from ...base.system.ownership import owned
 from ...base.system.private_file import cut_file, sync_folder, try_lock, write_private
 from ...errors import AIPError, Corrupt
 from ...runtime.turns.audit_note import PERSONAL
@@ -103,6 +104,7 @@ class LogWriter:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._lock = self._hold(folder)
         self._levels = FileLevels(tree_path(self._path), writable=True)
+        owned(self, LogWriter.close)
         try:
             self._open()
         except BaseException:

@@ -10,10 +10,12 @@ system only where it supports `flock` and `fsync`.
 from __future__ import annotations
 
 import os
+import threading
 import time
 from pathlib import Path
 
 from ...base.system import NO_ROOM, sync_data, sync_file
+from ...base.system.ownership import owned
 from ...base.system.private_file import cut_file, sync_folder, try_lock
 from ...errors import AIPError
 from ...storage.at_rest import sealed_home_of
@@ -23,6 +25,7 @@ from . import sealed as sealed_journal
 from .sealed import SealedFile
 
 _FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW
+_CLOSED = -9  # No call accepts it as a descriptor, whereas `os.listdir(-1)` lists the working folder.
 _LOCK = "lock"
 _DRAFT = ".tmp"
 _SEALING = "sealing"  # The holder that gives a folder back within seconds: it is waited for.
@@ -46,6 +49,7 @@ class DiskStorage:
         self._is_sealed = sealed_journal.is_wanted(folder)
         self._make_folder()
         self._file = -1
+        self._writing = threading.RLock()  # The folder stays locked until a thread has written its snapshot.
         self._seal: SealedFile | None = None  # Seals what is appended to the open file.
         self._size_bytes = 0
         self._folder_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -54,6 +58,7 @@ class DiskStorage:
         except BaseException:
             os.close(self._folder_fd)
             raise
+        owned(self, DiskStorage.close)
         try:
             self.converted = self._convert()
         except BaseException:
@@ -67,6 +72,10 @@ class DiskStorage:
         return sealed_journal.opened(self._folder, name, (self._folder / name).read_bytes())
 
     def write(self, name: str, *parts: bytes) -> None:
+        with self._writing:
+            self._write(name, parts)
+
+    def _write(self, name: str, parts: tuple[bytes, ...]) -> None:
         if self._is_sealed:
             parts = (sealed_journal.sealed(self._folder, b"".join(parts)),)
         file = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | _FLAGS, 0o600, dir_fd=self._folder_fd)
@@ -127,9 +136,13 @@ class DiskStorage:
         os.utime("..", dir_fd=self._folder_fd)
 
     def close(self) -> None:
-        self._close_file()
-        os.close(self._folder_fd)
-        os.close(self._lock_fd)
+        """Release the folder. Each later use raises `OSError`, and reaches no file that has got the same descriptor."""
+        with self._writing:
+            self._close_file()
+            folder, self._folder_fd = self._folder_fd, _CLOSED
+            if folder != _CLOSED:
+                os.close(folder)
+                os.close(self._lock_fd)
 
     def _convert(self) -> int:
         """Seal the files from before the home was sealed, or open those from before it was opened. Returns their number."""

@@ -33,7 +33,7 @@ class AgentType:
     refuses_ungoverned: bool = False  # Its plan has `ungoverned: refuse`.
     repeated_tools: tuple[str, ...] | None = None  # Its plan's `repeat_framework_tools`.
     is_explicit: bool = False  # Its plan has `apiVersion: aip/v2`.
-    before_import: Callable[[], None] | None = None  # Gives the process its plan's environment.
+    before_import: Callable[[], None] | None = None  # It sets the plan's environment, or `cls`.
     reproduction: str = ""  # A command that imports the code as this process does.
 
     def make(self) -> Agent:
@@ -51,9 +51,9 @@ class AgentType:
     def load(self) -> type[Agent]:
         """Import the class. Raises `UserError` that says why it cannot be imported."""
         watch_imports()
+        if self.cls is None and self.before_import is not None:
+            self.before_import()
         if self.cls is None:
-            if self.before_import is not None:
-                self.before_import()
             module, _, attribute = self.entry.partition(":")
             _add_src(self.code_root, module.partition(".")[0])
             try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import ClassVar
 
 from .. import stores
 
@@ -100,12 +101,15 @@ class Home:
     """The folder with all state of one platform (`AIP_HOME`, default `~/.aip`)."""
 
     root: Path
+    embedded: ClassVar[Home | None] = None
 
     @classmethod
     def find(cls, given: Home | Path | str | None = None) -> Home:
-        """The given data directory, else that of `AIP_HOME`, else `~/.aip`."""
+        """The given data directory, else the one that this process embeds, else that of `AIP_HOME`, else `~/.aip`."""
         if isinstance(given, Home):
             return given
+        if not given and Home.embedded is not None:
+            return Home.embedded
         return cls(Path(given or os.environ.get("AIP_HOME") or Path.home() / ".aip").expanduser().absolute())
 
     def make(self) -> None:

@@ -1,0 +1,119 @@
+"""The seam between the platform's processes and what runs them.
+
+    host                                 a process is         agents are                 a process that hangs
+    `ray_host.RayHost`                   a Ray actor          imported from a copy       is killed
+    `launch.embedded_host.EmbeddedHost`  a group of tasks     the application's classes  is reported
+
+Processes use the same sockets, journals and supervisors on both hosts. So a data directory moves between them, and every client
+reaches both. All that a process may do to its interpreter, such as taking over its output, it asks of its host.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from aip.runtime.ports import Clock
+    from aip.runtime.supervision.runner import ChildProcesses
+    from aip.runtime.turns.agent_type import AgentType
+
+    from ..ipc.paths import NodePaths
+    from ..records.pool import PoolSpec
+    from ..records.run_spec import RunSpec
+
+SLOTS = "agent_slots"  # Ray's resource for agents.
+
+
+class ProcessHost(ABC):
+    """Runs the processes of one platform."""
+
+    is_embedded: (
+        bool  # The processes share an application's interpreter, so none of them can be killed by a signal.
+    )
+
+    # Processes
+
+    @abstractmethod
+    def children(self, site: NodePaths) -> ChildProcesses[Any]:
+        """Return the port through which a supervisor starts, watches and ends its children."""
+
+    @abstractmethod
+    def survivors(self) -> list[str]:
+        """Return the names of the living processes, for an orchestrator that starts."""
+
+    @abstractmethod
+    def clock(self, site: NodePaths) -> Clock: ...
+
+    @abstractmethod
+    def opening(self, process: Any) -> None:
+        """Set the interpreter up for a `Process` that opens."""
+
+    @abstractmethod
+    def depart(self, name: str) -> None:
+        """Call `leave` of the calling process, soon."""
+
+    @abstractmethod
+    def exit(self) -> None:
+        """End the calling process, as the last step of its `leave`."""
+
+    # The platform
+
+    @abstractmethod
+    def restart_orchestrator(self) -> None: ...
+
+    @abstractmethod
+    def stop_platform(self, site: NodePaths) -> None: ...
+
+    @abstractmethod
+    def node_id(self) -> str:
+        """Return Ray's id of the caller's node; "" without Ray."""
+
+    @abstractmethod
+    def nodes(self) -> tuple[list[dict[str, Any]], dict[str, int]]:
+        """Return the nodes in the form of `ray.nodes()`, and the deadlines of those that drain."""
+
+    @abstractmethod
+    def slots(self) -> int:
+        """Return the slots of all nodes, including used ones."""
+
+    @abstractmethod
+    def check_run(self, run: RunSpec) -> None:
+        """Raise `Unavailable` for a run that this host cannot carry out."""
+
+    @abstractmethod
+    def check_pool(self, pool: PoolSpec) -> None:
+        """Raise `Unavailable` for a pool that this host cannot run."""
+
+    # Cells
+
+    @abstractmethod
+    def opening_cell(self, site: NodePaths, pool: PoolSpec, code_root: str) -> None:
+        """Set the interpreter and the running loop up for the agents of a pool, whose code is stored in `code_root`."""
+
+    @abstractmethod
+    def agent_type(self, pool: PoolSpec, kind: AgentType) -> AgentType:
+        """Return the type with the source of its class on this host."""
+
+    @abstractmethod
+    async def until_deployed(self) -> None:
+        """Return once the stored plans match the code that the cells would run."""
+
+
+EMBEDDED: dict[str, ProcessHost] = {}  # The hosts in this interpreter, by the ids of their platforms.
+
+
+def host_for(site: NodePaths) -> ProcessHost:
+    if site.is_embedded:
+        return EMBEDDED[site.platform_id]
+    host: ProcessHost = import_module(".ray_host", __package__).RAY  # An application never imports Ray.
+    return host
+
+
+def on_node(ray_node: str, **how: Any) -> Mapping[str, Any]:
+    """Return Ray's options for an actor on this node, and by default on no other."""
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    return {"scheduling_strategy": NodeAffinitySchedulingStrategy(ray_node, **{"soft": False, **how})}

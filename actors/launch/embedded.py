@@ -1,0 +1,152 @@
+"""Starts and ends a platform inside an application's process, as `launcher.py` does on Ray.
+
+The process that *holds* a data directory has a POSIX record lock on one of its files. The kernel drops that lock with the
+process, and a forked child does not inherit it. The platform's record names the holder, and gets its address only when the
+application's plan is deployed. So clients never see a platform without its agents.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import socket
+import stat
+import tempfile
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+
+import psutil
+
+from aip.base.system import birth_of
+from aip.compute.imported_code import ImportedCode
+from aip.errors import Unavailable
+from aip.runtime.journal.later_versions import refuse_later_home
+from aip.storage.settings import VERSION, Home
+
+from ..ipc.paths import NodePaths
+from ..records.platform import EMBEDDED, POLL_S, PlatformRecord, locked, write_record
+from ..records.processes import end
+from ..records.running import find, sockets_of
+from . import keys, launcher
+from .drain import DRAIN_S, drain
+from .embedded_host import TO_RAY, EmbeddedHost
+from .ray_head import temp_root
+
+HOLDER_LOCK = "holder.lock"
+RELEASED_WITHIN_S = 10.0
+OPENED_WITHIN_S = 120.0
+
+_log = logging.getLogger("aip.embedded")
+
+
+@contextmanager
+def holding(
+    home: Home,
+    code: ImportedCode,
+    deploy: Callable[[EmbeddedHost, PlatformRecord], None],
+    host_type: Callable[[NodePaths, ImportedCode], EmbeddedHost] = EmbeddedHost,
+) -> Iterator[EmbeddedHost | None]:
+    """Run the platform for the time of the block. It yields None if another process has the data directory."""
+    refuse_later_home(home)
+    with ExitStack() as opened:
+        with locked(home), ExitStack() as starting:
+            lock = starting.enter_context((home.platform / HOLDER_LOCK).open("ab"))
+            host = None
+            if find(home) is None:
+                _hold(home, lock.fileno())
+                record = _prepare(home)
+                starting.callback(_clean_up, home, record)
+                host = host_type(_site_of(home, record), code)
+                starting.callback(host.close)
+                _open_orchestrator(host, _site_of(home, record))
+                deploy(host, record)
+                write_record(home, record)
+                host.let_agents_work()
+                opened.callback(_close, home, record, starting.pop_all())
+        yield host
+
+
+def _hold(home: Home, file: int) -> None:
+    """Take the holder's lock. A holder that was killed may need a moment to give it up."""
+    until_s = time.monotonic() + RELEASED_WITHIN_S
+    while time.monotonic() < until_s:
+        with suppress(BlockingIOError, PermissionError):
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        time.sleep(POLL_S)
+    raise Unavailable(
+        f"{home.root} is held by a process that this one cannot reach, such as one in another container",
+        hint=f"start the workers in one container, or {TO_RAY}",
+    )
+
+
+def _prepare(home: Home) -> PlatformRecord:
+    """Return the record of a new platform. The stored one has no address yet, and lets a successor clean up after a crash."""
+    if home.is_replicated or home.shared_keys or keys.needs_nodes(home):
+        raise Unavailable(
+            f"{home.root} has replicas, or keys that nodes hold, and an application has no nodes", hint=TO_RAY
+        )
+    limits = launcher.clear_for_start(home, _log.info)
+    keys.before_ray(home, may_restore=False)
+    record = PlatformRecord(
+        uuid.uuid4().hex,
+        f"{EMBEDDED}{os.getpid()}:{birth_of(os.getpid())}",
+        str(home.platform / "token"),
+        os.getpid(),
+        time.time(),
+        tempfile.mkdtemp(prefix="aip-", dir=temp_root()),
+        versions={"AIP": VERSION},
+        limits=limits,
+    )
+    write_record(home, replace(record, address="", pid=0))
+    return record
+
+
+def _site_of(home: Home, record: PlatformRecord) -> NodePaths:
+    sockets = str(sockets_of(record))
+    return NodePaths(record.platform_id, str(home.root), sockets, limits=record.in_force, is_embedded=True)
+
+
+def _open_orchestrator(host: EmbeddedHost, site: NodePaths) -> None:
+    from ..root.orchestrator import NAME, Orchestrator  # A worker that is only a client imports no process.
+
+    host.open(Orchestrator(site, NAME, 0, idle_stop_s=0.0)).result(OPENED_WITHIN_S)
+
+
+def _close(home: Home, record: PlatformRecord, opened: ExitStack) -> None:
+    with opened:
+        drain(record, DRAIN_S, _log.info)
+        with locked(home):
+            opened.close()
+
+
+def _clean_up(home: Home, record: PlatformRecord) -> None:
+    end(home, record, grace_s=0.0)
+    if problem := launcher.clear_after_end(home):
+        _log.warning("the last entries of the audit log are not signed: %s", problem)
+
+
+def drop_inherited(home: Home, record: PlatformRecord) -> None:
+    """Give up the holder's locks and sockets in its forked child, where they would outlast the holder and block its successor.
+
+    The descriptors are pointed at the null device, so that the objects which own their numbers close nothing else.
+    """
+    root = str(home.root.resolve()) + os.sep
+    files = psutil.Process().open_files()
+    inherited = [file.fd for file in files if file.path.startswith(root) and file.path.endswith("lock")]
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        with suppress(OSError):
+            if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+                # With a default time-out, a new socket object would make the application's socket non-blocking.
+                was_blocking = os.get_blocking(descriptor)
+                with socket.socket(fileno=os.dup(descriptor)) as copy:
+                    os.set_blocking(descriptor, was_blocking)
+                    if str(copy.getsockname() or copy.getpeername()).startswith(record.temp_dir):
+                        inherited.append(descriptor)
+    with open(os.devnull, "rb") as null:
+        for descriptor in inherited:
+            os.dup2(null.fileno(), descriptor, inheritable=False)

@@ -1,0 +1,327 @@
+"""Runs the platform's processes as tasks in an application's interpreter (`base/host.py`).
+
+Two event loops run in threads of their own, so the application's loop is never touched. One has all cells, and lasts as long
+as the host: an agent's module may keep clients that are bound to it. The other has the remaining processes, so that an agent
+which blocks its loop stops neither approvals nor the kill switch.
+
+A process that is killed must leave what a crash leaves. So its journals and sockets are closed first, and its tasks are
+cancelled only then, when they can neither record nor send that cancellation. Python cannot end a thread: blocking code goes on
+until it returns, and its result is lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from contextvars import Context
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import uvloop
+
+from aip.base.system.ownership import OWNER, Owner
+from aip.compute.imported_code import ImportedCode
+from aip.errors import PlatformUnavailable, Unavailable
+from aip.runtime.executor import executor_of
+from aip.runtime.ports import Clock
+from aip.runtime.supervision.runner import Living
+from aip.runtime.turns.agent_type import AgentType
+from aip.runtime.turns.context_propagation import contain, inherit
+from aip.runtime.turns.turn import CURRENT
+
+from ..base.host import EMBEDDED, SLOTS, ProcessHost
+from ..base.process import Process
+from ..base.run_log import context_of, listening
+from ..base.supervisor import Child
+from ..ipc.paths import NodePaths
+from ..records.pool import PoolSpec
+from ..records.run_spec import RunSpec
+
+T = TypeVar("T")
+
+SLOTS_MAX = 1_000_000  # Slots divide machines among cells, and an application has only one.
+CANCELLED_WITHIN_S = 5.0  # A task that catches each cancellation for so long is left behind.
+FLUSHED_WITHIN_S = 5.0
+TO_RAY = "run it on Ray: stop the application, then `aip submit` the plan, and use `aip.connect()`"
+
+_log = logging.getLogger("aip.embedded")
+
+
+class _LoopThread:
+    def __init__(self, name: str) -> None:
+        self.loop = uvloop.new_event_loop()
+        self.loop.set_exception_handler(_report_unless_killed)
+        self._is_stopped = False
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        while not self._is_stopped:  # An agent's callback may stop the loop, or exit.
+            with suppress(SystemExit, KeyboardInterrupt):
+                self.loop.run_forever()
+        self.loop.close()
+
+    def stop(self) -> None:
+        async def stop_loop() -> None:
+            await _cancel(lambda _: True)
+            self._is_stopped = True
+            self.loop.stop()
+
+        asyncio.run_coroutine_threadsafe(stop_loop(), self.loop)
+        self._thread.join(2 * CANCELLED_WITHIN_S)
+
+
+def _report_unless_killed(loop: asyncio.AbstractEventLoop, problem: dict[str, Any]) -> None:
+    """Log an error of the loop, unless it only follows from the closed files of a killed process."""
+    task = problem.get("task") or problem.get("future")
+    owner = context_of(task).get(OWNER) or OWNER.get()
+    if owner is None or not owner.has_ended:
+        loop.default_exception_handler(problem)
+
+
+async def _cancel(is_chosen: Callable[[asyncio.Task[Any]], bool]) -> None:
+    """Cancel tasks of the running loop until none of the chosen ones is left."""
+    until_s = time.monotonic() + CANCELLED_WITHIN_S
+    while time.monotonic() < until_s:
+        if not (tasks := [*filter(is_chosen, asyncio.all_tasks() - {asyncio.current_task()})]):
+            return
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks, timeout=0.05)
+
+
+class _Hosted:
+    """One process. Its tasks and resources are those that were made under its `Owner`."""
+
+    def __init__(self, process: Process, loop: asyncio.AbstractEventLoop) -> None:
+        self.process = process
+        self.has_left = False
+        self.ended: Future[None] = Future()
+        self.ended.set_running_or_notify_cancel()  # A watcher's cancellation must not reach it.
+        self._loop = loop
+        self._owner = Owner()
+        self._leaving: Future[None] | None = None
+
+    def run(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        context = Context()
+        context.run(OWNER.set, self._owner)
+        return context.run(asyncio.run_coroutine_threadsafe, work, self._loop)
+
+    def leave(self) -> None:
+        async def leave() -> None:
+            try:
+                await self.process.leave()
+                self.has_left = True
+            except Exception:  # noqa: BLE001 - its supervisor takes this for a crash
+                _log.exception("%s has failed while it was ending", self.process.name)
+            self.kill()
+
+        if self._leaving is None and not self._owner.has_ended:
+            self._leaving = self.run(leave())
+
+    def kill(self) -> None:
+        Context().run(asyncio.run_coroutine_threadsafe, self._kill(), self._loop)
+
+    def disconnect(self) -> None:
+        """Close the journals and sockets of the process. Call it on the loop of the process."""
+        self._owner.end()
+
+    async def _kill(self) -> None:
+        self.disconnect()
+        await _cancel(lambda task: context_of(task).get(OWNER) is self._owner)
+        if not self.ended.done():
+            self.ended.set_result(None)
+
+
+class EmbeddedHost(ProcessHost):
+    """The host, and the `ChildProcesses` of all its supervisors."""
+
+    is_embedded = True
+
+    def __init__(self, site: NodePaths, code: ImportedCode) -> None:
+        self._site = site
+        self._code = code
+        self._hosted: dict[str, _Hosted] = {}
+        self._is_closed = False
+        self._deployed = asyncio.Event()  # It belongs to the loop of the cells.
+        self.earlier_bundles: set[str] = set()  # Unfinished runs began with these versions of the code.
+        self.has_failed = False  # The platform has to be closed and opened again.
+        self._control, self._cells = _LoopThread("aip-control"), _LoopThread("aip-agents")
+        self._cells.loop.set_default_executor(executor_of(site.limits))
+        contain(self._cells.loop)
+        inherit(CURRENT, processes=False)  # The guard also covers the threads that a turn starts.
+        self._stop_listening = listening(site.home.runs, self.clock(site))
+        EMBEDDED[site.platform_id] = self
+
+    def open(self, process: Process) -> Future[dict[str, Any]]:
+        if self._is_closed:
+            raise PlatformUnavailable("the application has closed its platform")
+        thread = self._cells if process.role == "cell" else self._control
+        hosted = self._hosted[process.name] = _Hosted(process, thread.loop)
+        hosted.ended.add_done_callback(lambda _: self._hosted.pop(process.name, None))
+        return hosted.run(process.open())
+
+    def let_agents_work(self) -> None:
+        self._cells.loop.call_soon_threadsafe(self._deployed.set)
+
+    def close(self) -> None:
+        """End all processes. The control loop's come first, so that no journal records the end of a cell as a failure."""
+
+        async def disconnect(of_cells: bool) -> None:
+            self._is_closed = True
+            for hosted in [*self._hosted.values()]:
+                if (hosted.process.role == "cell") == of_cells:
+                    hosted.disconnect()
+
+        opened = [hosted for hosted in [*self._hosted.values()] if hosted.process.is_open]
+        wait([hosted.run(hosted.process.feed.flush()) for hosted in opened], FLUSHED_WITHIN_S)
+        asyncio.run_coroutine_threadsafe(disconnect(of_cells=False), self._control.loop).result()
+        asyncio.run_coroutine_threadsafe(
+            disconnect(of_cells=True), self._cells.loop
+        )  # An agent may block it.
+        self._control.stop()
+        self._cells.stop()
+        self._stop_listening()
+        del EMBEDDED[self._site.platform_id]
+
+    # The children of supervisors
+
+    def children(self, site: NodePaths) -> EmbeddedHost:
+        return self
+
+    async def adopt(self, name: str) -> Living | None:
+        """No process outlives the orchestrator here. One whose supervisor has given up is ended."""
+        if (hosted := self._hosted.get(name)) is not None:
+            hosted.kill()
+            await asyncio.wrap_future(hosted.ended)
+        return None
+
+    async def start(self, child: Child, generation: int, is_wanted: Callable[[], bool]) -> Living | None:
+        name = child.spec.child
+        opening = self.open(child.kind(self._site, name, generation, *child.arguments))
+        hosted = self._hosted[name]
+        await asyncio.wait([opened := asyncio.wrap_future(opening)])
+        if opened.cancelled():
+            raise PlatformUnavailable(f"{name} was ended while it started")
+        if opened.exception() is not None:
+            hosted.kill()
+        return Living(hosted, opened.result())
+
+    async def watch(self, living: Living) -> str:
+        await asyncio.wrap_future(living.handle.ended)
+        living.leaving |= living.handle.has_left
+        return "left" if living.handle.has_left else "killed"
+
+    async def leave(self, living: Living) -> None:
+        living.handle.leave()
+        await asyncio.wrap_future(living.handle.ended)
+
+    def kill(self, living: Living) -> None:
+        living.handle.kill()
+
+    def kill_unadopted(self, name: str) -> bool:
+        if (hosted := self._hosted.get(name)) is not None:
+            hosted.kill()
+        return hosted is not None
+
+    # Processes
+
+    def survivors(self) -> list[str]:
+        return []
+
+    def clock(self, site: NodePaths) -> Clock:
+        return time.time
+
+    def opening(self, process: Any) -> None:
+        """Logging and the garbage collector belong to the application."""
+
+    def depart(self, name: str) -> None:
+        self._hosted[name].leave()
+
+    def exit(self) -> None:
+        """`_Hosted.leave` ends the process when its `leave` has returned."""
+
+    # The platform
+
+    def restart_orchestrator(self) -> None:
+        self.has_failed = True
+
+    def stop_platform(self, site: NodePaths) -> None:
+        self.has_failed = True
+
+    def node_id(self) -> str:
+        return ""
+
+    def nodes(self) -> tuple[list[dict[str, Any]], dict[str, int]]:
+        return [{"NodeID": "", "Alive": True, "Resources": {SLOTS: SLOTS_MAX}}], {}
+
+    def slots(self) -> int:
+        return SLOTS_MAX
+
+    def check_run(self, run: RunSpec) -> None:
+        check_settings(run)
+        for pool in pools_of(run):
+            self.check_pool(pool)
+
+    def check_pool(self, pool: PoolSpec) -> None:
+        _check_pool_settings(pool)
+        if pool.code_root and Path(pool.code_root).name != self._code.digest:
+            raise Unavailable(
+                f"this platform runs inside an application, and only the code that it has imported from {self._code.folder}",
+                hint="restart the application to load changed files; give other code its own data directory with --home",
+            )
+
+    # Cells
+
+    def opening_cell(self, site: NodePaths, pool: PoolSpec, code_root: str) -> None:
+        """All cells share a loop that is set up already."""
+
+    def agent_type(self, pool: PoolSpec, kind: AgentType) -> AgentType:
+        if not pool.code_root:
+            return kind
+        imported = replace(kind, code_root=str(self._code.folder), reproduction="")
+        imported.before_import = partial(self._load, pool, imported)
+        return imported
+
+    def _load(self, pool: PoolSpec, kind: AgentType) -> None:
+        if Path(pool.code_root).name not in self.earlier_bundles:
+            self.check_pool(pool)  # A class of the same name may be another program's.
+        kind.cls = self._code.load(kind.entry)
+
+    async def until_deployed(self) -> None:
+        await self._deployed.wait()
+
+
+def pools_of(run: RunSpec) -> list[PoolSpec]:
+    inner = [*run.plans.values(), *(template for _, template in run.schedules if template is not None)]
+    return [*(use.spec for use in run.pools), *(pool for plan in inner for pool in pools_of(plan))]
+
+
+def check_settings(run: RunSpec) -> None:
+    """Raise `Unavailable` for a run that asks for Ray, or for a process of its own."""
+    if run.rehearsal:
+        raise Unavailable("a rehearsal needs processes of its own, which an application lacks", hint=TO_RAY)
+    for pool in pools_of(run):
+        _check_pool_settings(pool)
+
+
+def _check_pool_settings(pool: PoolSpec) -> None:
+    wanted = {
+        "isolation: process": pool.isolation == "process",
+        "node": pool.node,
+        "runtime_env": pool.runtime_env,
+        "resources": pool.cpu or (pool.memory_bytes and pool.isolation != "container"),
+    }
+    if settings := [f"`{name}`" for name, value in wanted.items() if value]:
+        agents = ", ".join(name for names in pool.names.values() for name in names) or "an agent"
+        raise Unavailable(
+            f"{agents} has {' and '.join(settings)}, which cannot be obeyed inside an application",
+            hint=f"remove that setting, or {TO_RAY}",
+        )

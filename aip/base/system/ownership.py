@@ -1,0 +1,46 @@
+"""Releases the locks and sockets of an actor that has no process of its own, as the kernel does when a process ends."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+T = TypeVar("T")
+
+
+class Owner:
+    """The resources of one actor. Those that it has dropped are forgotten."""
+
+    def __init__(self) -> None:
+        self._releases: WeakKeyDictionary[Any, Callable[[Any], None]] = WeakKeyDictionary()
+        self._changing = threading.Lock()
+        self.has_ended = False
+
+    def add(self, resource: T, release: Callable[[T], None]) -> None:
+        with self._changing:
+            self._releases[resource] = release
+        if self.has_ended:  # A thread of the actor was still opening the resource.
+            self.end()
+
+    def end(self) -> None:
+        with self._changing:
+            self.has_ended = True
+            releases = list(self._releases.items())
+            self._releases.clear()
+        for resource, release in reversed(releases):
+            with suppress(OSError):
+                release(resource)
+
+
+OWNER: ContextVar[Owner | None] = ContextVar("aip_owner", default=None)
+
+
+def owned(resource: T, release: Callable[[T], None]) -> T:
+    """Release the resource when the current actor ends. `release` must allow a second call. On Ray this does nothing."""
+    if (owner := OWNER.get()) is not None:
+        owner.add(resource, release)
+    return resource

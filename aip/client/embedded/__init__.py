@@ -1,0 +1,95 @@
+"""`aip.embed`: the platform inside the application's own process (docs/guides/embedded.md).
+
+Begin with `Embedded`, which opens and closes it. `application.py` reads and deploys the application's plan, and `worker.py`
+decides which of several workers holds the data directory. `actors/launch/embedded_host.py` runs the platform's processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from ...errors import UsageError
+from ...storage.settings import Home
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from ..async_platform import AsyncPlatform
+    from ..local import Platform
+    from .worker import Worker
+
+
+def embed(
+    plan: str | os.PathLike[str] | Mapping[str, Any], *, home: Home | Path | str | None = None
+) -> Embedded:
+    """Run the platform in this process, without Ray. Nothing starts until the result is entered or opened.
+
+    Args:
+        plan: The path of a plan, or its keys as a map in which `agents` may have classes. A service is started or updated.
+        home: The data directory; by default `AIP_HOME`. The workers of one application share it.
+    """
+    return Embedded(plan, home)
+
+
+class Embedded:
+    """A platform in this process. `with` gives a `Platform`, and `async with` an `AsyncPlatform`."""
+
+    def __init__(
+        self, plan: str | os.PathLike[str] | Mapping[str, Any], home: Home | Path | str | None
+    ) -> None:
+        self._plan, self._home = plan, home
+        self._opened: tuple[Worker, Platform] | None = None
+
+    def open(self) -> Platform:
+        """Start the platform, or join the worker that has started it. It closes when the program exits.
+
+        Raises:
+            PlanInvalid: The plan has mistakes.
+            Unavailable: The plan or the data directory needs Ray, or Ray runs on this directory.
+            UsageError: This process has an open platform already.
+        """
+        from ..local import connect
+        from .worker import Worker
+
+        if self._opened is not None:
+            raise UsageError("this platform is open already", hint="share its client")
+        worker = Worker(Home.find(self._home), self._plan)
+        self._opened = worker, connect(worker.home, lazy=True)
+        return self._opened[1]
+
+    def close(self) -> None:
+        """Give work in progress 20 s to end, and leave the data directory to the next worker."""
+        opened, self._opened = self._opened, None
+        if opened is not None:
+            worker, platform = opened
+            try:
+                platform.close()
+            finally:
+                worker.close()
+
+    def __enter__(self) -> Platform:
+        return self.open()
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> AsyncPlatform:
+        from ..async_platform import AsyncPlatform
+
+        opening = asyncio.ensure_future(asyncio.to_thread(self.open))
+        try:
+            self._client = AsyncPlatform((await asyncio.shield(opening)).home, lazy=True)
+        except asyncio.CancelledError:
+            await asyncio.gather(opening, return_exceptions=True)
+            await asyncio.to_thread(self.close)
+            raise
+        return self._client
+
+    async def __aexit__(self, *_: object) -> None:
+        try:
+            await self._client.__aexit__()
+        finally:
+            await asyncio.shield(asyncio.to_thread(self.close))

@@ -1,0 +1,153 @@
+"""The plan and the code of an application that embeds the platform, and their deployment at each start."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from aip.actors.launch.embedded_host import TO_RAY, EmbeddedHost, check_settings, pools_of
+from aip.actors.records.platform import PlatformRecord
+from aip.actors.records.run_spec import RunSpec, read_spec
+
+from ...agent import Agent
+from ...compute.bundle import pack
+from ...compute.imported_code import ImportedCode
+from ...errors import Unavailable, UsageError
+from ...orchestration.parse import parse
+from ...orchestration.stored_runs.index import RunIndex
+from ...storage.settings import DEFAULT_LIMITS, Home
+from ..deployment import build
+from ..interface import whoami
+from ..local import Platform
+
+PlanSource = str | os.PathLike[str] | Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Application:
+    home: Home
+    code: ImportedCode
+    source: bytes
+    file: str
+
+    def spec(self, density: int = DEFAULT_LIMITS.density) -> RunSpec:
+        """Check the plan with the imported classes. A plan with tasks gets its inputs when it is submitted."""
+        inputs: dict[str, Any] | None = {} if parse(self.source, self.file).serves else None
+        return build.prepare(
+            self.home, self.source, self.file, self.code.folder, inputs, by=whoami(), density=density
+        )
+
+    def earlier_bundles(self) -> set[str]:
+        """Return the versions of this application that have unfinished runs. Raises `Unavailable` for runs of other code."""
+        rows = RunIndex(self.home).rows()
+        runs = [read_spec(self.home, row["run"]) for row in rows if row["finished_at_s"] is None]
+        name = parse(self.source, self.file).name
+        own = [run for run in runs if run.plan == name and not run.project]
+        folders = {str(self.code.folder), *(run.code_from for run in own)}  # A release may have a new folder.
+        bundles = {
+            self.code.digest,
+            *(run.bundle for run in runs if run.code_from in folders and not run.project),
+        }
+        for run in runs:
+            if any(pool.code_root and Path(pool.code_root).name not in bundles for pool in pools_of(run)):
+                raise Unavailable(
+                    f"{self.home.root} has unfinished work of other code: the plan {run.plan} ({run.run})",
+                    hint=f"give the application its own data directory with home=…, or {TO_RAY}",
+                )
+            if not (run in own and run.serves):  # The deployment replaces the service's settings.
+                check_settings(run)
+        return bundles
+
+    def deploy(self, host: EmbeddedHost, record: PlatformRecord) -> None:
+        """Start or update the service. The former code is gone, so neither a playback nor a rollback could keep it running."""
+        host.earlier_bundles = self.earlier_bundles()
+        with Platform(self.home, record) as platform:
+            platform.get(platform.orchestrator.audited())
+            if (spec := self.spec(record.in_force.density)).serves:
+                platform.watches_updates = False
+                platform.submit_spec(spec, update=True)
+
+
+@contextmanager
+def imported(home: Home, plan: PlanSource) -> Iterator[Application]:
+    """Import and check the application's agents. Within the block, plans of its folder are prepared with these classes."""
+    classes: dict[str, type[Agent]] = {}
+    if isinstance(plan, Mapping):
+        source, folder, classes = _of_map(plan)
+        file = "the plan of aip.embed"
+    elif isinstance(plan, str | os.PathLike):
+        source, folder, file = build.read_plan(Path(plan)), Path(plan).resolve().parent, str(plan)
+    else:
+        raise UsageError(
+            f"aip.embed takes a plan, not {plan!r:.80}",
+            hint='pass its path, or a map such as {"metadata": {"name": "shop"}, "agents": {"support": Support}}',
+        )
+    declared = parse(source, file).environment
+    home.make()
+    code = ImportedCode(folder, *pack(folder, home.code), classes)
+    added: dict[str, str] = {}
+    if declared is not None:
+        from ..deployment.environment import stored_environment
+
+        variables = stored_environment(home, declared, folder, code.digest).variables(home)
+        added = {name: value for name, value in variables.items() if name not in os.environ}
+    os.environ.update(added)
+    build.IMPORTED[home.root] = code
+    try:
+        application = Application(home, code, source, file)
+        check_settings(application.spec())
+        application.earlier_bundles()
+        yield application
+    finally:
+        del build.IMPORTED[home.root]
+        for name in added:
+            os.environ.pop(name, None)
+
+
+def _of_map(plan: Mapping[str, Any]) -> tuple[bytes, Path, dict[str, type[Agent]]]:
+    """Return the text of a plan with classes, the folder from which they were imported, and the classes by their entries."""
+    agents, classes, folders = plan.get("agents"), dict[str, type[Agent]](), list[Path]()
+    if not isinstance(agents, Mapping):
+        raise UsageError("the plan has no map of agents", hint='write {"agents": {"support": Support}}')
+    named = {
+        name: dict(agent) if isinstance(agent, Mapping) else {"use": agent} for name, agent in agents.items()
+    }
+    for name, agent in named.items():
+        if isinstance(kind := agent.get("use"), type) and issubclass(kind, Agent):
+            agent["use"], folder = _entry_of(name, kind)
+            if classes.setdefault(agent["use"], kind) is not kind:
+                raise UsageError(
+                    f"two classes of the plan are named {agent['use']}", hint="rename one of them"
+                )
+            folders += [] if build.is_own(agent["use"]) else [folder]
+    try:
+        text = json.dumps(
+            {"apiVersion": "aip/v2", "kind": "Plan", **plan, "agents": named}, indent=1, ensure_ascii=False
+        )
+    except (TypeError, ValueError) as error:
+        raise UsageError(
+            f"the plan has a value that is not plain data: {error}",
+            hint='name an agent by its class, or as "module:name"',
+        ) from None
+    return text.encode(), folders[0] if folders else Path.cwd(), classes
+
+
+def _entry_of(name: str, kind: type[Agent]) -> tuple[str, Path]:
+    """Return `module:Class` of a class, and the folder on the import path that has its module."""
+    module = sys.modules.get(kind.__module__)
+    file = getattr(module, "__file__", None)
+    is_made_by_aip = build.is_own(f"{kind.__module__}:") and getattr(module, kind.__name__, None) is not kind
+    if module is None or file is None or is_made_by_aip:
+        raise UsageError(
+            f"the class of the agent {name} is not defined in a file of the application",
+            hint='give it a name in a module, and write "module:name" in its place',
+        )
+    path = Path(file).resolve()
+    module_name = module.__spec__.name if module.__spec__ else path.stem
+    return f"{module_name}:{kind.__name__}", path.parents[module_name.count(".") + (path.stem == "__init__")]

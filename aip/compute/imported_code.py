@@ -1,0 +1,60 @@
+"""The code of an application that embeds the platform. Its agents are the classes that the application itself imports."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from ..agent import Agent, agent_of, manifest
+from ..errors import PlanInvalid
+from ..runtime.turns.frameworks import watch_imports
+
+
+@dataclass(frozen=True, slots=True)
+class ImportedCode:
+    """`bundle` is the stored copy of `folder`. It names the version, and Ray runs it if the data directory moves there."""
+
+    folder: Path
+    digest: str
+    bundle: Path
+    classes: Mapping[str, type[Agent]] = field(default_factory=dict)  # These were given, by `module:Class`.
+
+    def stored(self) -> tuple[str, Path]:
+        return self.digest, self.bundle
+
+    def load(self, entry: str) -> type[Agent]:
+        """Return the class `module:Class`. An error of the import reaches the application with its traceback."""
+        watch_imports()
+        if entry in self.classes:
+            return self.classes[entry]
+        name, _, attribute = entry.partition(":")
+        if not hasattr(module := self._module(name), attribute):
+            raise PlanInvalid(
+                f"{entry}: {module!r} has no {attribute!r}", hint="check the name after the colon"
+            )
+        return agent_of(getattr(module, attribute))
+
+    def _module(self, name: str) -> ModuleType:
+        program, path = sys.modules["__main__"], self.folder.joinpath(*name.split(".")).with_suffix(".py")
+        if name not in sys.modules and Path(getattr(program, "__file__", None) or "").resolve() == path:
+            return program  # A second import would run the program again.
+        try:
+            return importlib.import_module(name)
+        except ModuleNotFoundError as error:
+            if error.name != name.partition(".")[0]:
+                raise
+        sys.path += [str(root) for root in (self.folder, self.folder / "src") if str(root) not in sys.path]
+        return importlib.import_module(name)
+
+    def manifests(self, entries: Sequence[str]) -> dict[str, dict[str, Any]]:
+        classes = {entry: self.load(entry) for entry in entries}
+        for kind in classes.values():
+            if (check := getattr(kind, "check_framework_agent", None)) is not None:
+                check()
+        return {entry: json.loads(json.dumps(manifest(kind))) for entry, kind in classes.items()}
