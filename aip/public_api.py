@@ -17,6 +17,7 @@ MODULES: dict[str, list[str] | None] = {
     "aip.adapters.pydantic_ai": ["agent_of"],
     "aip.client": None,
     "aip.client.chat": ["ChatAPI", "error_of"],
+    "aip.client.embedded": ["Embedded"],
     "aip.documents": ["Document", "Unreadable", "read"],
     "aip.errors": None,
     "aip.governance.kill.reset": ["SignedReset", "decode_reset"],

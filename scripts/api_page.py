@@ -49,6 +49,7 @@ MADE_BY_RUNTIME = (
     "AgentRef",
     "ChatAPI",
     "Context",
+    "Embedded",
     "Platform",
     "Reservation",
     "TestPlatform",

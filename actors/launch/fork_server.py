@@ -45,7 +45,15 @@ from .worker import FORK_SERVER, TAKEN, WORKER
 UNUSED_COMMANDS = ("ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
 # Modules that most processes need. The others of actors import libraries that a cell does not need, and of which the code of a
 # plan may bring another version.
-ACTORS = ("cell.process", "runs.host", "audit.process", "registry.process", "nodes.agent", "shard.process")
+ACTORS = (
+    "base.ray_host",
+    "cell.process",
+    "runs.host",
+    "audit.process",
+    "registry.process",
+    "nodes.agent",
+    "shard.process",
+)
 POLICY_ENGINE = "regopy"  # Not regorus, which `policy.engine` of aip.yaml may rule out.
 INSPECTION = (
     "aip.compute.copy_guard",

@@ -16,7 +16,7 @@ from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.run_spec import RunSpec, read_spec
 
 from ...agent import Agent
-from ...compute.bundle import pack
+from ...compute.bundle import pack, renewed
 from ...compute.imported_code import ImportedCode
 from ...errors import Unavailable, UsageError
 from ...orchestration.parse import parse
@@ -103,6 +103,7 @@ def imported(home: Home, plan: PlanSource) -> Iterator[Application]:
         application = Application(home, code, source, file)
         check_settings(application.spec())
         application.earlier_bundles()
+        renewed(code.bundle)  # A later submission that is refused must not remove it.
         yield application
     finally:
         del build.IMPORTED[home.root]
