@@ -186,7 +186,7 @@ class CellProcess(Process):
             self.cell.services.keep_at_control = partial(
                 OrchestratorClient(self.peers).keep_at_control, self.name
             )
-        self._outcomes = CellOutcomes(self.cell)
+        self._outcomes = owned(CellOutcomes(self.cell), CellOutcomes.close)
         self.methods |= handlers_of(self._outcomes)
         if not self.site.is_control:  # The control node's agent relays each frame to a reader.
             self.cell.router.frames.text_gather_s = GATHER_S

@@ -20,10 +20,12 @@ import pytest
 from aip.errors import NotFound
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
+from hosts_kit import Application
 from ray_kit import kill9, pids, until
 from rewording_model import MODEL_CALLS, TOOLS, rewording, step_of
 from scripted_server import USAGE, Reply, Server, scripted
 
+from aip.actors.ipc.peers import host_of
 from aip.actors.launch import launcher
 from aip.actors.records import processes
 from aip.client import Platform, connect
@@ -100,7 +102,30 @@ class Target:
             name = next(one["cell"] for one in self.platform.agents(run) if wanted in one["address"])
         else:
             name = f"run-{run}" if victim == "run" else "checkpoint-0"
+        self.kill_process(name)
+
+    def kill_process(self, name: str) -> None:
         kill9(pids(self.platform)[name])
+
+
+class EmbeddedTarget(Target):
+    """A platform inside an application. The victim `ray` stands for that whole application."""
+
+    def __init__(self, platform: Platform, application: Application) -> None:
+        super().__init__(platform)
+        self.application = application
+
+    def kill(self, victim: str, run: str) -> None:
+        if victim == "ray":
+            self.application.kill()
+            self.application.start()
+        else:
+            super().kill(victim, run)
+
+    def kill_process(self, name: str) -> None:
+        self.application.kill_process(
+            host_of(name, self.platform.record.in_force.run_hosts) if name.startswith("run-") else name
+        )
 
 
 @pytest.fixture(scope="module")
@@ -128,10 +153,16 @@ def no_plans_module_before_the_sdks(monkeypatch):
     monkeypatch.setattr(sys, "path", [one for one in sys.path if not (Path(one) / "agents.py").is_file()])
 
 
+def written_plan(server: Server, folder: Path, agent: str) -> Path:
+    shutil.copytree(Path(__file__).parent / "agents_loop", folder, dirs_exist_ok=True)
+    plan = folder / "plan.yaml"
+    plan.write_text(PLAN.format(url=server.url, agent=AGENTS[agent], output_tokens=OUTPUT_TOKENS))
+    return plan
+
+
 def prove(target: Target, server: Server, folder: Path, agent: str, kills: dict[str, str]) -> None:
     """Run the loop to its end with these kills, and check what the server has counted."""
     outside, approved = Outside(kills), []
-    shutil.copytree(Path(__file__).parent / "agents_loop", folder, dirs_exist_ok=True)
 
     def ended() -> dict[str, Any] | None:
         while outside.held:
@@ -152,9 +183,7 @@ def prove(target: Target, server: Server, folder: Path, agent: str, kills: dict[
         return view if view["state"] in ("succeeded", "failed") else None
 
     server.script[:] = [outside]
-    plan = PLAN.format(url=server.url, agent=AGENTS[agent], output_tokens=OUTPUT_TOKENS)
-    (folder / "plan.yaml").write_text(plan)
-    run = target.platform.submit(folder / "plan.yaml", {})
+    run = target.platform.submit(written_plan(server, folder, agent), {})
     view = until(ended, 500)
     assert not outside.kills, view["error"]
 
@@ -205,3 +234,24 @@ def test_a_loop_whose_shard_cell_and_run_are_killed_pays_the_approved_refund_onc
 @pytest.mark.parametrize("agent", AGENTS)
 def test_a_kill_at_any_step_repeats_that_step_at_most(own, server, tmp_path, agent, step, victim):
     prove(own, server, tmp_path, agent, {step: victim})
+
+
+@pytest.fixture(scope="module", params=AGENTS)
+def embedded(request, server, tmp_path_factory) -> Iterator[tuple[EmbeddedTarget, str]]:
+    home = Home(tmp_path_factory.mktemp("home"))
+    application = Application(home, written_plan(server, tmp_path_factory.mktemp("loop"), request.param))
+    try:
+        with connect(home, lazy=True) as platform:
+            yield EmbeddedTarget(platform, application.start()), request.param
+    finally:
+        application.kill()
+        launcher.stop(home)
+
+
+@pytest.mark.nightly
+@pytest.mark.apart
+@pytest.mark.parametrize("victim", VICTIMS)
+@pytest.mark.parametrize("step", STEPS)
+def test_the_same_kills_inside_an_application(embedded, server, step, victim):
+    target, agent = embedded
+    prove(target, server, target.application.plan.parent, agent, {step: victim})
