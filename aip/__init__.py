@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from .client.embedded import embed
     from .errors import AgentFailed, AIPError, EffectFailed, EffectInDoubt
     from .file import File
+    from .gateway.application_routes import routes
     from .message import Message
     from .models import LLMAgent
     from .orchestrator import Orchestrator
@@ -46,6 +47,7 @@ __all__ = [
     "capability",
     "connect",
     "embed",
+    "routes",
 ]
 
 _MODULES = {
@@ -63,6 +65,7 @@ _MODULES = {
     "Platform": "client",
     "Service": "runtime.durable.declarations",
     "connect": "client",
+    "routes": "gateway.application_routes",
     "embed": "client.embedded",
 }
 

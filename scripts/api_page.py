@@ -33,7 +33,18 @@ A name ends with its unit: `_s` is seconds, `at_s` seconds since the Unix epoch,
 """
 INTERNAL = {
     f"aip.Platform.{name}"
-    for name in ("ask", "audit", "bank", "broker", "effects", "get", "registry", "shard", "submit_spec")
+    for name in (
+        "ask",
+        "audit",
+        "bank",
+        "broker",
+        "effects",
+        "get",
+        "home",
+        "registry",
+        "shard",
+        "submit_spec",
+    )
 } | {  # Only the runtime calls these.
     *(f"aip.testing.MemoryAudit.{name}" for name in ("admitted", "note", "record", "settled")),
     *(f"aip.testing.ScriptedModel.{name}" for name in ("answer", "load", "make", "overrides", "vectors")),
@@ -52,6 +63,7 @@ MADE_BY_RUNTIME = (
     "Embedded",
     "Platform",
     "Reservation",
+    "TestApplication",
     "TestPlatform",
     "UserClient",
     "AsyncUserClient",

@@ -28,7 +28,7 @@ from aip.runtime.journal.later_versions import refuse_later_home
 from aip.storage.settings import VERSION, Home
 
 from ..ipc.paths import NodePaths
-from ..records.platform import EMBEDDED, POLL_S, PlatformRecord, locked, write_record
+from ..records.platform import EMBEDDED, POLL_S, PlatformRecord, holder_lock_path, locked, write_record
 from ..records.processes import end
 from ..records.running import find, sockets_of
 from . import keys, launcher
@@ -36,7 +36,8 @@ from .drain import DRAIN_S, drain
 from .embedded_host import TO_RAY, EmbeddedHost
 from .ray_head import temp_root
 
-HOLDER_LOCK = "holder.lock"
+HostType = Callable[[NodePaths, ImportedCode], EmbeddedHost]
+
 RELEASED_WITHIN_S = 10.0
 OPENED_WITHIN_S = 120.0
 
@@ -48,16 +49,19 @@ def holding(
     home: Home,
     code: ImportedCode,
     deploy: Callable[[EmbeddedHost, PlatformRecord], None],
-    host_type: Callable[[NodePaths, ImportedCode], EmbeddedHost] = EmbeddedHost,
+    host_type: HostType,
 ) -> Iterator[EmbeddedHost | None]:
     """Run the platform for the time of the block. It yields None if another process has the data directory."""
     refuse_later_home(home)
+    if home.is_replicated or home.shared_keys or keys.needs_nodes(home):
+        raise Unavailable(
+            f"{home.root} has replicas, or keys that nodes hold, and an application has no nodes", hint=TO_RAY
+        )
     with ExitStack() as opened:
         with locked(home), ExitStack() as starting:
-            lock = starting.enter_context((home.platform / HOLDER_LOCK).open("ab"))
             host = None
             if find(home) is None:
-                _hold(home, lock.fileno())
+                _hold(home, starting.enter_context(holder_lock_path(home).open("ab")).fileno())
                 record = _prepare(home)
                 starting.callback(_clean_up, home, record)
                 host = host_type(_site_of(home, record), code)
@@ -86,10 +90,6 @@ def _hold(home: Home, file: int) -> None:
 
 def _prepare(home: Home) -> PlatformRecord:
     """Return the record of a new platform. The stored one has no address yet, and lets a successor clean up after a crash."""
-    if home.is_replicated or home.shared_keys or keys.needs_nodes(home):
-        raise Unavailable(
-            f"{home.root} has replicas, or keys that nodes hold, and an application has no nodes", hint=TO_RAY
-        )
     limits = launcher.clear_for_start(home, _log.info)
     keys.before_ray(home, may_restore=False)
     record = PlatformRecord(

@@ -49,7 +49,7 @@ T = TypeVar("T")
 SLOTS_MAX = 1_000_000  # Slots divide machines among cells, and an application has only one.
 CANCELLED_WITHIN_S = 5.0  # A task that catches each cancellation for so long is left behind.
 FLUSHED_WITHIN_S = 5.0
-TO_RAY = "run it on Ray: stop the application, then `aip submit` the plan, and use `aip.connect()`"
+TO_RAY = "run it on Ray: stop the application, run `aip up`, and replace aip.embed by aip.connect"
 
 _log = logging.getLogger("aip.embedded")
 

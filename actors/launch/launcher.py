@@ -54,6 +54,7 @@ from ..records.platform import (
     LocalNode,
     PlatformRecord,
     head_log_path,
+    holder_lock_path,
     locked,
     original_of,
     read_record,
@@ -101,6 +102,7 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
                 )
             return running
         limits = clear_for_start(home, on_progress)
+        holder_lock_path(home).unlink(missing_ok=True)
         formation = replicas.formation_of(home, options)
         options = keys.with_holders(home, options, replicas.with_nodes(home, options, formation))
         keys.before_ray(home, may_restore=options.restore or options.restore_if_lost)

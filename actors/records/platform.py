@@ -136,6 +136,11 @@ def record_path(home: Home) -> Path:
     return home.platform / "platform.json"
 
 
+def holder_lock_path(home: Home) -> Path:
+    """This file exists from the time an application embeds the platform until Ray next starts on the home."""
+    return home.platform / "holder.lock"
+
+
 def head_log_path(home: Home) -> Path:
     return home.platform / "head.log"
 

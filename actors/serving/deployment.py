@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from aip.base.system import require_linux
-from aip.errors import PlatformUnavailable
+from aip.errors import PlatformUnavailable, Unavailable
 from aip.storage.settings import Home
 
 from ..launch import launcher, worker
@@ -85,6 +85,11 @@ def up(home: Home, wanted: Deployment) -> None:
 
     After a failure the former deployment is restored.
     """
+    if (running := launcher.find(home)) is not None and running.is_embedded:
+        raise Unavailable(
+            "the gateway runs on Ray Serve, and this platform runs inside an application",
+            hint='mount its routes with app.mount("/aip", aip.routes()), and use `aip console`; or move to Ray with `aip up`',
+        )
     if wanted.replicas > 1:  # Only Linux distributes connections among the listeners of a shared port.
         require_linux("several replicas of the gateway", "leave out --replicas")
     if wanted.serve_port:  # Ray brings HAProxy only there.
@@ -177,7 +182,7 @@ def _in_ray(home: Home, *words: str) -> bytes:
 
 def build() -> Any:
     """Build the app of a replica from its environment. Serve calls this in the replica."""
-    from ..base.process import GC_THRESHOLDS  # It imports Ray.
+    from ..base.process import GC_THRESHOLDS
 
     gc.set_threshold(*GC_THRESHOLDS)
     data = json.loads(os.environ[DEPLOYMENT])

@@ -111,7 +111,9 @@ class AsyncPlatform:
         if isinstance(self._place, Place):
             return Remote(self._place)
         with connect(self._place, start=self._start, lazy=self._is_lazy) as platform:
-            return Local(platform.home, None if self._is_lazy else platform.record)
+            local = Local(platform.home, None if self._is_lazy else platform.record)
+            local._is_of_default_home = platform._is_of_default_home
+            return local
 
     async def __aexit__(self, *_: object) -> None:
         client, self._opened = self._client, None

@@ -113,13 +113,15 @@ def connect(
     Raises:
         PlatformUnavailable: No platform runs, and `start` is false; or its audit log cannot start.
     """
-    home = Home.find(home)
+    is_default, home = home is None, LocalConnection.test_home or Home.find(home)
     if lazy:
         if start or options is not None or idle_stop_s is not None:
             raise UsageError(
                 "a lazy client starts no platform", hint="omit lazy=True, or the options of a start"
             )
-        return Platform(home, None)
+        platform = Platform(home, None)
+        platform._is_of_default_home = is_default
+        return platform
     say = on_progress or (lambda _: None)
     home.make()
     record = find(home)

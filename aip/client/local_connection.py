@@ -13,8 +13,8 @@ import time
 from collections.abc import AsyncGenerator, Coroutine, Generator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import cached_property, lru_cache
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from aip.actors.ipc.peers import Peers
 from aip.actors.records.platform import PlatformRecord, check_client_version, record_path
@@ -31,6 +31,8 @@ ANSWER_TIMEOUT_S = 120.0
 LEAVE_TIMEOUT_S = 15.0  # A client that closes sends its last audit entries, unless the platform is frozen.
 TAKEOVER_S = 60.0  # This covers the drain of one worker and the start of the next.
 TAKEOVER_LOOK_S = 0.05
+
+_record_path = lru_cache(record_path)
 
 
 class ProgramPeers(Peers):
@@ -104,13 +106,24 @@ class LocalConnection:
 
     _start: Start | None
 
+    test_home: ClassVar[Home | None] = None  # `aip.testing.application` turns all clients to its platform.
+    _is_of_default_home = False
+
     def __init__(self, home: Home, record: PlatformRecord | None) -> None:
-        self.home = home
-        self._record_path = record_path(home)
+        self._home = home
         self._is_closed = False
         self._forget_connections()
         self._start = None if record is None else Start(record, ProgramPeers(home, record))
         survive_forks(self)
+
+    @property
+    def home(self) -> Home:
+        """The data directory. A lazy client that names none has that of `aip.embed`, even if it was made earlier."""
+        return self.test_home or (Home.embedded if self._is_of_default_home else None) or self._home
+
+    @home.setter
+    def home(self, home: Home) -> None:
+        self._home = home
 
     def _forget_connections(self) -> None:
         self._changing = threading.RLock()
@@ -122,7 +135,7 @@ class LocalConnection:
         """Return the newest start that this client has seen. Raises `PlatformUnavailable` if it has seen none."""
         with self._changing:
             with contextlib.suppress(FileNotFoundError):
-                status = self._record_path.stat()
+                status = _record_path(self.home).stat()
                 if (stamp := (status.st_ino, status.st_mtime_ns)) != self._record_stamp and (
                     record := find(self.home)
                 ):

@@ -15,5 +15,6 @@ untrusted_plan    what a plan that came over HTTP may use
 problem           errors as problem+json
 listen            the sockets of a replica
 opening           opens and closes it, and opens it again with the platform
+application_routes  the routes that an application mounts; on_demand joins a platform for them
 settings          gateway.yaml
 """

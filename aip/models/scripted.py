@@ -117,6 +117,17 @@ class ScriptedModel(AgentType):
         }
 
 
+def scripts_by_name(models: Mapping[str, ScriptedModel]) -> type[Agent]:
+    """Return a class whose agents each take the script of their name. Models with equal settings share one type in a plan."""
+
+    class ByName(_Scripted):
+        async def on_start(self, ctx: Context) -> None:
+            name = f"models.{model_name(ctx.agent)}"
+            self.model = models.get(name) or ScriptedModel(name)
+
+    return ByName
+
+
 def _answer_of(entry: Any, number: int) -> Answer:
     calls = entry if isinstance(entry, list | tuple) else [entry]
     if calls and all(isinstance(one, ScriptedCall) for one in calls):

@@ -1,5 +1,7 @@
 """A platform in one process, without Ray, for tests of agents. Begin with `harness.py`.
 
+`application` (`applications.py`) runs the whole embedded platform, with chat, the inbox and timers. `platform` runs only cells:
+
     async with aip.testing.platform(Greeter) as p:
         assert await p.call("greeter/ada", "greet", name="Ada") == "hello, Ada"
 
@@ -46,6 +48,7 @@ from .world import LostChange
 
 if TYPE_CHECKING:
     from ..models.scripted import ScriptedModel, tool_call
+    from .applications import TestApplication, application
     from .transcripts import play
 
 
@@ -54,6 +57,8 @@ def __getattr__(name: str) -> Any:
     module = {
         "ScriptedModel": "models.scripted",
         "tool_call": "models.scripted",
+        "application": "testing.applications",
+        "TestApplication": "testing.applications",
         "play": "testing.transcripts",
     }
     if name not in module:
@@ -68,7 +73,9 @@ __all__ = [
     "LostChange",
     "MemoryAudit",
     "ScriptedModel",
+    "TestApplication",
     "TestPlatform",
+    "application",
     "configured",
     "platform",
     "play",

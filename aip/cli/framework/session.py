@@ -223,6 +223,13 @@ class Session:
         try:
             platform = self.client.connect(self.home)
         except PlatformUnavailable:
+            from aip.actors.records.platform import holder_lock_path
+
+            if holder_lock_path(self.home).exists():  # Ray would keep the application from starting again.
+                raise PlatformUnavailable(
+                    f"the application that embeds the platform of {self.home.root} is not running",
+                    hint="start the application, or move its work to Ray with `aip up`",
+                ) from None
             before_start()
             self.say("no platform is running: starting one")
             platform = self.client.connect(self.home, start=True, on_progress=self.say, **options)

@@ -41,7 +41,7 @@ class Embedded:
         self, plan: str | os.PathLike[str] | Mapping[str, Any], home: Home | Path | str | None
     ) -> None:
         self._plan, self._home = plan, home
-        self._opened: tuple[Worker, Platform] | None = None
+        self._opened: tuple[Worker | None, Platform] | None = None
 
     def open(self) -> Platform:
         """Start the platform, or join the worker that has started it. It closes when the program exits.
@@ -52,12 +52,14 @@ class Embedded:
             UsageError: This process has an open platform already.
         """
         from ..local import connect
+        from ..local_connection import LocalConnection
         from .worker import Worker
 
         if self._opened is not None:
             raise UsageError("this platform is open already", hint="share its client")
-        worker = Worker(Home.find(self._home), self._plan)
-        self._opened = worker, connect(worker.home, lazy=True)
+        home = Home.find(self._home)
+        worker = None if LocalConnection.test_home else Worker(home, self._plan)  # A test has its own.
+        self._opened = worker, connect(home, lazy=True)
         return self._opened[1]
 
     def close(self) -> None:
@@ -68,7 +70,8 @@ class Embedded:
             try:
                 platform.close()
             finally:
-                worker.close()
+                if worker is not None:
+                    worker.close()
 
     def __enter__(self) -> Platform:
         return self.open()

@@ -14,7 +14,8 @@ from concurrent.futures import Future, ThreadPoolExecutor  # noqa: F401 - see th
 from contextlib import ExitStack
 from typing import ClassVar
 
-from aip.actors.launch.embedded import drop_inherited, holding
+from aip.actors.launch.embedded import HostType, drop_inherited, holding
+from aip.actors.launch.embedded_host import EmbeddedHost
 from aip.actors.records.platform import read_record
 from aip.actors.records.running import find
 
@@ -37,7 +38,8 @@ class Worker:
     _inherited: ClassVar[list[Worker]] = []  # A forked child must not finalize its parent's platform.
     _opening = threading.Lock()
 
-    def __init__(self, home: Home, plan: PlanSource) -> None:
+    def __init__(self, home: Home, plan: PlanSource, host_type: HostType = EmbeddedHost) -> None:
+        self._host_type = host_type
         self.home = home
         self._stopping = threading.Event()
         self._ready: Future[None] = Future()
@@ -81,7 +83,9 @@ class Worker:
     def _hold_or_stand_by(self) -> None:
         application = self._application
         with self._holding:
-            host = self._holding.enter_context(holding(self.home, application.code, application.deploy))
+            host = self._holding.enter_context(
+                holding(self.home, application.code, application.deploy, self._host_type)
+            )
             if host is not None:
                 _log.info("this worker holds the platform in %s", self.home.root)
             elif not self._can_join():

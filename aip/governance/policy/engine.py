@@ -32,6 +32,7 @@ import importlib
 import importlib.metadata
 import itertools
 import json
+import os
 import threading
 import weakref
 from typing import Any, Protocol
@@ -155,11 +156,24 @@ def regorus_binding() -> Any:
         raise _not_loaded("regorus", error) from error
 
 
+class _Interpreters(dict[int, tuple["weakref.ref[RegorusEngine]", Any]]):
+    """A map to which a weak reference can be made."""
+
+
+# A forked child drops the data of all other threads, which would free their interpreters in the wrong thread.
+_of_all_threads: weakref.WeakValueDictionary[int, _Interpreters] = weakref.WeakValueDictionary()
+_kept_in_child: dict[int, list[_Interpreters | None]] = {}
+os.register_at_fork(
+    before=lambda: _kept_in_child.update({os.getpid(): [ref() for ref in _of_all_threads.valuerefs()]}),
+    after_in_parent=lambda: _kept_in_child.pop(os.getpid(), None),
+)
+
+
 class _ThreadEngines(threading.local):
     """The interpreters of one thread, by the number of the `RegorusEngine` that owns them."""
 
     def __init__(self) -> None:
-        self.engines: dict[int, tuple[weakref.ref[RegorusEngine], Any]] = {}
+        self.engines = _of_all_threads[threading.get_ident()] = _Interpreters()
 
 
 _thread = _ThreadEngines()

@@ -1,4 +1,4 @@
-"""Tests that need no platform and no model:  python -m pytest"""
+"""Tests that need no server and no model:  python -m pytest"""
 
 import asyncio
 from pathlib import Path
@@ -8,7 +8,7 @@ from fastapi.testclient import TestClient
 from shop.app import app
 from shop.database import Order, Session
 
-from aip.testing import ScriptedModel, platform, tool_call
+from aip.testing import ScriptedModel, application, platform, tool_call
 
 PLAN = Path(__file__).parents[1] / "plan.yaml"
 
@@ -26,8 +26,20 @@ def test_only_the_buyer_gets_a_refund(user_id: int, refunded_usd: int) -> None:
         assert session.get_one(Order, "A17").refunded_usd == refunded_usd
 
 
-def test_approvals_are_for_staff() -> None:
+def signed_in(name: str) -> TestClient:
     browser = TestClient(app)
-    assert browser.get("/approvals").status_code == 401
-    browser.post("/login", json={"name": "customer", "password": "demo"})
-    assert browser.get("/approvals").status_code == 403
+    browser.post("/login", json={"name": name, "password": "demo"})
+    return browser
+
+
+def test_a_manager_approves_a_refund() -> None:
+    model = ScriptedModel("writer", tool_call("refund", order_id="A17"), "Your money is on its way.")
+    customer, manager = signed_in("customer"), signed_in("manager")
+    with application(model, plan=PLAN) as agents:
+        turn = customer.post("/chat", json={"text": "Refund A17", "conversation": ""}).json()["turn"]
+        agents.wait_for(turn, "held")
+        assert customer.get("/approvals").status_code == 403
+        (approval,) = manager.get("/approvals").json()
+        manager.post("/approvals", json={"id": approval["id"], "approve": True})
+        agents.wait_for(turn)
+    assert customer.get("/account").json()["orders"] == ["A17: lamp, 80 of 80 USD refunded"]

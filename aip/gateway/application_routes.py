@@ -1,0 +1,77 @@
+"""`aip.routes`: the gateway's routes for chat, approvals and webhooks, as an app that an ASGI application mounts."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ..client.local import connect
+from ..errors import AIPError, NotFound
+from ..storage.settings import Home
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Receive, Scope, Send
+
+# An application's port is usually public, so the routes of operators stay off it.
+PATHS = ("/hooks/", "/v1/chat/", "/v1/approvals/", "/v1/inbox/", "/openai/", "/ag-ui/")
+
+
+def routes(home: Home | Path | str | None = None) -> ASGIApp:
+    """Return the gateway's routes for chat, approvals and webhooks: `app.mount("/aip", aip.routes())`.
+
+    They check keys and signatures as a gateway does, and reach the platform of this machine on either host.
+
+    Args:
+        home: The data directory; by default the one that this process embeds, or else `AIP_HOME`.
+    """
+    return _Routes(home)
+
+
+class _Routes:
+    def __init__(self, home: Home | Path | str | None) -> None:
+        self._platform = connect(home, lazy=True)
+        self._gateway: asyncio.Future[ASGIApp] | None = None
+        self._made_for: tuple[object, ...] = ()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        from .problem import problem_response
+
+        if scope["type"] != "http":
+            return
+        path = scope["path"].removeprefix(scope.get("root_path", ""))
+        try:
+            if not f"{path}/".startswith(PATHS):
+                raise NotFound(
+                    f"there is no {path[:200]}", hint=f"this application serves {', '.join(PATHS)}"
+                )
+            await asyncio.to_thread(self._platform._await_takeover)
+            gateway = await self._current_gateway()
+        except AIPError as error:
+            await problem_response(error)(scope, receive, send)
+            return
+        # The gateway compares whole paths, and must not take the application's state for its own.
+        inner = {
+            key: value for key, value in scope.items() if key not in ("router", "route", "app_root_path")
+        }
+        await gateway({**inner, "path": path, "root_path": "", "state": {}, "path_params": {}}, receive, send)
+
+    async def _current_gateway(self) -> ASGIApp:
+        """Return the gateway's app for this event loop and data directory, both of which change between tests."""
+        wanted = asyncio.get_running_loop(), self._platform.home
+        if (
+            self._gateway is None
+            or self._made_for != wanted
+            or (self._gateway.done() and self._gateway.exception())
+        ):
+            self._gateway, self._made_for = (
+                asyncio.ensure_future(asyncio.to_thread(_gateway_of, wanted[1])),
+                wanted,
+            )
+        return await asyncio.shield(self._gateway)
+
+
+def _gateway_of(home: Home) -> ASGIApp:
+    from .on_demand import OnDemand  # This import takes seconds, and must not stall the application's loop.
+
+    return OnDemand(home)

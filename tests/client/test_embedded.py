@@ -1,0 +1,247 @@
+"""The platform inside the test's own process: its manners as a guest, its refusals, its routes, and tests on top of it."""
+
+import asyncio
+import base64
+import gc
+import hmac
+import json
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+from click.testing import CliRunner
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
+
+import aip
+from aip.actors.nodes import agent as node_agent
+from aip.cli.framework.session import Session
+from aip.cli.main import aip as command_line
+from aip.errors import AgentFailed, Killed, PlanInvalid, Unavailable, UsageError
+from aip.gateway.on_demand import OnDemand
+from aip.storage.settings import Home
+from aip.testing import ScriptedModel, application, tool_call
+
+sys.path.append(str(Path(__file__).parent / "embedded_app"))
+import kiosk
+
+MODEL = {"base_url": "http://127.0.0.1:9/v1", "model": "never-called"}
+PLAN = {
+    "metadata": {"name": "kiosk"},
+    "models": {"writer": MODEL, "twin": MODEL},
+    "agents": {"support": kiosk.Support, "clerk": kiosk.Clerk},
+}
+CLERK = "kiosk.clerk/a"
+
+
+@pytest.fixture(autouse=True)
+def fresh_module():
+    for shared in (kiosk.paid, kiosk.has_begun, kiosk.may_end, kiosk.loops):
+        shared.clear()
+    yield
+    kiosk.may_end.set()
+
+
+def typed(home, *words, code=0):
+    done = CliRunner().invoke(command_line, [*map(str, words)], obj=Session(home=Home.find(home)))
+    assert (done.exit_code != 0) == bool(code), done.output
+    return done.output if code else done.stdout
+
+
+def until(condition):
+    while not (value := condition()):
+        time.sleep(0.05)
+    return value
+
+
+def test_importing_and_naming_it_starts_nothing(tmp_path):
+    program = "import aip, sys, threading; aip.embed('plan.yaml'); aip.routes(); "
+    program += "print(threading.active_count(), 'ray' in sys.modules)"
+    printed = subprocess.check_output(
+        [sys.executable, "-c", program], env={**os.environ, "AIP_HOME": str(tmp_path / "home")}
+    )
+    assert printed.split() == [b"1", b"False"]
+    assert not (tmp_path / "home").exists()
+
+
+async def test_it_leaves_the_process_as_it_is_and_shares_the_applications_objects(tmp_path, caplog):
+    def settings():
+        loop, root = asyncio.get_running_loop(), logging.getLogger()
+        return (
+            (loop.get_task_factory(), loop.get_exception_handler(), "call_later" in vars(loop)),
+            [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)],
+            (
+                sys.stdout,
+                sys.stderr,
+                sys.breakpointhook,
+                [*root.handlers],
+                root.level,
+                logging.Logger.callHandlers,
+            ),
+            (os.getcwd(), dict(os.environ), gc.get_threshold(), psutil.Process().children()),
+        )
+
+    before = settings()
+    async with aip.embed(PLAN, home=tmp_path) as platform:
+        await platform.call(CLERK, "note", {"text": "hello"})
+        with pytest.raises(AgentFailed, match="a bug"):
+            await platform.call(CLERK, "fail")
+        assert settings() == before
+        for log in (caplog.text, typed(tmp_path, "logs", "last")):
+            assert "hello" in log
+            assert 'raise KeyError("a bug")' in log
+
+        blocked = asyncio.ensure_future(platform.call(CLERK, "block", timeout_s=240))
+        await asyncio.to_thread(kiosk.has_begun.wait)
+        assert await platform.send("queue/orders", "The broker answers while an agent blocks.")
+        kiosk.may_end.set()
+        await blocked
+    assert kiosk.paid == ["hello"]
+
+
+def test_a_closed_platform_leaves_no_threads_or_files_behind(tmp_path):
+    def leftovers():
+        gc.collect()
+        files = [file.path for file in psutil.Process().open_files() if file.path.startswith(str(tmp_path))]
+        return files, [thread.name for thread in set(threading.enumerate()) - threads]
+
+    threads = set(threading.enumerate())
+    for _ in range(2):
+        with aip.embed(PLAN, home=tmp_path) as platform:
+            id = platform.send(CLERK, {}, "subscribe")
+            until(lambda: platform.message(id)["state"] == "scheduled")  # noqa: B023
+    platform = None
+    deadline_s = time.monotonic() + 20
+    until(lambda: leftovers() == ([], []) or time.monotonic() > deadline_s)
+    assert leftovers() == ([], [])
+
+
+async def test_a_kill_order_that_a_thread_outlives_is_reported_and_spares_the_application(
+    tmp_path, monkeypatch, caplog
+):
+    monkeypatch.setattr(node_agent, "END_GRACE_S", 0.0)
+    async with aip.embed(PLAN, home=tmp_path) as platform:
+        blocked = asyncio.ensure_future(platform.call(CLERK, "block_a_thread", timeout_s=240))
+        await asyncio.to_thread(kiosk.has_begun.wait)
+        await asyncio.to_thread(typed, tmp_path, "kill", "platform")
+        with pytest.raises(Killed):
+            await blocked
+        until(lambda: "still runs after a kill order" in caplog.text)
+        kiosk.may_end.set()
+    assert "cell.outlived_order" in typed(tmp_path, "audit", "query", "--kind", "cell.outlived_order")
+
+
+@pytest.mark.parametrize(
+    ("plan", "error", "text"),
+    [
+        (kiosk.Clerk, UsageError, "takes a plan"),
+        ("missing.yaml", UsageError, "cannot read"),
+        ({**PLAN, "agents": {"clerk": object()}}, UsageError, "not plain data"),
+        ({**PLAN, "limit": {}}, PlanInvalid, "limit"),
+        *(
+            (
+                {**PLAN, "agents": {"clerk": {"use": kiosk.Clerk, key: value}}},
+                Unavailable,
+                f"clerk has `{key}",
+            )
+            for key, value in {"node": "gpu", "resources": {"cpu": 1}}.items()
+        ),
+    ],
+)
+def test_a_plan_that_cannot_run_here_is_refused_before_anything_starts(tmp_path, plan, error, text):
+    with pytest.raises(error, match=text):
+        aip.embed(plan, home=tmp_path).open()
+    assert not (tmp_path / "platform").exists()
+    assert Home.embedded is None
+
+
+def test_the_work_of_another_program_is_neither_run_nor_failed(tmp_path):
+    (folder := tmp_path / "other").mkdir()
+    plan = {
+        "apiVersion": "aip/v2",
+        "kind": "Plan",
+        "metadata": {"name": "other"},
+        "agents": {"clerk": {"use": "kiosk:Clerk"}},
+    }
+    (folder / "plan.yaml").write_text(json.dumps(plan))
+    with aip.embed(PLAN, home=tmp_path / "home"), pytest.raises(UsageError, match="already"):
+        aip.embed(PLAN, home=tmp_path / "second").open()
+    with pytest.raises(Unavailable, match="unfinished work of other code: the plan kiosk"):
+        aip.embed(folder / "plan.yaml", home=tmp_path / "home").open()
+    assert "is not running" in typed(tmp_path / "home", "submit", folder / "plan.yaml", code=1)
+
+
+def test_commands_and_the_console_reach_it(tmp_path):
+    with application(ScriptedModel("writer", tool_call("refund"), "Paid."), plan=PLAN) as app:
+        home = app.platform.home
+        turn = app.platform.as_user(7, app="shop").chat.send("Refund", agent="kiosk.support")["turn"]
+        app.wait_for(turn, "held")
+        assert f"embedded:{os.getpid()}" in typed(home, "status")
+        key = json.loads(typed(home, "project", "key", "default", "--role", "admin", "-o", "json"))["key"]
+        with TestClient(OnDemand(home), headers={"Authorization": f"Bearer {key}"}) as console:
+            assert console.get("/v1/status").is_success
+            (row,) = console.get("/v1/approvals").json()
+        typed(home, "backup", tmp_path / "backup")
+        typed(home, "approve", row["id"])
+        assert app.wait_for(turn)["answer"]
+        typed(home, "audit", "verify")
+        for words in ("up", "down", "gateway up"):
+            assert "inside an application" in typed(home, *words.split(), code=1)
+    assert kiosk.paid == ["7"]
+
+
+def test_an_application_mounts_chat_and_webhooks(monkeypatch):
+    monkeypatch.setenv("HOOK", "whsec_" + base64.b64encode(secret := b"s" * 24).decode())
+    trigger = {"webhook": "standard", "secret": "secret:HOOK", "agent": "support", "prompt": "Handle this."}
+    model, web = ScriptedModel("writer", "Hello.", "Handled."), FastAPI()
+    web.mount("/aip", aip.routes())
+    with (
+        application(model, plan={**PLAN, "triggers": {"orders": trigger}}) as app,
+        TestClient(web) as browser,
+    ):
+        key = json.loads(typed(app.platform.home, "project", "key", "default", "-o", "json"))["key"]
+        bearer, body = {"Authorization": f"Bearer {key}"}, {"text": "Hi", "agent": "kiosk.support"}
+        assert browser.post("/aip/v1/chat/turns", json=body).status_code == 401
+        assert browser.get("/aip/v1/runs", headers=bearer).status_code == 404
+        turn = browser.post("/aip/v1/chat/turns", json=body, headers=bearer).json()
+        events = f"/aip/v1/chat/conversations/{turn['conversation']}/turns/{turn['turn']}/events"
+        assert "Hello." in browser.get(events, headers=bearer).text
+
+        at = str(int(time.time()))
+        signature = base64.b64encode(hmac.digest(secret, f"e1.{at}.{{}}".encode(), "sha256")).decode()
+        signed = {"webhook-id": "e1", "webhook-timestamp": at, "webhook-signature": f"v1,{signature}"}
+        assert not browser.post("/aip/hooks/kiosk/orders", content="[]", headers=signed).is_success
+        assert browser.post("/aip/hooks/kiosk/orders", content="{}", headers=signed).is_success
+        until(lambda: len(model.requests) == 2)
+
+
+def test_a_test_skips_time_and_takes_over_the_applications_clients(tmp_path):
+    own_client, began_s = aip.connect(tmp_path / "real", lazy=True), time.time()
+    model = ScriptedModel("writer", tool_call("refund"), "It was not approved.")
+    with own_client, application(model, plan=PLAN) as app, aip.embed("its own.yaml", home=tmp_path / "real"):
+        timer, subscription = (
+            own_client.call(CLERK, "remind"),
+            own_client.send("kiosk.clerk/b", {}, "subscribe"),
+        )
+        turn = own_client.chat.send("Refund", agent="kiosk.support")["turn"]
+        app.wait_for(subscription, "scheduled")
+        app.wait_for(turn, "held")
+        app.skip("3d")
+        app.wait_for(timer)
+        app.wait_for(turn)
+        assert kiosk.paid == ["month 0", "reminder"]
+        app.skip("27d")
+        until(lambda: "month 1" in kiosk.paid)
+        app.wait_for(subscription, "scheduled")
+        app.skip("30d")
+        app.wait_for(subscription)
+    assert kiosk.paid == ["month 0", "reminder", "month 1"]
+    assert time.time() < began_s + 86_400
+    assert not (tmp_path / "real").exists()
