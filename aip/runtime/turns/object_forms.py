@@ -95,8 +95,9 @@ def is_plain(kind: type) -> bool:
 
 
 def tree_of(value: Any) -> Any:
-    """A value with its types, as plain values. Raises `InvalidPayload`."""
-    return typed_values.tree_of(packed := typed_values.pack(value, is_plain)) or packed
+    """A copy of a value with its types, as plain values. Raises `InvalidPayload`."""
+    # `pack` would return a plain value itself, and the application may go on changing that. It copies a tuple.
+    return typed_values.tree_of(typed_values.pack((value,), is_plain))["value"][0]
 
 
 def is_recordable(value: Any) -> bool:
