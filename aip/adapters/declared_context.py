@@ -1,9 +1,15 @@
 """`ContextRules` of `aip/v2`: each field of a framework's context is recorded data or a declared service (rule 3).
 
 A replay builds the context anew, and skips the tools, nodes and callbacks that are on record. So the record of such a call has
-each field that it has changed, whole, and the replay sets that field in the new context. Under `fields` it has one map for each
-context, from the name of a field to its `value` and `in_place` (`turns/context_data.py`), or to the reason why it is `lost`,
-which stops the work.
+each place that it has changed (`turns/context_data.py`), and the replay sets that place in the new context. Under `fields` it
+has one map for each context, whose values are the changes:
+
+    key         the path of the place; that of a removed one ends at its owner
+    value       the new value, without the data that the changed places had before (`turns/given_data.py`), and `in_place`
+    gone        the digest of a removed key
+    lost        the reason why the change has no record, which stops the work
+
+A recorded field belongs to one turn. So a change of an object that outlasts the turn, or that another turn has, stops the work.
 
 The calls of one context run in turn unless nothing in it can change, so that a record has the changes of one call.
 """
@@ -13,23 +19,28 @@ from __future__ import annotations
 import functools
 import hashlib
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
-from weakref import WeakSet
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
 
 from ..agent import Context, turn_of
 from ..errors import InvalidPayload, UsageError
 from ..runtime.durable.declarations import KEPT, SERVICE, declared
 from ..runtime.durable.rules import WatchCall, inference
+from ..runtime.transcripts import record_fit
 from ..runtime.transcripts.transcript import StepsDiverged
 from ..runtime.turns import context_data as data
+from ..runtime.turns.given_data import GivenData, GivenDataGone, RemovedKeys
+from ..runtime.turns.lasting_objects import lasting_ids
 from ..runtime.turns.object_forms import tree_of, value_of
 
+PASSED_MAX = 1_024  # The class of an agent remembers this many checks, and repeats any further one.
 DECLARE_SERVICE = (
     "make the context a dataclass, and annotate a client, a catalogue or shared data as `aip.Service[…]`, "
     "which AIP neither records nor restores"
 )
+_SAME_DATA = "load the data of a recorded field in `ctx.step`, or annotate that field as `aip.Service[…]`"
 _FRESH = "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its tools"
 
 
@@ -61,6 +72,18 @@ class DeclaredContexts:
         )
         self._started[id(context)] = context, can_change or isinstance(context, dict)
 
+    def check_own(self, context: Any, name: Any, objects: Iterable[Any], use: str = "") -> None:
+        """Raise `InvalidPayload` if one of these objects outlasts the turn. The search is slow, so a field passes it once."""
+        agent = turn_of(self._ctx).instance
+        passed, objects = _PASSED.setdefault(type(agent), set()), list(objects)
+        # A change that goes deeper than the earlier ones may reach other objects.
+        depth = min(len(objects), data.DEPTH_MAX)
+        checked = type(context).__qualname__, name, use, depth
+        if objects and checked not in passed:
+            if not lasting_ids(agent).isdisjoint(map(id, objects)):
+                raise _shared(context, name)
+            passed.update([checked] if len(passed) < PASSED_MAX else ())
+
     def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> FieldChanges:
         contexts = list({id(root): root for root in roots if id(root) in self._started}.values())
         changing = [context for context in contexts if self._started[id(context)][1]]
@@ -73,6 +96,12 @@ class DeclaredContexts:
 
     def resume(self, context: Any, state: dict[str, Any], turn: str) -> Callable[[], None]:
         names = sorted(declared(type(context), KEPT))
+        try:
+            for name in names:  # The chat would get a copy of all that such a field has.
+                given = data.picture(context, name, getattr(context, name, None))
+                self.check_own(context, name, [context, *data.changeable_objects(given)], KEPT)
+        except InvalidPayload as error:
+            raise UsageError(error.message, hint=DECLARE_SERVICE) from None
         before = state.get("before" if state.get("turn") == turn else "after") or {}
         if "changes" in before and names:  # The earlier turns had the rules of `aip/v1`.
             own = [change for change in before["changes"] if change["shown"].partition(".")[0] in names]
@@ -124,66 +153,116 @@ class FieldChanges:
     def end(self) -> dict[str, Any]:
         if self._end_watch is not None:
             self._end_watch()
-        found = [dict(self._changes(*pair)) for pair in zip(self.contexts, self._before, strict=False)]
-        return {"fields": found} if any(found) else {}
+        lost: list[dict[str, Any]] = [{} for _ in self._before]
+        places = [
+            list(self._places(*parts)) for parts in zip(self.contexts, self._before, lost, strict=False)
+        ]
+        earlier = (place.old for changed in places for place, _ in changed)
+        given = GivenData(
+            tree
+            for old in earlier
+            if old and not data.is_single(old.value)
+            for tree in data.earlier_trees(old)
+        )
+        changes = [
+            {str(number): _change(*pair, given) for number, pair in enumerate(changed)} | refused
+            for changed, refused in zip(places, lost, strict=True)
+        ]
+        return {"fields": changes} if any(changes) else {}
 
-    def _changes(self, context: Any, before: dict[Any, data.Picture]) -> Iterator[tuple[str, dict[str, Any]]]:
+    def _places(
+        self, context: Any, before: dict[Any, data.Picture], lost: dict[str, Any]
+    ) -> Iterator[tuple[data.Place, Any]]:
+        """Yield each changed place with the tree of its value. `lost` gets the fields that cannot be recorded."""
         now = data.fields(context)
         for name in {**before, **now}:
             try:
                 picture = data.picture(context, name, now[name]) if name in now else None
-                if name in before and picture and data.is_unchanged(before[name], picture):
-                    continue
-                self._claim(context, name, data.changed_objects(before.get(name), picture))
-                change = {"key": tree_of([name]), "is_new": name not in before}
-                if picture is not None:
-                    in_place = data.in_place(before.get(name), picture)
-                    change |= {
-                        "value": data.recorded(context, name, now[name]),
-                        "in_place": tree_of([in_place]),
-                    }
+                if places := list(data.changed_places([name], before.get(name), picture, context)):
+                    self._claim(context, name, data.changed_objects(before.get(name), picture))
+                yield from [
+                    (place, place.new and data.recorded(context, name, place.new.value)[0])
+                    for place in places
+                ]
             except InvalidPayload as error:
-                change = {"lost": f"{self.what} has changed the context, and {error.message}"}
-                self._stop(StepsDiverged(change["lost"], hint=DECLARE_SERVICE))
-            yield str(name), change
+                reason = f"{self.what} has changed the context, and {error.message}"
+                lost[_public_name(context, name)] = {"lost": reason}
+                self._stop(StepsDiverged(reason, hint=DECLARE_SERVICE))
 
     def restore(self, record: dict[str, Any]) -> None:
-        for context, changes in zip(self.contexts, record.get("fields", ()), strict=False):
-            for name, change in changes.items():
-                if name not in declared(type(context), SERVICE):
-                    self._restore(context, change)
-        if any(record.get("fields", ())[len(self.contexts) :]):
-            raise StepsDiverged(f"{self.what} has changed a context that this run lacks", hint=_FRESH)
-
-    def _restore(self, context: Any, change: dict[str, Any]) -> None:
-        if "lost" in change:
-            raise StepsDiverged(change["lost"], hint=DECLARE_SERVICE)
-        (name,), fields = value_of(change["key"]), data.fields(context)
-        if "value" not in change:
-            data.remove(context, name)
-            return
-        if name not in fields and not change["is_new"] and not isinstance(context, dict):
-            raise StepsDiverged(
-                f"{self.what} has changed {data.shown(context, name)}, which the class no longer has",
-                hint=_FRESH,
-            )
-        (value,), (in_place,) = value_of(change["value"]), value_of(change["in_place"])
+        removed = RemovedKeys()
         try:
-            self._claim(context, name, data.objects_at(fields.get(name), in_place))
+            targets = [
+                target
+                for context, changes in zip(self.contexts, record.get("fields", ()), strict=False)
+                for name, change in changes.items()
+                if name not in declared(type(context), SERVICE)
+                and (target := self._target(context, change, removed))
+            ]
+            given = GivenData(tree_of([target.current for target in targets]))
+            for target in targets:
+                self._restore(target, given)
         except InvalidPayload as error:
             raise StepsDiverged(
                 f"{self.what} cannot be replayed: {error.message}", hint=DECLARE_SERVICE
             ) from None
-        if (merged := data.merged(fields.get(name), value, in_place)) is not fields.get(name, fields):
-            data.put(context, name, merged)
+        if any(record.get("fields", ())[len(self.contexts) :]):
+            raise StepsDiverged(f"{self.what} has changed a context that this run lacks", hint=_FRESH)
 
-    def _claim(self, context: Any, name: Any, changed: Iterator[Any]) -> None:
+    def _target(self, context: Any, change: dict[str, Any], removed: RemovedKeys) -> _Target | None:
+        """Find the place of a change; None if it is in a service by now, or is removed already."""
+        if "lost" in change:
+            raise StepsDiverged(change["lost"], hint=DECLARE_SERVICE)
+        path, owners, parts = value_of(change["key"]), [context], data.fields(context)
+        if path and path[0] in declared(type(context), SERVICE):
+            return None
+        for key in path if "gone" in change else path[:-1]:
+            if (inner := data.parts_of(parts.get(key))) is None:
+                raise self._other_data(context, path[0])
+            owners, parts = [*owners, parts[key]], inner
+        if "gone" in change:
+            if change["gone"] not in (keys := removed.by_digest(owners[-1], parts)):
+                return None
+            path.append(keys[change["gone"]])
+        elif "value" in change and not (
+            path[-1] in parts or change["is_new"] or isinstance(owners[-1], dict)
+        ):
+            raise StepsDiverged(
+                f"{self.what} has changed {data.shown(owners[-1], path[-1])}, which the class no longer has",
+                hint=_FRESH,
+            )
+        return _Target(change, path, owners, parts.get(path[-1]), path[-1] in parts)
+
+    def _restore(self, target: _Target, given: GivenData) -> None:
+        change, path, owners, current, is_present = target
+        in_place = value_of(change["in_place"])[0] if "in_place" in change else None
+        self._claim(owners[0], path[0], [*owners[1:], *data.objects_at(current, in_place)])
+        if "value" not in change:
+            data.remove(owners[-1], path[-1])
+            return
+        try:
+            (value,) = value_of(given.filled(change["value"]))
+        except GivenDataGone:
+            raise self._other_data(owners[0], path[0]) from None
+        if change.get("fits") and path[-1] in record_fit.fields_of(type(owners[-1])):
+            record_fit.check_type(type(owners[-1]), path[-1], value)
+        if (merged := data.merged(current, value, in_place)) is not current or not is_present:
+            data.put(owners[-1], path[-1], merged)
+
+    def _other_data(self, context: Any, name: Any) -> StepsDiverged:
+        return StepsDiverged(
+            f"{self.what} has changed {data.shown(context, name)}, which now lacks data that it had then",
+            hint=f"{_SAME_DATA}. {_FRESH}",
+        )
+
+    def _claim(self, context: Any, name: Any, changed: Iterable[Any]) -> None:
         """Refuse an object that other work uses too. A record of it would hold that work's data, and overwrite its changes."""
         others = [call for call in _RUNNING if call.attempt is not self.attempt]
-        for value in [context, *changed]:
+        self.attempt.check_own(context, name, objects := [context, *changed])
+        for value in objects:
             is_in_use = any(id(value) in call.object_ids for call in others)
             if is_in_use or not _OWNERS.claim(value, self.attempt.token):
-                raise InvalidPayload(f"{data.shown(context, name)} is shared with other turns")
+                raise _shared(context, name)
 
     @functools.cached_property
     def object_ids(self) -> set[int]:
@@ -198,6 +277,39 @@ class FieldChanges:
     def _stop(self, error: StepsDiverged) -> StepsDiverged:
         self.attempt.keys.refusal = self.attempt.keys.refusal or error
         return error
+
+
+class _Target(NamedTuple):
+    """The place of a recorded change in the context of a replay. `owners` has the objects around it, the context first."""
+
+    change: dict[str, Any]
+    path: list[Any]
+    owners: list[Any]
+    current: Any
+    is_present: bool
+
+
+def _change(place: data.Place, tree: Any, given: GivenData) -> dict[str, Any]:
+    path, old, new, owner = place
+    if new is None:
+        return {"key": tree_of(path[:-1]), "gone": RemovedKeys.digest(path[-1])}
+    declaration = record_fit.fields_of(type(owner)).get(path[-1])
+    return {
+        "key": tree_of(path),
+        "is_new": old is None,
+        "value": [tree if data.is_single(new.value) else given.left_out(tree)],
+        "in_place": tree_of([data.in_place(old, new)]),
+        "fits": declaration is not None and record_fit.fits(new.value, declaration.annotation),
+    }
+
+
+def _public_name(context: Any, name: Any) -> str:
+    """The name of a field, but no key of a map: that may name another person."""
+    return data.WHOLE if isinstance(context, dict) else str(name)
+
+
+def _shared(context: Any, name: Any) -> InvalidPayload:
+    return InvalidPayload(f"{data.shown(context, _public_name(context, name))} is shared with other turns")
 
 
 class _Owners:
@@ -215,4 +327,6 @@ class _Owners:
 
 
 _OWNERS = _Owners()
+# These fields have passed `check_own`, by the class of their agent.
+_PASSED: WeakKeyDictionary[type, set[Any]] = WeakKeyDictionary()
 _RUNNING: WeakSet[FieldChanges] = WeakSet()

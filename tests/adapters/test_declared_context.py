@@ -173,9 +173,10 @@ async def test_a_field_that_cannot_be_recorded_is_refused_before_the_model_is_as
 
 
 async def test_a_field_that_two_turns_share_stops_the_second_and_is_not_in_its_transcript(tmp_path):
-    cart = Cart(items=["Bob's diagnosis"])
+    hidden = asyncio.Future()  # The search for lasting objects does not look into it.
+    hidden.set_result(Cart(items=["Bob's diagnosis"]))
     async with shop(
-        lambda ctx: with_pydantic(Deps(cart)), tmp_path, *[tool_call("coupon", usd=1), "Over."] * 2
+        lambda ctx: with_pydantic(Deps(hidden.result())), tmp_path, *[tool_call("coupon", usd=1), "Over."] * 2
     ) as p:
         await p.call("app/bob", "durable")
         with pytest.raises(StepsDiverged, match=r"Deps\.cart is shared with other turns"):

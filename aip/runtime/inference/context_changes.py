@@ -9,6 +9,7 @@ has the difference between the context at its start and at its end: the place of
     got a value that cannot be recorded    stops
     has lost that field in an update       stops
     is shared with another person or chat  has no value for it, and treats it as a global variable (`global_variables.py`)
+    outlasts the turn                      takes its earlier data from its own context, or stops (`lasting_data.py`)
 
 Calls that run together see each other's changes. If one of them runs again and changes a value that a neighbour's record has too,
 the change may be made twice or lost, and the work stops (`repeated_changes.py`). A record names as its neighbours all calls whose
@@ -21,17 +22,21 @@ import functools
 import os
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import chain
 from types import CellType
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from ...errors import InvalidPayload
-from ..durable.arguments import digest_of
 from ..durable.turn_keys import Progress
 from ..transcripts import record_fit
 from ..transcripts.transcript import StepsDiverged
+from ..transcripts.typed_values import TYPE
+from ..turns.context_data import is_single
+from ..turns.given_data import PART, GivenData, GivenDataGone, RemovedKeys
 from ..turns.object_forms import form_of, tree_of, value_of
 from .context_snapshots import (
     GONE,
@@ -45,12 +50,21 @@ from .context_snapshots import (
     snapshots,
     unfold,
 )
-from .lent_lists import LentLists
+from .lasting_data import (
+    Found,
+    OutsideChanges,
+    Trail,
+    digest_of_value,
+    given_trees,
+    includes,
+    with_first_items,
+)
 from .repeated_changes import Repeated, RepeatedChanges
 
 CHANGED_MAX = 16_384  # Objects that a process recognises as changed already.
 _FRESH = "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its tools"
 _DATA = "keep data in the context, and make clients and connections where it is built"
+_SERVICE = "annotate data that outlasts a turn as `aip.Service[…]`, which AIP neither records nor restores"
 _IN_TURN = "make that change after the call's waits and inner agents, or let the calls run in turn"
 
 
@@ -84,10 +98,14 @@ class Call:
 class ContextChanges:
     """The changes of one attempt. `behind` gives `Code.behind`, and `party` names its person and its conversation."""
 
-    def __init__(self, behind: Callable[[], int] = lambda: 0, party: str = "") -> None:
-        self._party = party
-        self.lent: list[Any] = []  # These are the `lent_fields` of the contexts.
-        self._lent_lists = LentLists(_digest)
+    def __init__(
+        self, behind: Callable[[], int] = lambda: 0, party: str = "", lasting: Callable[[], set[int]] = set
+    ) -> None:
+        self._party, self._lasting = party, lasting
+        self.outside = OutsideChanges([])
+        self._settled: list[Any] = []  # These snapshots have no change whose record may be unwritten.
+        self._built: dict[Place, list[Any]] = {}  # Each restored place had these trees at first.
+        self._first_items: dict[int, list[Any]] = {}  # This serves `with_first_items`.
         self._open: dict[Call, None] = {}
         # The calls that a crash now could make run again, with their last positions once they have ended.
         self._unwritten: dict[str, Call | int] = {}
@@ -114,6 +132,8 @@ class ContextChanges:
         self._check()
         memo: dict[int, Any] = {}
         call = Call(name, parent, roots, snapshots(roots, memo), progress)
+        self.outside.pause(memo)
+        self._settled = [*self._settled, *self._unsettled(call)] if self._unwritten else call.before
         self._unwritten[name], self._open[call] = call, None
         progress.before_move = functools.partial(self._moves, call)
         if name:
@@ -121,23 +141,34 @@ class ContextChanges:
         self._watch(memo)
         return call
 
-    def drop(self, call: Call) -> None:
+    def _unsettled(self, call: Call) -> list[Any]:
+        settled = {id(Earlier(root).value) for root in self._settled}
+        return [root for root in call.before if id(Earlier(root).value) not in settled]
+
+    def drop(self, call: Call) -> dict[int, Any]:
+        """Stop watching a call. Returns the memo of the snapshots that this has taken."""
+        memo: dict[int, Any] = {}
         if call in self._open:
             memo = self._look()
             del self._open[call]
             _RUNNING.pop(call, None)
             call.progress.before_move = None
             self._unwritten[call.name] = call.progress.position + 1
+            if call.name and not self._open:
+                self.outside.resume(memo)
             self._watch(memo)
+        return memo
 
     def written(self, call: Call) -> None:
         self._unwritten.pop(call.name, None)
 
     def end(self, call: Call, is_kept: bool = False) -> dict[str, Any] | None:
         """The record of a call's changes; None if it has made none. With `is_kept` it is for the next turn of a chat."""
-        self.drop(call)
+        memo = self.drop(call)
         self._check()
-        found = list(differences(call.before, snapshots(call.roots, {}), call.seen))
+        found = list(differences(call.before, snapshots(call.roots, memo), call.seen))
+        if is_kept:
+            found = self.outside.without(found, memo, self._lasting)
         if not found:
             self.written(call)  # No record can have a change of it.
             return None
@@ -151,32 +182,35 @@ class ContextChanges:
             (id(owner), key) for path, owner, key, _ in found if not has_place(call.before, path, key)
         )
         is_alone = not set(self._open) - set(call.lineage())  # Else a neighbour may have added an attribute.
-        known, around = paths_in(call.before), {one.name for one in call.lineage()}
+        known, around = _known_paths(call.before, found, memo), {one.name for one in call.lineage()}
         beside = (one for one in self._unwritten.items() if one[0] not in around)
         others = [other.watched_ids() for other, party in _RUNNING.items() if party != self._party]
         changes: list[dict[str, Any]] = []
+        unshared: list[Found] = []
         for path, owner, key, value in found:
-            if _CHANGED.is_shared(owner, self._party, any(id(owner) in ids for ids in others)):
-                changes += () if is_kept else [{"shown": shown_place(path, key), "is_shared": True}]
-                continue
+            if not _CHANGED.is_shared(owner, self._party, any(id(owner) in ids for ids in others)):
+                unshared.append((path, owner, key, value))
+            elif not is_kept:
+                changes.append({"shown": _without_keys(call.roots, path, key), "is_shared": True})
+        given = GivenData(
+            given_trees(unshared, [*self._settled, *call.before], _CHANGED.trails, self._lasting)
+        )
+        for path, owner, key, value in unshared:
             is_original = is_alone and (id(owner), key) not in self._added
-            entries, new = self._without_given(call, path, owner, value)
-            changes.append(change := _recorded(path, owner, key, new, known, is_original) | entries)
+            changes.append(change := _recorded(path, owner, key, value, known, is_original))
+            earlier = earlier_value(call.before, path, key)
+            if "value" in change and not is_single(value):
+                if (partial := [given.left_out(change["value"][0])]) != change["value"]:
+                    change |= {"value": partial, "is_partial": True}
+                if earlier is not GONE and (key is WHOLE or "is_partial" in change):
+                    change["size"] = earlier.size()
             if is_kept:
-                change |= {"was": _digest(earlier_value(call.before, path, key)), "now": _digest(value)}
+                change |= {"was": digest_of_value(earlier), "now": digest_of_value(value)}
         return {
             "number": self._number,
             "beside": {name: one if isinstance(one, int) else one.progress.position for name, one in beside},
             "changes": changes,
         }
-
-    def _without_given(
-        self, call: Call, path: list[Any], owner: Any, value: Any
-    ) -> tuple[dict[str, Any], Any]:
-        field = _at(call.roots, path[:2]) if len(path) > 1 and isinstance(owner, list) else None
-        if field is None or not any(field is lent for lent in self.lent):
-            return {}, value
-        return self._lent_lists.recorded(owner, earlier_value(call.before, path, WHOLE).items())
 
     def restore(
         self, record: dict[str, Any], roots: Sequence[Any], what: str, parent: Call | None = None
@@ -185,11 +219,22 @@ class ContextChanges:
         number, around = record["number"], [one.name for one in parent.lineage()] if parent else []
         self._number = max(self._number, number)
         self._look()
-        planned = [_planned(change, roots, what) for change in record["changes"] if "is_shared" not in change]
+        self.outside.pause({})
+        changes = [change for change in record["changes"] if "is_shared" not in change]
+        given, removed = self._given(changes, roots), RemovedKeys()
+        planned = [_planned(change, roots, what, given, removed) for change in changes]
         for owner, key, change, value in filter(None, planned):
             place = id(owner), key
-            if "given" in change and (value := self._lent_lists.restored(owner, change, value)) is None:
-                raise _lost(what, change["shown"], "that list now begins with other items")
+            if "given" in change:
+                first_items = self._first_items.setdefault(id(owner), list(owner))
+                if (value := with_first_items(first_items, change, value)) is None:
+                    raise _lost(what, change["shown"], "that list now begins with other items")
+            if (
+                place not in self._latest
+                and not self._open
+                and self._has_already(owner, key, change, value, what)
+            ):
+                continue
             if place in self._made:
                 raise _lost(
                     what, change["shown"], "a later call has changed that before the replay got to it"
@@ -207,8 +252,30 @@ class ContextChanges:
             self._repeated.overwritten(place, around)
             for call in self._open:
                 call.restored.add(place)
+        if not self._open:
+            self.outside.resume({})
         self._watch({})
         self._check()
+
+    def _given(self, changes: list[dict[str, Any]], roots: Sequence[Any]) -> GivenData:
+        """The data that the places of a record have now, and that the restored places had at first."""
+        is_needed, trees = any("is_partial" in change for change in changes), list[Any]()
+        for owner, key in _places(changes, roots):
+            if is_needed or (id(owner), key) not in self._built:
+                trees += (current := _trees_at(owner, key))
+                self._built.setdefault((id(owner), key), current)
+        return GivenData(chain(trees, *self._built.values()) if is_needed else ())
+
+    def _has_already(self, owner: Any, key: Any, change: dict[str, Any], value: Any, what: str) -> bool:
+        """Whether lasting data has this addition and later ones. Raises `StepsDiverged` if a restore would remove those."""
+        current = _value_at(owner, key)
+        if "size" not in change or not isinstance(current, Collection) or not isinstance(value, Collection):
+            return False
+        if len(current) <= change["size"] or includes(value, current) or id(owner) not in self._lasting():
+            return False
+        if len(value) > change["size"] and includes(current, value):
+            return True
+        raise _lost(what, change["shown"], "other work has added to that since", _SERVICE)
 
     # Calls that run again -------------------------------------------------------------------------------------------
 
@@ -249,12 +316,31 @@ class ContextChanges:
 # Records ----------------------------------------------------------------------------------------------------------------
 
 
+def _known_paths(before: list[Any], changes: list[Found], memo: dict[int, Any]) -> dict[int, list[Any]]:
+    """The paths by which a record may name objects. One that was moved and changed has none, since no change leads into it."""
+    known, places = paths_in(before), {(id(owner), key) for _, owner, key, _ in changes}
+    for *_, value in changes:
+        if id(value) in known:
+            within = differences(
+                [earlier_value(before, known[id(value)], WHOLE).node], snapshots([value], memo)
+            )
+            if any((id(owner), key) not in places for _, owner, key, _ in within):
+                del known[id(value)]
+    return known
+
+
 def _recorded(
     path: list[Any], owner: Any, key: Any, value: Any, known: dict[int, list[Any]], is_original: bool
 ) -> dict[str, Any]:
     change: dict[str, Any] = {"object": _CHANGED.token(owner), "shown": shown_place(path, key)}
     try:
         change["path"] = tree_of(path)
+        if value is GONE and isinstance(owner, dict):  # The removed key may name another person.
+            return change | {
+                "shown": shown_place(path, WHOLE),
+                "key": [{TYPE: PART, "value": RemovedKeys.digest(key)}],
+                "gone": True,
+            }
         change |= {} if key is WHOLE else {"key": tree_of([key])}
         if _is_field(owner, key):
             change["fits"] = record_fit.fits(value, record_fit.fields_of(type(owner))[key].annotation)
@@ -271,23 +357,64 @@ def _recorded(
     return change
 
 
-def digest_at(change: dict[str, Any], roots: Sequence[Any]) -> str | None:
+def digest_at(change: dict[str, Any], roots: Sequence[Any], removed: RemovedKeys) -> str | None:
     """The digest of the value at the place of a change; None if the changed object is still there, or no place is."""
     try:
         owner = _at(roots, value_of(change["path"]))
         if _CHANGED.has(change["object"], owner):
             return None
-        if "key" not in change:
-            return _digest(owner)
-        (key,) = value_of(change["key"])
-        return _digest(owner.get(key, GONE) if isinstance(owner, dict) else getattr(owner, key, GONE))
+        return digest_of_value(_value_at(owner, _key_of(change, owner, removed)))
     except (AttributeError, LookupError, TypeError, ValueError):
         return None
 
 
-def _digest(value: Any) -> str:
-    taken = value if isinstance(value, Earlier) else Earlier(snapshots([value], {})[0])
-    return digest_of(taken.plain()).hex()
+def can_fill(change: dict[str, Any], changes: list[dict[str, Any]], roots: Sequence[Any]) -> bool:
+    """Whether the places of these changes have all the data that one of them has left out."""
+    try:
+        if "is_partial" in change and digest_at(change, roots, RemovedKeys()) is not None:
+            GivenData(tree for place in _places(changes, roots) for tree in _trees_at(*place)).filled(
+                change["value"]
+            )
+    except GivenDataGone:
+        return False
+    return True
+
+
+def _places(changes: list[dict[str, Any]], roots: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
+    removed = RemovedKeys()
+    for change in changes:
+        with suppress(
+            AttributeError, LookupError, TypeError, ValueError
+        ):  # `_planned` reports a missing place.
+            yield (owner := _at(roots, value_of(change["path"]))), _key_of(change, owner, removed)
+
+
+def _key_of(change: dict[str, Any], owner: Any, removed: RemovedKeys) -> Any:
+    """The key of a change; GONE if it removes a key that the map lacks."""
+    if "key" not in change:
+        return WHOLE
+    if isinstance(tree := change["key"][0], dict) and tree.get(TYPE) == PART:
+        return removed.by_digest(owner, owner).get(tree["value"], GONE)
+    return value_of(change["key"])[0]
+
+
+def _value_at(owner: Any, key: Any) -> Any:
+    if key is WHOLE:
+        return owner
+    with suppress(AttributeError, TypeError, ValueError):  # An empty cell raises the last of these.
+        return owner.get(key, GONE) if isinstance(owner, dict) else getattr(owner, key)
+    return GONE
+
+
+def _trees_at(owner: Any, key: Any) -> list[Any]:
+    return list(Earlier(snapshots([_value_at(owner, key)], {})[0]).trees())
+
+
+def _without_keys(roots: Sequence[Any], path: list[Any], key: Any) -> str:
+    """Name a shared place as far as the first map within its root, whose keys may name other people."""
+    first = 2 if len(path) > 1 else 1
+    maps = (end for end in range(first, len(path) + 1) if isinstance(_at(roots, path[:end]), dict))
+    return shown_place(path[:end], WHOLE) if (end := next(maps, 0)) else shown_place(path, key)
 
 
 def _is_field(owner: Any, key: Any) -> bool:
@@ -298,23 +425,27 @@ def _is_field(owner: Any, key: Any) -> bool:
     )
 
 
-def _planned(change: dict[str, Any], roots: Sequence[Any], what: str) -> tuple[Any, Any, Any, Any] | None:
+def _planned(
+    change: dict[str, Any], roots: Sequence[Any], what: str, given: GivenData, removed: RemovedKeys
+) -> tuple[Any, Any, Any, Any] | None:
     try:
         owner = _at(roots, value_of(change["path"]))
         if _CHANGED.has(change["object"], owner):
             return None
         if "lost" in change:
             raise _lost(what, change["shown"], change["lost"])
-        key: Any = value_of(change["key"])[0] if "key" in change else WHOLE
+        key = _key_of(change, owner, removed)
         is_missing = "had" in change and "gone" not in change and not hasattr(owner, key)
         if is_missing or ("fits" in change and key not in record_fit.fields_of(type(owner))):
             raise record_fit.missing_field(type(owner), key)
         if "same" in change:
             return owner, key, change, _at(roots, value_of(change["same"]))
-        value = value_of(change["value"])[0] if "value" in change else None
+        value = value_of(given.filled(change["value"]))[0] if "value" in change else None
         if change.get("fits") and "value" in change:
             record_fit.check_type(type(owner), key, value)
         return owner, key, change, value
+    except GivenDataGone:
+        raise _lost(what, change["shown"], "that now lacks data that it had then", _SERVICE) from None
     except (AttributeError, LookupError, TypeError, ValueError):
         raise _lost(what, change["shown"], change.get("lost", "the new context has no such place")) from None
 
@@ -362,6 +493,11 @@ class _Changed:
         self._parties: dict[
             int, str | None
         ] = {}  # The party that has changed each object; None after a second one.
+        self._trails: dict[int, dict[Any, Trail]] = {}
+
+    def trails(self, owner: Any) -> dict[Any, Trail]:
+        self.token(owner)
+        return self._trails.setdefault(id(owner), {})
 
     def is_shared(self, owner: Any, party: str, is_in_use: bool) -> bool:
         self.token(owner)
@@ -381,6 +517,7 @@ class _Changed:
             for at in (*unused, *list(self._objects)[:-CHANGED_MAX]):
                 self._objects.pop(at, None)
                 self._parties.pop(at, None)
+                self._trails.pop(at, None)
             self._swept_at = len(self._objects)
         self._objects.setdefault(id(owner), (owner, [os.urandom(8).hex()]))
 

@@ -10,11 +10,12 @@ from ..durable import guesses
 from ..durable.rules import CodeOf
 from ..guard.conversations import conversation_owner
 from ..guard.credential import person_of
+from ..turns.lasting_objects import lasting_ids
 from .context_changes import Call, ContextChanges
 from .context_guesses import note_changes, note_fields
 from .global_variables import WatchedVariables, check_replayed, record_of
 from .kept_context import resume
-from .lent_lists import lent_fields
+from .lasting_data import OutsideChanges
 from .shared_values import GlobalsOf, closure_of
 
 
@@ -25,7 +26,8 @@ class InferredContexts:
         envelope = getattr(turn, "envelope", None)
         person = person_of(envelope.credential) if envelope else ctx.principal.id
         self._party = f"{person} {ctx.agent if conversation_owner(ctx.agent) else ''}"
-        self.changes = ContextChanges(lambda: branches.behind if branches else 0, self._party)
+        self._lasting = lambda: lasting_ids(turn.instance)
+        self.changes = ContextChanges(lambda: branches.behind if branches else 0, self._party, self._lasting)
         self.started: list[Any] = []
 
     def start(self, context: Any) -> None:
@@ -36,7 +38,6 @@ class InferredContexts:
     def _note(self, context: Any) -> None:
         if not any(context is known for known in self.started):
             self.started.append(context)
-            self.changes.lent += lent_fields(context)
 
     def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> WatchedCall:
         found = [
@@ -46,9 +47,10 @@ class InferredContexts:
 
     def resume(self, context: Any, state: dict[str, Any], turn: str) -> Callable[[], None]:
         self._note(context)
-        changes = ContextChanges(party=self._party)
-        changes.lent = self.changes.lent
-        return resume(changes, context, state, turn)
+        changes = ContextChanges(party=self._party, lasting=self._lasting)
+        keep = resume(changes, context, state, turn)
+        changes.outside = self.changes.outside = OutsideChanges([context])
+        return keep
 
 
 class WatchedCall:

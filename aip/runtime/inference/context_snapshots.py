@@ -12,15 +12,16 @@ import itertools
 import marshal
 import pickle
 from collections import deque
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Container, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from types import CellType, FunctionType
 from typing import Any, NamedTuple
 
+from ...errors import InvalidPayload
 from ..durable.declarations import SERVICE, declared
 from ..durable.introspection import by_class
-from ..turns.object_forms import LIBRARIES_OF_MODELS, RECORDED, attributes_of, form_of
+from ..turns.object_forms import LIBRARIES_OF_MODELS, RECORDED, attributes_of, form_of, tree_of
 
 _CONNECTIONS = (
     *("asyncio", "_asyncio", "threading", "_thread"),
@@ -222,9 +223,39 @@ class Earlier(NamedTuple):
 
     node: Any
 
-    def items(self) -> list[Any]:
-        """The items of a list."""
-        return [item.value if isinstance(item, _Node) else item for item in self.node.items.values()]
+    @property
+    def value(self) -> Any:
+        return self.node.value if isinstance(self.node, _Node) else self.node
+
+    def size(self) -> int:
+        """The number of items of a container, or of characters of a text."""
+        if not isinstance(self.node, _Node):
+            return len(self.node) if isinstance(self.node, str | bytes | frozenset) else 0
+        _unfold(self.node)
+        return len(self.node.mark if form_of(type(self.value)) == "set" else self.node.items or ())
+
+    def trees(self, among: Container[int] | None = None) -> Iterator[Any]:
+        """The trees of its data, or only of the parts whose ids are `among` these. A changed object gives those of its parts."""
+        waiting, seen, memo = [(self.node, among is None)], set[tuple[int, bool]](), dict[int, Any]()
+        while waiting:
+            node, is_wanted = waiting.pop()
+            value = Earlier(node).value
+            # Python has one object for each small number, so the id of a number says nothing.
+            is_wanted = is_wanted or (id(value) in (among or ()) and not isinstance(value, int))
+            if (id(node), is_wanted) in seen:
+                continue
+            seen.add((id(node), is_wanted))
+            if is_wanted and not any(differences([node], snapshots([value], memo))):
+                with suppress(InvalidPayload):
+                    yield from tree_of([value])
+                    continue
+            if isinstance(node, _Node):
+                _unfold(node)
+                parts = [*(node.items or {}).values(), *(node.items or () if isinstance(value, dict) else ())]
+                if form_of(type(value)) == "set":
+                    parts = list(node.mark) if isinstance(value, set) else [bytes(node.mark)]
+                memo[id(parts)] = parts  # This keeps the ids of the parts taken.
+                waiting += ((part, is_wanted) for part in parts)
 
     def plain(self, depth: int = PLAIN_DEPTH_MAX) -> Any:
         """Its data without the identities of its objects, for a digest."""

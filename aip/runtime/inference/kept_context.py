@@ -17,8 +17,9 @@ from ..durable.declarations import KEPT, declared
 from ..durable.guesses import DECLARE_KEPT, is_collecting, note_guess
 from ..transcripts.transcript import StepsDiverged
 from ..turns.context_data import put
+from ..turns.given_data import RemovedKeys
 from ..turns.object_forms import value_of
-from .context_changes import ContextChanges, digest_at
+from .context_changes import ContextChanges, can_fill, digest_at
 from .context_guesses import line_of
 
 
@@ -46,13 +47,16 @@ def resume(changes: ContextChanges, context: Any, state: dict[str, Any], turn: s
 
 
 def _still_due(record: dict[str, Any], context: Any, state: dict[str, Any], turn: str) -> dict[str, Any]:
-    due, contested = [], []
+    due, contested, removed = [], [], RemovedKeys()
     for change in record["changes"]:
-        if "was" not in change or (now := digest_at(change, [context])) in (change["was"], None):
+        if "was" not in change or (now := digest_at(change, [context], removed)) in (change["was"], None):
             due.append(change)
         elif now != change["now"]:
             contested.append(change["shown"])
     if len(due) < len(record["changes"]):
+        lacking = [change for change in due if not can_fill(change, due, [context])]
+        contested += [change["shown"] for change in lacking]
+        due = [change for change in due if not (lacking and "is_partial" in change)]
         record = {**record, "changes": due}
         state.update(turn=turn, before=record, after=record)
     if contested:

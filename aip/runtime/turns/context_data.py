@@ -1,13 +1,16 @@
 """Compares, records and restores the fields of a framework's context under `aip/v2` (`adapters/declared_context.py`). Pure.
 
-The code around a run may hold an object of the context, such as its cart. So a replay changes in place each object that the call
-has changed in place. A record names those as a nested list of pairs, `[[KEY, INNER], …]`; None stands for a replaced value.
+A record has each *place* that a call has changed: a key of a map, an attribute, or a whole list or set. It has no data that the
+place had before (`given_data.py`). The code around a run may hold an object of the context, such as its cart. So a replay changes
+in place each object that the call has changed in place. A record names those as a nested list of pairs, `[[KEY, INNER], …]`;
+None stands for a replaced value.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import is_dataclass
 from typing import Any, NamedTuple
 
@@ -15,7 +18,8 @@ from ...errors import InvalidPayload
 from .. import codec
 from ..durable.arguments import is_of_turn
 from ..durable.declarations import SERVICE, declared
-from .object_forms import attributes_of, form_of, is_plain, tree_of
+from .given_data import is_same_tree
+from .object_forms import attributes_of, form_of, is_plain, is_recordable, tree_of
 
 FIELD_BYTES_MAX = 256 * 1024
 DEPTH_MAX = 64
@@ -50,7 +54,7 @@ def _has_attributes(value: Any) -> bool:
     )
 
 
-def _parts(value: Any) -> dict[Any, Any] | None:
+def parts_of(value: Any) -> dict[Any, Any] | None:
     if isinstance(value, dict):
         return dict(value)
     if isinstance(value, list | tuple | deque):
@@ -61,7 +65,7 @@ def _parts(value: Any) -> dict[Any, Any] | None:
 def fields(context: Any) -> dict[Any, Any]:
     """The recorded fields of a context, by name."""
     parts, services = (
-        None if isinstance(context, _COLLECTIONS) else _parts(context),
+        None if isinstance(context, _COLLECTIONS) else parts_of(context),
         declared(type(context), SERVICE),
     )
     found = {WHOLE: context} if parts is None else parts
@@ -94,7 +98,7 @@ def picture(context: Any, name: Any, value: Any) -> Picture:
             raise InvalidPayload(
                 f"holds a {type(part).__name__}, and only the context's own fields can be services"
             )
-        if (parts := _parts(part)) is None:
+        if (parts := parts_of(part)) is None:
             return Picture(part, content=set(part) if isinstance(part, set) else tree_of([part]))
         room -= sum(len(key) for key in parts if isinstance(key, str))
         return Picture(part, {key: of(inner, depth + 1) for key, inner in parts.items()})
@@ -146,6 +150,65 @@ def in_place(old: Picture | None, new: Picture) -> InPlace:
     return [[key, inner] for key in changed if (inner := in_place(before[key], parts[key])) is not None]
 
 
+class Place(NamedTuple):
+    """A changed value. Its `path` begins with the name of its field, and a picture is None where the value is absent."""
+
+    path: list[Any]
+    old: Picture | None
+    new: Picture | None
+    owner: Any
+
+
+def changed_places(path: list[Any], old: Picture | None, new: Picture | None, owner: Any) -> Iterator[Place]:
+    if old and new and is_unchanged(old, new):
+        return
+    if old and new and old.value is new.value and old.parts is not None and new.parts is not None:
+        keys = {**old.parts, **new.parts}
+        if not isinstance(new.value, _COLLECTIONS) and [key for key in keys if key in new.parts] == [
+            *new.parts
+        ]:
+            for key in keys:
+                yield from changed_places([*path, key], old.parts.get(key), new.parts.get(key), new.value)
+            return
+    yield Place(path, old, new, owner)
+
+
+def is_single(value: Any) -> bool:
+    """Whether a value, such as a number or a date, has no parts that a later value could include."""
+    return form_of(type(value)) == "scalar" and type(value) not in (str, bytes, frozenset)
+
+
+def earlier_trees(old: Picture) -> Iterator[Any]:
+    """The trees of the data in a picture. An object that has changed since gives those of its parts."""
+    if _is_current(old):
+        with suppress(InvalidPayload):  # No record can have such a value.
+            yield from tree_of([old.value])
+    elif old.parts is None:
+        yield from (
+            tree_of([*filter(is_recordable, old.content)]) if isinstance(old.value, set) else old.content
+        )
+    else:
+        yield from tree_of([*filter(is_recordable, old.parts)]) if isinstance(old.value, dict) else ()
+        for part in old.parts.values():
+            yield from earlier_trees(part)
+
+
+def _is_current(old: Picture) -> bool:
+    if old.parts is None:
+        return old.content is old.value or (isinstance(old.value, set) and old.content == old.value)
+    now = parts_of(old.value) or {}
+    return [*now] == [*old.parts] and all(
+        now[key] is part.value and _is_current(part) for key, part in old.parts.items()
+    )
+
+
+def changeable_objects(taken: Picture) -> Iterator[Any]:
+    if can_change(taken):
+        yield taken.value
+        for part in (taken.parts or {}).values():
+            yield from changeable_objects(part)
+
+
 def changed_objects(old: Picture | None, new: Picture | None) -> Iterator[Any]:
     """The objects that were changed in place, with those around them."""
     if old and new and old.value is new.value and not is_unchanged(old, new):
@@ -159,7 +222,7 @@ def objects_at(value: Any, kept: InPlace) -> Iterator[Any]:
     """The objects that `merged` changes."""
     if kept is not None and not is_constant(value):
         yield value
-        parts = _parts(value) or {}
+        parts = parts_of(value) or {}
         for key, inner in kept:
             yield from objects_at(parts.get(key), inner)
 
@@ -176,7 +239,7 @@ def merged(current: Any, value: Any, kept: InPlace) -> Any:
         current.clear()
         current.extend(items)
     else:
-        old, new, inner = _parts(current) or {}, _parts(value) or {}, dict(kept)
+        old, new, inner = parts_of(current) or {}, parts_of(value) or {}, dict(kept)
         parts = {
             key: merged(old[key], part, inner.get(key)) if key in old else part for key, part in new.items()
         }
@@ -193,7 +256,7 @@ def merged(current: Any, value: Any, kept: InPlace) -> Any:
 
 def _is_equal(current: Any, value: Any) -> bool:
     try:
-        return type(current) is type(value) and bool(tree_of([current]) == tree_of([value]))
+        return type(current) is type(value) and is_same_tree(tree_of(current), tree_of(value))
     except InvalidPayload:
         return False
 

@@ -1,0 +1,117 @@
+"""Decides which data the records of `aip/v1` leave out (`turns/given_data.py`), since it may be other people's.
+
+That is the data which a changed place had before, if the application holds it beyond the turn (`turns/lasting_objects.py`). Data
+that only the turn holds is recorded whole, so a program may build its context differently in each attempt. So is the data that
+the calls of the same person have put there.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, NamedTuple
+
+from ..durable.arguments import digest_of
+from ..turns.context_data import is_single
+from ..turns.given_data import digest_of_tree
+from .context_snapshots import GONE, Earlier, Place, differences, earlier_value, paths_in, snapshots, unfold
+
+TRAIL_DIGESTS_MAX = 256  # An older value of a place counts as given by the application.
+
+Found = tuple[list[Any], Any, Any, Any]  # `differences` yields these.
+
+
+class Trail(NamedTuple):
+    """The data that the application has given a place, and the digests of the values that calls have made of it since."""
+
+    given: list[Any]
+    digests: deque[str]
+
+
+def given_trees(
+    changes: Sequence[Found],
+    before: list[Any],
+    trails_of: Callable[[Any], dict[Any, Trail]],
+    lasting: Callable[[], set[int]],
+) -> list[Any]:
+    """Return the lasting data that the changed places have in the first snapshot of `before` that has them."""
+    unfold(before)
+    paths_of, lasting = functools.cache(lambda root: paths_in([before[root]])), functools.cache(lasting)
+    given: list[Any] = []  # All the trails get this list, since a call may move data between its places.
+    sources: dict[int, list[Any]] = {}
+    for _, owner, key, value in changes:
+        root = next(root for root in range(len(before)) if id(owner) in paths_of(root))
+        earlier = earlier_value([before[root]], paths_of(root)[id(owner)], key)
+        trail, digest = trails_of(owner).pop(key, None), digest_of_value(earlier)
+        if trail is None or digest not in trail.digests:
+            trail = Trail([], deque([digest], TRAIL_DIGESTS_MAX))
+            if earlier is not GONE and earlier.size():
+                is_lasting = id(owner) in lasting() or (not is_single(value) and id(value) in lasting())
+                trail.given.extend(earlier.trees(None if is_lasting else lasting()))
+        if value is not GONE and not is_single(value):
+            trail.digests.append(digest_of_value(value))
+            trails_of(owner)[key] = Trail(given, trail.digests)
+        sources[id(trail.given)] = trail.given
+    given += {digest_of_tree(tree): tree for trees in sources.values() for tree in trees}.values()
+    return given
+
+
+class OutsideChanges:
+    """Notices the places of a chat's context that change while no call of its turn runs."""
+
+    def __init__(self, roots: Sequence[Any]) -> None:
+        self._roots = roots
+        self._idle: list[Any] | None = snapshots(roots, {})
+        self._unsorted: dict[Place, Any] = {}  # Each place has its owner.
+        self._places: dict[Place, Any] = {}  # The owners of these outlast the turn.
+
+    def pause(self, memo: dict[int, Any]) -> None:
+        if self._idle is not None:
+            changes = differences(self._idle, snapshots(self._roots, memo))
+            self._unsorted |= {(id(owner), key): owner for _, owner, key, _ in changes}
+            self._idle = None
+
+    def resume(self, memo: dict[int, Any]) -> None:
+        self._idle = snapshots(self._roots, memo)
+
+    def without(
+        self, changes: list[Found], memo: dict[int, Any], lasting: Callable[[], set[int]]
+    ) -> list[Found]:
+        """Return the changes that have nothing which other work has put into a lasting object."""
+        if changes and self._idle is not None:
+            self.pause(memo)
+            self.resume(memo)
+        if self._unsorted:
+            ids = lasting()
+            self._places |= {place: owner for place, owner in self._unsorted.items() if id(owner) in ids}
+            self._unsorted.clear()
+        if not (owners := {owner_id for owner_id, _ in self._places}):
+            return changes
+        return [
+            (path, owner, key, value)
+            for path, owner, key, value in changes
+            if (id(owner), key) not in self._places and owners.isdisjoint(paths_in(snapshots([value], memo)))
+        ]
+
+
+def digest_of_value(value: Any) -> str:
+    taken = value if isinstance(value, Earlier) else Earlier(snapshots([value], {})[0])
+    return digest_of(taken.plain()).hex()
+
+
+def includes(whole: Collection[Any], part: Collection[Any]) -> bool:
+    """Whether a text has another in it, or a container has all items of another."""
+    if isinstance(whole, str | bytes | bytearray):
+        return type(part) is type(whole) and part in whole
+    items = (data.items() if isinstance(data, dict) else data for data in (whole, part))
+    whole_digests, part_digests = (set(map(digest_of_value, data)) for data in items)
+    return part_digests <= whole_digests
+
+
+def with_first_items(first: list[Any], change: dict[str, Any], new: list[Any]) -> list[Any] | None:
+    """Restore a list from a record of format 15, which has the places of its first items; None if it now has other ones."""
+    (count, digest), added = change["given"], iter(new)
+    if digest_of_value(first[:count]) != digest:
+        return None
+    return [next(added) if place is None else first[place] for place in change["places"]]

@@ -1,0 +1,211 @@
+"""Leaves the data that a context had before a call out of that call's record, since it may be other people's. Pure.
+
+    before the call    ["Bob's ticket"]
+    after it           ["Bob's ticket", "Ada's ticket"]
+    its record         [DIGEST, "Ada's ticket"]
+
+A replay takes the *given* data from its own context. It finds each part by its digest, so it gets exactly the recorded value, or
+stops. A part is an item, a key or an attribute's value at any depth, a line of a text, or a longer passage of one. The functions
+here work on the trees of `object_forms.tree_of`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby
+from typing import Any
+
+from ..transcripts.typed_values import TYPE
+from .object_forms import is_recordable, tree_of
+
+# These stand where a tree names a class, so an AIP that does not know them stops.
+PART, ITEMS, MAP, TEXT = "aip:given", "aip:given_items", "aip:given_map", "aip:given_text"
+DIGEST_CHARS = 16
+LINE_CHARS_MIN = 3  # A shorter line occurs in other texts by chance.
+PASSAGE_CHARS_MIN = 24  # So does a shorter part of a line, such as the date of a timestamp.
+_BLOCK_CHARS = PASSAGE_CHARS_MIN // 2  # Each passage covers one whole block of its text.
+_SETS = ("builtins:set", "builtins:frozenset")
+_TIMES = ("datetime:datetime", "datetime:time", "datetime:timedelta")
+
+
+class GivenDataGone(Exception):
+    """The context of a replay lacks a part that a record has left out."""
+
+
+class GivenData:
+    """The parts of some trees, by their digests."""
+
+    def __init__(self, trees: Iterable[Any] = ()) -> None:
+        self._parts: dict[str, Any] = {}
+        self._texts: list[Any] = []
+        self._blocks: dict[Any, tuple[Any, int]] = {}  # Each block has its text and its offset.
+        self._lines: dict[Any, tuple[Any, int]] = {}  # So has each line that is shorter than a passage.
+        self._lengths: defaultdict[Any, set[int]] = defaultdict(set)  # Those lines, by their beginnings.
+        for tree in trees:
+            self._add(tree)
+
+    def _add(self, tree: Any) -> None:
+        if not tree or tree is True or (digest := digest_of_tree(tree)) in self._parts:
+            return
+        self._parts[digest] = tree
+        if isinstance(tree, str | bytes):
+            self._add_text(tree)
+        elif _is_typed(tree):
+            _with_content(tree, self._add)
+        elif isinstance(tree, list | dict):
+            for part in tree if isinstance(tree, list) else map(list, tree.items()):
+                self._add(part)
+
+    def _add_text(self, text: Any) -> None:
+        self._texts.append(text)
+        for offset in range(0, len(text) - _BLOCK_CHARS + 1, _BLOCK_CHARS):
+            self._blocks.setdefault(text[offset : offset + _BLOCK_CHARS], (text, offset))
+        offset = 0
+        for whole_line in text.splitlines(keepends=True):
+            if LINE_CHARS_MIN <= len(line := whole_line.strip()) < PASSAGE_CHARS_MIN:
+                self._lines.setdefault(line, (text, offset + whole_line.index(line)))
+                self._lengths[line[:LINE_CHARS_MIN]].add(len(line))
+            offset += len(whole_line)
+
+    def left_out(self, tree: Any) -> Any:
+        """Return a tree with digests in place of its given parts."""
+        if not self._parts:
+            return tree
+        if (digest := digest_of_tree(tree)) in self._parts and is_same_tree(tree, self._parts[digest]):
+            return {TYPE: PART, "value": digest}
+        if isinstance(tree, str | bytes):
+            pieces = list(self._pieces(tree))
+            return {TYPE: TEXT, "value": pieces} if len(pieces) > 1 else tree
+        if _is_typed(tree):
+            return _with_content(tree, self.left_out)
+        if isinstance(tree, dict):
+            pairs = list(map(list, tree.items()))
+            return tree if (items := self._items(pairs)) == pairs else {TYPE: MAP, "value": items}
+        return self._items(tree) if isinstance(tree, list) else tree
+
+    def _items(self, items: list[Any]) -> list[Any]:
+        recorded: list[Any] = []
+        for is_given, group in groupby(map(self.left_out, items), lambda item: _kind(item) == PART):
+            run = list(group)
+            recorded += [{TYPE: ITEMS, "value": "".join(item["value"] for item in run)}] if is_given else run
+        return recorded
+
+    def _pieces(self, text: Any) -> Iterator[Any]:
+        """Yield new text and given passages in turn. A passage has its offsets from both ends, its length and its digest."""
+        done = at = 0
+        while at < len(text):
+            if (match := self._passage_at(text, at, done)) is None:
+                at += 1
+                continue
+            source, offset, start, at = match
+            yield text[done:start]
+            yield [offset, offset - len(source), at - start, digest_of_tree(text[start:at])]
+            done = at
+        yield text[done:]
+
+    def _passage_at(self, text: Any, at: int, done: int) -> tuple[Any, int, int, int] | None:
+        """Return the source of a given passage, its offset there, and its start and end in `text`."""
+        if block := self._blocks.get(text[at : at + _BLOCK_CHARS]):
+            source, shift, start, end = block[0], block[1] - at, at, at
+            while start > max(done, -shift) and text[start - 1] == source[start - 1 + shift]:
+                start -= 1
+            while end < min(len(text), len(source) - shift) and text[end] == source[end + shift]:
+                end += 1
+            if end - start >= PASSAGE_CHARS_MIN:
+                return source, start + shift, start, end
+        for length in sorted(self._lengths.get(text[at : at + LINE_CHARS_MIN], ()), reverse=True):
+            if at + length <= len(text) and (line := self._lines.get(text[at : at + length])):
+                return *line, at, at + length
+        return None
+
+    def filled(self, tree: Any) -> Any:
+        """Return the tree that `left_out` was given. Raises `GivenDataGone`."""
+        if isinstance(tree, list):
+            return [
+                part
+                for item in tree
+                for part in (self._found(item["value"]) if _kind(item) == ITEMS else [self.filled(item)])
+            ]
+        if (kind := _kind(tree)) == PART:
+            return self._found(tree["value"])[0]
+        if kind == MAP:
+            return dict(self.filled(tree["value"]))
+        if kind == TEXT:
+            pieces = [self._passage(*piece) if isinstance(piece, list) else piece for piece in tree["value"]]
+            return pieces[0][:0].join(pieces)
+        return {key: self.filled(part) for key, part in tree.items()} if isinstance(tree, dict) else tree
+
+    def _found(self, digests: str) -> list[Any]:
+        try:
+            return [
+                self._parts[digests[at : at + DIGEST_CHARS]] for at in range(0, len(digests), DIGEST_CHARS)
+            ]
+        except KeyError:
+            raise GivenDataGone from None
+
+    def _passage(self, offset: int, offset_from_end: int, length: int, digest: str) -> Any:
+        if digest in self._parts:
+            return self._parts[digest]
+        for text in self._texts:
+            for start in (offset, len(text) + offset_from_end):
+                if digest_of_tree(passage := text[start : start + length]) == digest:
+                    return passage
+        raise GivenDataGone
+
+
+class RemovedKeys:
+    """Finds the keys that one record has removed. It has only their digests, since a key may name another person."""
+
+    def __init__(self) -> None:
+        self._by_owner: dict[int, dict[str, Any]] = {}
+
+    @staticmethod
+    def digest(key: Any) -> str:
+        return digest_of_tree(tree_of([key]))
+
+    def by_digest(self, owner: Any, keys: Iterable[Any]) -> dict[str, Any]:
+        if id(owner) not in self._by_owner:
+            self._by_owner[id(owner)] = {self.digest(key): key for key in list(keys) if is_recordable(key)}
+        return self._by_owner[id(owner)]
+
+
+def digest_of_tree(tree: Any) -> str:
+    """Return a digest that is the same in each process. Records hold it, so it must not change."""
+    return hashlib.sha256(_canonical(tree, sorted).encode()).hexdigest()[:DIGEST_CHARS]
+
+
+def is_same_tree(first: Any, second: Any) -> bool:
+    """Whether two trees are equal, also in the order of their keys, which a digest ignores."""
+    return _canonical(first, list) == _canonical(second, list)
+
+
+def _canonical(tree: Any, order: Callable[[Iterable[str]], list[str]]) -> str:
+    if _kind(tree) in _SETS:
+        return f"{tree[TYPE]}({','.join(sorted(_canonical(item, order) for item in tree['value']))})"
+    if isinstance(tree, dict):
+        return "{" + ",".join(order(f"{key!a}:{_canonical(part, order)}" for key, part in tree.items())) + "}"
+    return (
+        f"[{','.join(_canonical(item, order) for item in tree)}]" if isinstance(tree, list) else ascii(tree)
+    )
+
+
+def _kind(tree: Any) -> Any:
+    return tree.get(TYPE) if isinstance(tree, dict) else None
+
+
+def _is_typed(tree: Any) -> bool:
+    return _kind(tree) is not None
+
+
+def _with_content(tree: dict[str, Any], convert: Callable[[Any], Any]) -> dict[str, Any]:
+    """Convert the data in a typed tree. The names of attributes are no data, and a date or a decimal has no parts."""
+    content = tree["value"]
+    if isinstance(content, dict):
+        tree = {**tree, "value": {name: convert(part) for name, part in content.items()}}
+        if "more" in tree:  # A model of pydantic has its private attributes there.
+            tree["more"] = [tree["more"][0], convert(tree["more"][1])]
+    elif isinstance(content, list | bytes) and tree[TYPE] not in _TIMES:
+        tree = {**tree, "value": convert(content)}
+    return tree

@@ -1,0 +1,424 @@
+"""No record of a turn has the data of other people that its context had before (semantics W23, W28)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import pickle
+import random
+import uuid
+from collections import Counter, deque
+from dataclasses import dataclass, replace
+from types import SimpleNamespace
+from typing import Any
+
+import agents
+import pydantic_ai
+import pytest
+from langchain.agents import create_agent
+from langchain.tools import ToolRuntime
+from pydantic import BaseModel
+from vendor_kit import running, vendors
+
+import aip
+from aip.adapters import langgraph, openai_agents
+from aip.adapters.declared_context import DeclaredContexts
+from aip.adapters.pydantic_ai import agent_of
+from aip.errors import UsageError
+from aip.orchestration.stored_runs.transcript_view import view
+from aip.runtime import codec
+from aip.runtime.guard.conversations import conversation_key
+from aip.runtime.inference.context_changes import ContextChanges
+from aip.runtime.inference.context_snapshots import paths_in, snapshots
+from aip.runtime.inference.lasting_data import digest_of_value
+from aip.runtime.transcripts.transcript import StepsDiverged
+from aip.testing import ScriptedModel, configured, platform, play, tool_call
+
+BOB, ADA = "Bob's diagnosis", "Ada's lamp"
+CHAT = f"desk/{conversation_key('user:test', 'ada')}"
+app = SimpleNamespace()
+versions = pytest.mark.parametrize("version", ["aip/v1", "aip/v2"])
+
+
+@dataclass
+class Store:
+    rows: Any
+    done: Any = None
+
+
+class Ticket(BaseModel):
+    text: str
+    is_open: bool = True
+
+
+@pytest.fixture(autouse=True)
+def application(monkeypatch):
+    vars(app).update(store=Store([BOB]), seen=[])
+    with vendors(monkeypatch):
+        yield
+
+
+def assign(function):
+    return lambda store: setattr(store, "rows", function(store.rows))
+
+
+def append(store):
+    store.rows.append(ADA)
+
+
+# Records ----------------------------------------------------------------------------------------------------------------
+
+
+class Attempt:
+    """The rules of one version without a framework. Under aip/v1 all of the context counts as lasting."""
+
+    def __init__(self, version, context):
+        self.context, self.is_explicit = context, version == "aip/v2"
+        turn = SimpleNamespace(keys=SimpleNamespace(refusal=None), is_durable=True, instance=self.agent)
+        self.declared = DeclaredContexts(SimpleNamespace(_turn=turn))
+        self.declared.start(context)
+        self.inferred = ContextChanges(lasting=lambda: set(paths_in(snapshots([context], {}))))
+
+    agent = aip.Agent()
+
+    def record(self, change):
+        if self.is_explicit:
+            (call := self.declared.of_call("tool", "tool", [self.context], None)).begin()
+            change(self.context)
+            record = call.end()
+            call.drop()
+        else:
+            call = self.inferred.begin("tool", [self.context], None)
+            change(self.context)
+            record = self.inferred.end(call)
+            self.inferred.written(call)
+        return codec.encode(record)
+
+    def restore(self, encoded):
+        if self.is_explicit:
+            self.declared.of_call("tool", "tool", [self.context], None).restore(codec.decode(encoded))
+        elif record := codec.decode(encoded):
+            self.inferred.restore(record, [self.context], "tool")
+        return self.context
+
+
+FORMS = {
+    "list": ([BOB], append),
+    "replaced list": ([BOB], assign(lambda rows: [ADA, *rows])),
+    "deque": (deque([BOB], 5), append),
+    "tuple": ((BOB,), assign(lambda rows: (*rows, ADA))),
+    "set": ({BOB}, lambda store: store.rows.add(ADA)),
+    "frozen set": (frozenset({BOB}), assign(lambda rows: rows | {ADA})),
+    "text": (BOB, assign(lambda text: f"{text}; {ADA}")),
+    "last lines": (f"old\n{BOB}\n", assign(lambda text: text[4:] + ADA)),
+    "within a line": (f"The tickets are {BOB}.", assign(lambda text: f"{text[:-1]} and {ADA}.")),
+    "joined": ([BOB], assign(lambda rows: ", ".join([*rows, ADA]))),
+    "bytes": (bytearray(BOB.encode()), lambda store: store.rows.extend(b"lamp")),
+    "map": ({BOB: BOB}, lambda store: store.rows.update(ada=ADA)),
+    "replaced map": ({BOB: 1, "b": BOB}, assign(lambda rows: {**rows, ADA: 2})),
+    "counter": (Counter([BOB]), assign(lambda rows: rows + Counter([BOB, ADA]))),
+    "removed key": ({BOB: 1}, lambda store: store.rows.clear()),
+    "reordered map": ({"a": 1, BOB: 2}, lambda store: store.rows.update(a=store.rows.pop("a") + 1)),
+    "nested": ({"open": [Store([BOB])]}, lambda store: append(store.rows["open"][0])),
+    "replaced object": (Store(BOB), assign(lambda inner: replace(inner, done=ADA))),
+    "models": ([Ticket(text=BOB)], assign(lambda rows: [Ticket(text=rows[0].text, is_open=False)])),
+    "moved": ([BOB], lambda store: setattr(store, "done", [store.rows.pop()])),
+}
+
+
+@versions
+@pytest.mark.parametrize(("rows", "change"), FORMS.values(), ids=FORMS)
+def test_a_record_has_only_what_its_call_has_added(version, rows, change):
+    first, again = (Store(copy.deepcopy(rows)) for _ in range(2))
+    record = Attempt(version, first).record(change)
+    assert b"diagnosis" not in record
+    assert Attempt(version, again).restore(record) == first
+
+
+@versions
+@pytest.mark.parametrize("form", ["list", "replaced list", "set", "text", "replaced map"])
+def test_a_replay_adds_nothing_twice_and_does_not_bring_erased_data_back(version, form):
+    rows, change = FORMS[form]
+    record = Attempt(version, first := Store(copy.deepcopy(rows))).record(change)
+    assert Attempt(version, copy.deepcopy(first)).restore(record) == first
+    with pytest.raises(StepsDiverged, match=r"rows, .* lacks data that it had then"):
+        Attempt(version, Store(type(rows)())).restore(record)
+
+
+@versions
+def test_a_sorted_copy_of_a_map_keeps_its_order(version):
+    record = Attempt(version, Store({BOB: 1, ADA: 2})).record(assign(lambda rows: dict(sorted(rows.items()))))
+    assert list(Attempt(version, Store({BOB: 1, ADA: 2})).restore(record).rows) == [ADA, BOB]
+
+
+def test_a_replay_does_not_remove_what_others_have_added_to_lasting_data():
+    record = Attempt("aip/v1", Store([BOB])).record(append)
+    assert Attempt("aip/v1", Store([BOB, ADA, "Cy's"])).restore(record).rows == [BOB, ADA, "Cy's"]
+    with pytest.raises(StepsDiverged, match="other work has added to that"):
+        Attempt("aip/v1", Store([BOB, "Cy's"])).restore(record)
+
+
+def test_a_lasting_list_with_only_ones_own_items_is_restored_whole():
+    store = Store([])
+    records = [Attempt("aip/v1", store).record(append) for _ in range(2)]
+    assert Attempt("aip/v1", Store([])).restore(records[1]).rows == [ADA, ADA]
+
+
+def test_older_records_are_restored():
+    whole = {"object": "gone", "shown": "rows", "path": [0, "rows"], "value": [[BOB, ADA]]}
+    by_places = whole | {"value": [[ADA]], "given": [1, digest_of_value([BOB])], "places": [0, None]}
+    field = {"key": ["rows"], "is_new": False, "value": [[BOB, ADA]], "in_place": [[]]}
+    for version, record in [
+        *(("aip/v1", {"number": 1, "beside": {}, "changes": [change]}) for change in (whole, by_places)),
+        ("aip/v2", {"fields": [{"rows": field}]}),
+    ]:
+        assert Attempt(version, Store([BOB])).restore(codec.encode(record)).rows == [BOB, ADA]
+
+
+def generated(rng, word, depth=3):
+    def text():
+        return f"{word}{rng.randrange(99)}" + " and more" * rng.randrange(5)
+
+    def parts():
+        return [generated(rng, word, depth - 1) for _ in range(rng.randrange(4))]
+
+    leaves = [text, lambda: rng.randrange(5), lambda: {text(), text()}, lambda: Ticket(text=text())]
+    containers = [
+        parts,
+        lambda: tuple(parts()),
+        lambda: dict(zip("abc", parts(), strict=False)),
+        lambda: Store(parts(), text()),
+    ]
+    return rng.choice(leaves + containers * depth)()
+
+
+def changed(rng, value):
+    """Return the value after a random change, which is made in place or in a copy."""
+    value = copy.deepcopy(value) if rng.random() < 0.2 else value
+    new = generated(rng, "own", 1)
+    match value:
+        case str():
+            return rng.choice([f"{value}\nown", f"own {value}", [value, new]])
+        case set():
+            value.add(f"own{rng.randrange(9)}")
+        case tuple():
+            return tuple(changed(rng, list(value)))
+        case list() if value and rng.random() < 0.6:
+            item = value.pop(rng.randrange(len(value)))
+            value += [changed(rng, item)] * (rng.random() < 0.8)
+        case list():
+            value.insert(rng.randrange(3), new)
+        case dict() if rng.random() < 0.6:
+            key = rng.choice("abc")
+            value[key] = changed(rng, value.get(key))
+        case dict():
+            value[rng.choice("abcd")] = value.pop(rng.choice("abc"), new)
+        case Store():
+            value.rows, value.done = rng.sample([changed(rng, value.rows), value.done], 2)
+        case Ticket():
+            value.is_open = not value.is_open
+        case _:
+            return new
+    return value
+
+
+@versions
+def test_generated_changes_are_restored_exactly_from_records_without_the_given_data(version, thorough):
+    for seed in range(5_000 if thorough else 300):
+        rng = random.Random(seed)
+        first = Attempt(version, Store(generated(rng, "secret")))
+        again = Attempt(version, copy.deepcopy(first.context))
+        for _ in range(4):
+            record = first.record(assign(lambda rows, rng=rng: changed(rng, rows)))
+            assert b"secret" not in record, seed
+            assert again.restore(record) == first.context, seed
+
+
+# Frameworks -------------------------------------------------------------------------------------------------------------
+
+
+def tools(annotation, field, change):
+    async def add(runtime):
+        """Add a ticket."""
+        change(getattr(runtime, field))
+        return "added"
+
+    async def close(runtime):
+        """Close the desk."""
+        app.seen.append(pickle.loads(pickle.dumps(getattr(runtime, field).rows)))
+        return "closed"
+
+    add.__annotations__ = close.__annotations__ = {"runtime": annotation, "return": str}
+    return [add, close]
+
+
+def of_pydantic(change, **options):
+    return agent_of(pydantic_ai.Agent(tools=tools(pydantic_ai.RunContext[object], "deps", change)), **options)
+
+
+def of_openai(change, **options):
+    functions = tools(agents.RunContextWrapper[object], "context", change)
+    return openai_agents.agent_of(
+        agents.Agent("desk", tools=list(map(agents.function_tool, functions))), **options
+    )
+
+
+def of_langchain(change, **options):
+    graph = create_agent(langgraph.plan_model(), tools(ToolRuntime[object], "context", change))
+    return langgraph.agent_of(graph, **options)
+
+
+def by_hand(change, context):
+    async def program(ctx):
+        agent = pydantic_ai.Agent(
+            "openai:gpt-4o", tools=tools(pydantic_ai.RunContext[object], "deps", change)
+        )
+        deps = await made if asyncio.iscoroutine(made := context(ctx)) else made
+        await agent.run("Go.", deps=deps)
+        return len(deps.rows)
+
+    return running(program).cls
+
+
+@pytest.fixture
+def desk(tmp_path):
+    """A platform whose approver loads the application's store anew, as a restart during the wait would."""
+    rules = "rules: [{capability: close, then: approval}]\nuntrusted: {trusted: [desk.*]}"
+    (tmp_path / "rules.yaml").write_text(rules)
+
+    def restart(_):
+        app.store = Store([BOB])
+        return True
+
+    def start(kind, version, *script):
+        model = ScriptedModel(
+            "writer", *script or (tool_call("add"), tool_call("close"), "Done."), serves=["*"]
+        )
+        return platform(
+            configured(kind, "desk"), model, policy=tmp_path, approver=restart, api_version=version
+        )
+
+    return start
+
+
+def say(p, make=None):
+    return (
+        p.call(CHAT, "durable") if make is by_hand else p.call(CHAT, "ask_stream", prompt="Go.", history=[])
+    )
+
+
+def stored(p):
+    return pickle.dumps((p.steps.table.logs, p.checkpoints.table.snapshot()))
+
+
+prepend = FORMS["replaced list"][1]
+CONTEXTS = {
+    "the store itself": (lambda ctx: app.store, prepend, True),
+    "a store in a field": (lambda ctx: Store([app.store]), lambda deps: prepend(deps.rows[0]), True),
+    "a copy of its list": (lambda ctx: Store(list(app.store.rows)), append, False),
+}
+
+
+@versions
+@pytest.mark.parametrize("make", [of_pydantic, of_openai, of_langchain, by_hand])
+@pytest.mark.parametrize(("context", "change", "is_shared"), CONTEXTS.values(), ids=CONTEXTS)
+async def test_the_first_change_of_shared_data_stores_nothing_of_another_person(
+    version, make, context, change, is_shared, desk
+):
+    async with desk(make(change, context=context), version) as p:
+        if is_shared and version == "aip/v2":
+            with pytest.raises(StepsDiverged, match=r"Store\.rows is shared with other turns"):
+                await say(p, make)
+        else:
+            await say(p, make)
+            assert (str(app.seen).count(BOB), str(app.seen).count(ADA)) == (1, 1)
+        assert b"diagnosis" not in stored(p)
+
+
+async def test_a_store_in_the_closure_of_a_tool_is_left_out_too(desk):
+    store = Store({BOB})
+    async with desk(of_pydantic(lambda _: store.rows.add(ADA)), "aip/v1", tool_call("add"), "Done.") as p:
+        await say(p)
+        assert (b"lamp" in stored(p), b"diagnosis" in stored(p)) == (True, False)
+
+
+@pytest.mark.parametrize("make", [of_pydantic, of_openai, of_langchain, by_hand])
+async def test_under_v1_a_turn_may_build_its_own_data_differently_in_each_attempt(make, desk):
+    async with desk(make(append, context=lambda ctx: Store([uuid.uuid4().hex])), "aip/v1") as p:
+        await say(p, make)
+        assert app.seen[0][0].encode() in stored(p)
+
+
+@pytest.mark.parametrize("make", [of_pydantic, by_hand])
+async def test_under_v2_data_that_varies_is_loaded_in_a_step(make, desk):
+    async def context(ctx):
+        return Store(await ctx.step("load", lambda: [uuid.uuid4().hex]))
+
+    async with desk(make(append, context=context), "aip/v2") as p:
+        await say(p, make)
+    assert app.seen[0][1:] == [ADA]
+
+
+async def test_a_saved_transcript_is_played_with_the_data_of_the_application(desk):
+    kind = by_hand(append, lambda ctx: Store([BOB]))
+    async with desk(kind, "aip/v2", tool_call("add"), "Done.") as p:
+        await say(p, by_hand)
+        (log,) = p.steps.table.logs.values()
+    assert await play(configured(kind, "desk"), view(log, whole=True)) == 2
+
+
+async def test_what_the_application_adds_between_the_calls_is_neither_recorded_nor_kept(desk):
+    def model(request):
+        app.store.rows.append(f"diagnosis {len(app.store.rows)}")
+        return tool_call("add")
+
+    async with desk(of_pydantic(append, context=lambda ctx: app.store), "aip/v1", model, model, "Done.") as p:
+        await say(p)
+        assert b"diagnosis" not in stored(p)
+
+
+async def test_a_chat_keeps_its_own_addition_to_lasting_data_across_a_restart(desk):
+    script = tool_call("add"), "Done.", tool_call("close"), "Done."
+    async with desk(of_pydantic(prepend, context=lambda ctx: app.store), "aip/v1", *script) as p:
+        await say(p)
+        app.store = Store([BOB])
+        await say(p)
+    assert app.seen == [[ADA, BOB]]
+
+
+@dataclass
+class Notes:
+    rows: aip.Kept[list]
+
+
+async def test_a_kept_field_with_shared_data_is_refused_before_the_model_is_asked(desk):
+    async with desk(of_pydantic(append, context=lambda ctx: Notes(app.store.rows)), "aip/v2") as p:
+        with pytest.raises(UsageError, match=r"Notes\.rows is shared with other turns"):
+            await say(p)
+        assert b"diagnosis" not in stored(p)
+
+
+async def test_a_kept_list_is_saved_again_after_each_change(desk):
+    kind, table = of_pydantic(append, context=lambda ctx: Notes([])), None
+    for calls in (["add", "add"], ["close"]):
+        async with desk(kind, "aip/v2", *map(tool_call, calls), "Done.") as p:
+            p.checkpoints.table = table = table or p.checkpoints.table
+            await p.call(CHAT, "ask_stream", prompt="Go.", history=[], fields={"idempotency_key": calls[0]})
+    assert app.seen == [[ADA, ADA]]
+
+
+@pytest.mark.parametrize("make", [of_pydantic, of_openai, of_langchain])
+async def test_a_kept_field_has_the_changes_of_a_stopped_turn_and_of_its_repetition(make, desk):
+    def stop(request):
+        first.cancel()
+        return "Too late."
+
+    script = tool_call("add"), stop, tool_call("add"), tool_call("close"), "Done."
+    async with desk(make(append, context=lambda ctx: Notes([])), "aip/v2", *script) as p:
+        first = asyncio.ensure_future(say(p))
+        with contextlib.suppress(asyncio.CancelledError):
+            await first
+        await say(p)
+    assert first.cancelled()
+    assert app.seen == [[ADA, ADA]]
