@@ -25,7 +25,6 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import chain
 from types import CellType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -104,7 +103,7 @@ class ContextChanges:
         self._party, self._lasting = party, lasting
         self.outside = OutsideChanges([])
         self._settled: list[Any] = []  # These snapshots have no change whose record may be unwritten.
-        self._built: dict[Place, list[Any]] = {}  # Each restored place had these trees at first.
+        self._replaced: list[Any] = []  # The restored places have had these trees.
         self._first_items: dict[int, list[Any]] = {}  # This serves `with_first_items`.
         self._open: dict[Call, None] = {}
         # The calls that a crash now could make run again, with their last positions once they have ended.
@@ -258,13 +257,14 @@ class ContextChanges:
         self._check()
 
     def _given(self, changes: list[dict[str, Any]], roots: Sequence[Any]) -> GivenData:
-        """The data that the places of a record have now, and that the restored places had at first."""
-        is_needed, trees = any("is_partial" in change for change in changes), list[Any]()
-        for owner, key in _places(changes, roots):
-            if is_needed or (id(owner), key) not in self._built:
-                trees += (current := _trees_at(owner, key))
-                self._built.setdefault((id(owner), key), current)
-        return GivenData(chain(trees, *self._built.values()) if is_needed else ())
+        """The data that the places of a record have now, and if that is too little, all that restored places have had."""
+        self._replaced += (trees := [tree for place in _places(changes, roots) for tree in _trees_at(*place)])
+        partial = [change["value"] for change in changes if "is_partial" in change]
+        try:
+            (given := GivenData(trees if partial else ())).filled(partial)
+        except GivenDataGone:
+            return GivenData(reversed(self._replaced))
+        return given
 
     def _has_already(self, owner: Any, key: Any, change: dict[str, Any], value: Any, what: str) -> bool:
         """Whether lasting data has this addition and later ones. Raises `StepsDiverged` if a restore would remove those."""
@@ -407,7 +407,12 @@ def _value_at(owner: Any, key: Any) -> Any:
 
 
 def _trees_at(owner: Any, key: Any) -> list[Any]:
-    return list(Earlier(snapshots([_value_at(owner, key)], {})[0]).trees())
+    if (value := _value_at(owner, key)) is GONE:
+        return []
+    try:
+        return [tree_of(value)]
+    except InvalidPayload:  # Some of its parts may still be data.
+        return list(Earlier(snapshots([value], {})[0]).trees())
 
 
 def _without_keys(roots: Sequence[Any], path: list[Any], key: Any) -> str:
