@@ -235,9 +235,10 @@ def test_a_test_skips_time_and_takes_over_the_applications_clients(tmp_path):
         app.wait_for(turn, "held")
         app.skip("3d")
         app.wait_for(timer)
-        app.wait_for(turn)
         assert kiosk.paid == ["month 0", "reminder"]
-        app.skip("27d")
+        app.skip("5d")
+        assert "not approved" in str(app.wait_for(turn)["answer"])
+        app.skip("22d")
         until(lambda: "month 1" in kiosk.paid)
         app.wait_for(subscription, "scheduled")
         app.skip("30d")

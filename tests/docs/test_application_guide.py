@@ -1,6 +1,8 @@
 """The guide to web applications shows only code that the tests of its examples run."""
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -14,3 +16,13 @@ def test_each_block_of_the_guide_stands_in_an_example():
     )
     assert len(blocks) >= 5
     assert [block for block in blocks if not any(block in source for source in sources)] == []
+
+
+def test_the_first_program_of_the_embedded_guide_prints_what_it_shows(tmp_path):
+    guide = (ROOT / "docs/guides/embedded.md").read_text()
+    program, shown = re.search(r"(?s)```python\n(.*?)```.*?\$ python counter.py\n(.*?)```", guide).groups()
+    (tmp_path / "counter.py").write_text(program)
+    done = subprocess.run(
+        [sys.executable, "counter.py"], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    assert (done.stdout, done.stderr) == (shown, "")

@@ -48,3 +48,12 @@ def test_a_killed_agent_pays_each_item_once_as_the_readme_shows() -> None:
         assert first == killed == first_again != second
         assert psutil.wait_procs(processes_in(folder), timeout=120)[1] == []
         assert os.listdir(folder) == []
+
+
+def test_the_same_agent_pays_each_item_once_inside_one_process() -> None:
+    printed = subprocess.check_output(
+        [sys.executable, ROOT / "examples" / "refund" / "embedded.py"], text=True
+    )
+    assert "(the total would be 700)\nAda has her 700 USD back.\n" in printed
+    own, lamp, chair = re.findall(r"process (\d+)", printed)
+    assert own == lamp == chair

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import httpx2
 import pytest
-from application_kit import copy_example, program, service, stand_in
+from application_kit import copy_example, program, stand_in
 from postgres_server import address, free_port, postgres_server
 from ray_kit import until
 from test_ray_console import CHROMIUM, needs_chromium, sync_api
@@ -26,31 +26,64 @@ pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 NAMES = "customer", "clerk", "manager"
 
 
-@pytest.fixture(scope="module")
-def home():
-    with tempfile.TemporaryDirectory(prefix="aip-test-") as folder:
-        yield Home(Path(folder))
-        launcher.stop(Home(Path(folder)))
+class Shop:
+    """The shop's server and its platform. An embedded platform stops and starts with that server."""
+
+    def __init__(self, stack: ExitStack, folder: Path, is_embedded: bool) -> None:
+        self.is_embedded, self._folder, self._port = is_embedded, folder, free_port()
+        self.url = f"http://127.0.0.1:{self._port}"
+        self._home = Home(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="aip-test-"))))
+        stack.callback(self._clean_up)
+        self._server = stack.enter_context(ExitStack())
+        self._serve()
+        if not is_embedded:
+            with connect(self._home, start=True) as platform:
+                list(platform.watch(platform.submit(folder / "plan.yaml", {})))
+
+    def _serve(self) -> None:
+        app = "shop.embedded:app" if self.is_embedded else "shop.app:app"
+        words = (
+            f"uvicorn {app} --workers 2 --no-access-log --timeout-worker-healthcheck 120 --port {self._port}"
+        )
+        self._server.enter_context(program(self._folder, self._home, *words.split(), port=self._port))
+
+    def _clean_up(self) -> None:
+        self.stop_platform()
+        launcher.stop(self._home)
+
+    def stop_platform(self) -> None:
+        if self.is_embedded:
+            self._server.close()
+            until(lambda: launcher.find(self._home) is None)
+        else:
+            launcher.stop(self._home)
+
+    def start_platform(self) -> None:
+        if self.is_embedded:
+            self._serve()
+        else:
+            connect(self._home, start=True).close()
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
-def shop_url(request, home, tmp_path):
+@pytest.fixture(
+    params=[
+        "ray-sqlite",
+        "embedded-postgresql",
+        *(pytest.param(case, marks=pytest.mark.nightly) for case in ("ray-postgresql", "embedded-sqlite")),
+    ]
+)
+def shop(request, tmp_path):
     with ExitStack() as stack:
-        folder, port = copy_example("webshop", tmp_path, stack.enter_context(stand_in())), free_port()
-        if request.param == "postgresql":
+        folder = copy_example("webshop", tmp_path, stack.enter_context(stand_in()))
+        if "postgresql" in request.param:
             url = address(stack.enter_context(postgres_server())).replace(":", "+psycopg:", 1)
             (folder / ".env").write_text(f"DATABASE_URL={url}\nSECRET_KEY={os.urandom(16).hex()}\n")
         subprocess.run([sys.executable, "-m", "shop.database"], cwd=folder, check=True)
-        words = (
-            f"uvicorn shop.app:app --workers 2 --no-access-log --timeout-worker-healthcheck 120 --port {port}"
-        )
-        stack.enter_context(program(folder, home, *words.split(), port=port))
-        stack.enter_context(service(stack.enter_context(connect(home, start=True)), folder / "plan.yaml"))
-        yield f"http://127.0.0.1:{port}"
+        yield Shop(stack, folder, "embedded" in request.param)
 
 
-def test_a_colleague_approves_a_refund_after_a_restart(shop_url, home):
-    options = {"base_url": shop_url, "timeout": 120, "headers": {"Connection": "close"}}
+def test_a_colleague_approves_a_refund_after_a_restart(shop):
+    options = {"base_url": shop.url, "timeout": 120, "headers": {"Connection": "close"}}
     customer, clerk, manager = browsers = [httpx2.Client(**options) for _ in NAMES]
     for name, browser in zip(NAMES, browsers, strict=True):
         assert browser.post("/login", json={"name": name, "password": "demo"}).is_success
@@ -65,9 +98,9 @@ def test_a_colleague_approves_a_refund_after_a_restart(shop_url, home):
     assert "A17" not in last_message()["text"]
     assert customer.get(f"/chat/{conversation}").status_code == 400
 
-    launcher.stop(home)
-    assert manager.get("/approvals").status_code == 503
-    connect(home, start=True).close()
+    shop.stop_platform()
+    assert shop.is_embedded or manager.get("/approvals").status_code == 503
+    shop.start_platform()
 
     until(lambda: manager.get("/approvals").is_success)
     (row,) = manager.get("/approvals").json()
@@ -79,7 +112,7 @@ def test_a_colleague_approves_a_refund_after_a_restart(shop_url, home):
 
 @needs_chromium
 @pytest.mark.nightly
-def test_the_same_happens_on_the_shops_page(shop_url, home, tmp_path):
+def test_the_same_happens_on_the_shops_page(shop, tmp_path):
     expect = sync_api.expect
     expect.set_options(timeout=120_000)
     with sync_api.sync_playwright() as playwright:
@@ -87,7 +120,7 @@ def test_the_same_happens_on_the_shops_page(shop_url, home, tmp_path):
         customer, manager = browser.new_page(), browser.new_page()
         for name, page in (("customer", customer), ("manager", manager)):
             page.set_default_timeout(120_000)
-            page.goto(shop_url)
+            page.goto(shop.url)
             page.get_by_label("Name").fill(name)
             page.get_by_label("Password").fill("demo")
             page.get_by_role("button", name="Sign in").click()
@@ -99,9 +132,11 @@ def test_the_same_happens_on_the_shops_page(shop_url, home, tmp_path):
         expect(customer.locator("#messages")).to_contain_text("my <b>orders</b>")
 
         with ThreadPoolExecutor(1) as thread:  # Playwright runs an event loop in the test's thread.
-            thread.submit(launcher.stop, home).result()
-            expect(manager.locator("#outage")).to_contain_text("Support is away")
-            thread.submit(connect, home, start=True).result().close()
+            thread.submit(shop.stop_platform).result()
+            expect(manager.locator("#outage")).to_contain_text(
+                "Failed to fetch" if shop.is_embedded else "Support is away"
+            )
+            thread.submit(shop.start_platform).result()
         expect(manager.locator("#outage")).to_be_empty()
 
         manager.get_by_role("button", name="Approve").click()
