@@ -378,6 +378,17 @@ async def test_what_the_application_adds_between_the_calls_is_neither_recorded_n
         assert b"diagnosis" not in stored(p)
 
 
+@pytest.mark.parametrize("is_lasting", [True, False])
+async def test_under_v1_recorded_data_that_other_code_can_reach_is_warned_of(
+    desk, caplog, monkeypatch, is_lasting
+):
+    monkeypatch.setattr("aip.runtime.inference.context_changes._CHECKED", set())
+    kind = of_pydantic(append, context=lambda ctx: app.store if is_lasting else Store([]))
+    async with desk(kind, "aip/v1", tool_call("add"), tool_call("add"), "Done.") as p:
+        await say(p)
+    assert caplog.text.count("rows outlasts its turn") == is_lasting
+
+
 async def test_a_chat_keeps_its_own_addition_to_lasting_data_across_a_restart(desk):
     script = tool_call("add"), "Done.", tool_call("close"), "Done."
     async with desk(of_pydantic(prepend, context=lambda ctx: app.store), "aip/v1", *script) as p:

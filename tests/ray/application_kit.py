@@ -87,7 +87,6 @@ def program(
     """Run `python -m WORDS` with its workers, and wait until it listens on `port`."""
 
     def listens() -> bool:
-        assert process.poll() is None
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
@@ -96,11 +95,13 @@ def program(
     with subprocess.Popen(command, cwd=folder, env=environment, start_new_session=True) as process:
         try:
             if port:
-                until(listens)
+                until(lambda: listens() or process.poll() is not None)
             yield process
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
+            if port:
+                until(lambda: not listens())
 
 
 class Blocking:

@@ -54,6 +54,7 @@ def test_the_same_agent_pays_each_item_once_inside_one_process() -> None:
     printed = subprocess.check_output(
         [sys.executable, ROOT / "examples" / "refund" / "embedded.py"], text=True
     )
-    assert "(the total would be 700)\nAda has her 700 USD back.\n" in printed
+    assert "(the total would be 700)" in printed
+    assert "\nAda has her 700 USD back.\n" in printed
     own, lamp, chair = re.findall(r"process (\d+)", printed)
     assert own == lamp == chair

@@ -19,6 +19,7 @@ own records may not be written yet: calls do not reach the journal in the order 
 from __future__ import annotations
 
 import functools
+import logging
 import os
 import sys
 from collections import OrderedDict
@@ -61,6 +62,8 @@ from .lasting_data import (
 from .repeated_changes import Repeated, RepeatedChanges
 
 CHANGED_MAX = 16_384  # Objects that a process recognises as changed already.
+CHECKED_MAX = 1_024  # A process looks at this many places for its warning of lasting data.
+_CHECKED: set[tuple[object, ...]] = set()
 _FRESH = "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its tools"
 _DATA = "keep data in the context, and make clients and connections where it is built"
 _SERVICE = "annotate data that outlasts a turn as `aip.Service[…]`, which AIP neither records nor restores"
@@ -198,6 +201,8 @@ class ContextChanges:
             is_original = is_alone and (id(owner), key) not in self._added
             changes.append(change := _recorded(path, owner, key, value, known, is_original))
             earlier = earlier_value(call.before, path, key)
+            if "value" in change:
+                self._warn_if_lasting(owner, _without_keys(call.roots, path, key), call.roots)
             if "value" in change and not is_single(value):
                 if (partial := [given.left_out(change["value"][0])]) != change["value"]:
                     change |= {"value": partial, "is_partial": True}
@@ -210,6 +215,18 @@ class ContextChanges:
             "beside": {name: one if isinstance(one, int) else one.progress.position for name, one in beside},
             "changes": changes,
         }
+
+    def _warn_if_lasting(self, owner: Any, place: str, roots: Sequence[Any]) -> None:
+        """Warn of recorded data that other code can reach. The search is slow, so a process makes it once for each place."""
+        if (checked := (place, *map(type, roots))) not in _CHECKED and len(_CHECKED) < CHECKED_MAX:
+            _CHECKED.add(checked)
+            if id(owner) in self._lasting():
+                logging.getLogger("aip.agent").warning(
+                    "%s outlasts its turn, so what other code adds to it during a call is recorded in this "
+                    "person's transcript; %s",
+                    place,
+                    _SERVICE,
+                )
 
     def restore(
         self, record: dict[str, Any], roots: Sequence[Any], what: str, parent: Call | None = None

@@ -97,7 +97,7 @@ _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days])
 # Version 4 has entries for state and for the values of functions.
 # Version 5 has steps for the nodes, callbacks and handoffs of frameworks, with their changes to the context,
 # and entries for ungoverned requests.
-# Version 6 has work under the rules of `aip/v2`, and steps that update an agent's state.
+# Version 6 has work under the rules of `aip/v2`, steps that update an agent's state, and digests for a context's earlier data.
 FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), Lift(), Lift(), Lift(), Lift()))
 
 
