@@ -19,6 +19,8 @@ from aip.errors import PlatformUnavailable
 from aip.storage.at_rest import sealing_of
 from aip.storage.settings import Home
 
+from ..records.platform import refuse_implicit_start
+
 POLL_S = 0.1
 OUTPUT_CHARS_MAX = 1_000  # The end of what a failed start has printed.
 # Variables that a platform needs of the environment of the program that starts it.
@@ -33,6 +35,7 @@ async def start_detached(home: Home, runs: Callable[[], Awaitable[bool]]) -> Non
     """
     async with _only_starter(home):
         if not await runs():
+            refuse_implicit_start(home)
             await _aip_up(home)
 
 

@@ -119,7 +119,7 @@ def _open_orchestrator(host: EmbeddedHost, site: NodePaths) -> None:
 
 def _close(home: Home, record: PlatformRecord, opened: ExitStack) -> None:
     with opened:
-        drain(record, DRAIN_S, _log.info)
+        drain(record, DRAIN_S, _log.warning)
         with locked(home):
             opened.close()
 

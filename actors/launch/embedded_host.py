@@ -314,7 +314,7 @@ def check_settings(run: RunSpec) -> None:
 
 def _check_pool_settings(pool: PoolSpec) -> None:
     wanted = {
-        "isolation: process": pool.isolation == "process",
+        "isolation: process": pool.isolation == "process" and pool.code_root,  # A tool server has its own.
         "node": pool.node,
         "runtime_env": pool.runtime_env,
         "resources": pool.cpu or (pool.memory_bytes and pool.isolation != "container"),

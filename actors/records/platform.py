@@ -141,6 +141,15 @@ def holder_lock_path(home: Home) -> Path:
     return home.platform / "holder.lock"
 
 
+def refuse_implicit_start(home: Home) -> None:
+    """Raise `PlatformUnavailable` for the home of an application, which Ray would keep from starting again."""
+    if holder_lock_path(home).exists():
+        raise PlatformUnavailable(
+            f"the application that embeds the platform of {home.root} is not running",
+            hint="start the application, or move its work to Ray with `aip up`",
+        )
+
+
 def head_log_path(home: Home) -> Path:
     return home.platform / "head.log"
 

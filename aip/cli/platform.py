@@ -330,7 +330,8 @@ def show_status(session: Session, status: Json) -> None:
         session.write(line)
     show_nodes(session, status.get("nodes") or {})
     session.write("")
-    show_rows(session, status.get("processes") or [], PROCESS_COLUMNS, nothing="no processes")
+    if not status.get("is_embedded"):
+        show_rows(session, status.get("processes") or [], PROCESS_COLUMNS, nothing="no processes")
     if not session.is_remote:
         session.say(platform_cost(status))
 

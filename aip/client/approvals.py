@@ -80,6 +80,8 @@ class WaitSource(Protocol):
 
     def get(self, request: Coroutine[Any, Any, T]) -> T: ...
 
+    def _across_takeover(self, repeatable: Callable[[], T]) -> T: ...
+
     def _waits(self, reader: Reader, query: WaitQuery) -> WaitPage: ...
 
     def _doubts(self, project: str | None) -> list[Doubt]: ...
@@ -149,9 +151,12 @@ def _in_doubt(platform: WaitSource, project: str | None) -> list[ApprovalRow]:
 def listed(platform: WaitSource, reader: Reader, limit: int | None, **wanted: Any) -> list[ApprovalRow]:
     """Return the rows of all pages for these arguments of `WaitQuery.of`."""
     size = PAGE_MAX if limit is None else min(limit, PAGE_MAX)
-    return all_pages(
-        lambda after: waiting(platform, reader, WaitQuery.of(after=after, limit=size, **wanted)), limit
-    )
+
+    def read(after: str) -> WaitPage:
+        query = WaitQuery.of(after=after, limit=size, **wanted)
+        return platform._across_takeover(lambda: waiting(platform, reader, query))
+
+    return all_pages(read, limit)
 
 
 def all_pages(read: Callable[[str], WaitPage], limit: int | None = None) -> list[ApprovalRow]:

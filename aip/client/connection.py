@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from typing import Any, Protocol, TypeVar
 
 from aip.actors.clients.orchestrator import OrchestratorClient
@@ -39,7 +39,9 @@ class Connection(Protocol):
 
     def _each(self, parts: AsyncGenerator[T, None]) -> Generator[T, None, None]: ...
 
-    def _await_takeover(self) -> None: ...
+    def _await_takeover(self, *, of_draining: bool = False) -> None: ...
+
+    def _across_takeover(self, repeatable: Callable[[], T]) -> T: ...
 
     def _address(self, target: str) -> str: ...
 

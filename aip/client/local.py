@@ -13,6 +13,7 @@ Every command waits for the imports of this module. So methods import what only 
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import (
     Callable,
@@ -598,10 +599,16 @@ class Platform(LocalConnection, PlatformAPI):
         return ProjectStore(self.home)
 
     def _send(self, sent: Sent) -> str:
-        (id,) = self._calls.send([sent])
-        if isinstance(id, AIPError):
-            raise id
-        return id
+        if self.home == Home.embedded and not sent.idempotency_key:
+            sent = msgspec.structs.replace(sent, idempotency_key=os.urandom(16).hex())
+
+        def send() -> str:
+            (id,) = self._calls.send([sent])
+            if isinstance(id, AIPError):
+                raise id
+            return id
+
+        return self._across_takeover(send)
 
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
         return self._calls.send([Sent(**one) for one in messages])

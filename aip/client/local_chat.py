@@ -12,7 +12,6 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from ..errors import PlatformUnavailable
-from ..storage.settings import Home
 from .chat import ChatAPI
 from .chat_events import turn_events
 from .lifetime import HEARTBEAT_S, remaining_s, within
@@ -46,14 +45,7 @@ def _waited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
 
         if bound.arguments.get("key") == "":
             bound.arguments["key"] = secrets.token_hex(16)
-        self._platform._await_takeover()
-        try:
-            result = self._platform.get(send())
-        except PlatformUnavailable:
-            if self._platform.home != Home.embedded:
-                raise
-            self._platform._await_takeover()  # Each request of a chat is safe to repeat at the next worker.
-            result = self._platform.get(send())
+        result = self._platform._across_takeover(lambda: self._platform.get(send()))
         return self._shown(result) if isinstance(result, dict) else result
 
     return wraps(method)(request)

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import threading
 import time
-from collections.abc import AsyncGenerator, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
@@ -164,6 +164,17 @@ class LocalConnection:
                     hint="see the application's log, under the logger aip.embedded",
                 )
             time.sleep(TAKEOVER_LOOK_S)
+
+    def _across_takeover(self, repeatable: Callable[[], T]) -> T:
+        """Make a request that is safe to repeat. A worker repeats it if the holder of its platform has ended meanwhile."""
+        self._await_takeover()
+        try:
+            return repeatable()
+        except PlatformUnavailable:
+            if self.home != Home.embedded:
+                raise
+        self._await_takeover()
+        return repeatable()
 
     def _follow(self, record: PlatformRecord) -> None:
         earlier = self._start

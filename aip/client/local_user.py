@@ -55,6 +55,7 @@ class LocalUser:
         return approvals.listed(self._platform, self._reader, limit, **wanted)
 
     def decide_approval(self, id: str, approve: bool, **details: Any) -> Decided:
+        self._platform._await_takeover(of_draining=True)  # A decision cannot be repeated at the next worker.
         self._wait(id, all=True)
         return approvals.decide(
             self._platform, id, approve, by=self._person, role=self._role, project="", **details

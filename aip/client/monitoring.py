@@ -44,6 +44,7 @@ class Monitor:
             "nodes": node_states(NodeReports(stores.KILL.at(home)).nodes(), status["nodes"]),
             "address": record.address,
             "is_guest": record.is_guest,
+            "is_embedded": record.is_embedded,
             "dashboard_url": record.dashboard_url,
             "processes": [
                 {

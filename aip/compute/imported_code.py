@@ -41,9 +41,8 @@ class ImportedCode:
         return agent_of(getattr(module, attribute))
 
     def _module(self, name: str) -> ModuleType:
-        program, path = sys.modules["__main__"], self.folder.joinpath(*name.split(".")).with_suffix(".py")
-        if name not in sys.modules and Path(getattr(program, "__file__", None) or "").resolve() == path:
-            return program  # A second import would run the program again.
+        if name in sys.modules:  # The module that opens the platform may still hold its import lock.
+            return sys.modules[name]
         try:
             return importlib.import_module(name)
         except ModuleNotFoundError as error:

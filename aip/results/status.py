@@ -41,6 +41,7 @@ class Status(TypedDict):
     active_runs: NotRequired[list[str]]
     epoch: NotRequired[int]
     is_guest: NotRequired[bool]
+    is_embedded: NotRequired[bool]
     dashboard_url: NotRequired[str | None]
 
 

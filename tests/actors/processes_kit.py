@@ -370,7 +370,7 @@ def activate_policy(home: Home) -> None:
 @asynccontextmanager
 async def processes(folder: Path, cells: int, patch: pytest.MonkeyPatch) -> AsyncIterator[Processes]:
     patch.setattr(cell, "Watchdog", Unwatched)
-    patch.setattr(cell, "capture", lambda *_: None)
+    patch.setattr("aip.actors.base.ray_host.capture", lambda *_: None)
     patch.setenv("AIP_HOME", str(folder))  # Each cell sets it, and a test must leave it as it was.
     patch.setattr(state_journal, "SYNC_EVERY_S", 3_600.0)  # Only what somebody waits for is counted.
     patch.setattr(run, "LINGER_S", 3_600.0)  # Longer than the test: a process leaves through Ray.

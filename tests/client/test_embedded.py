@@ -42,7 +42,8 @@ CLERK = "kiosk.clerk/a"
 
 
 @pytest.fixture(autouse=True)
-def fresh_module():
+def fresh_module(monkeypatch):
+    monkeypatch.setattr("aip.client.embedded.application.EARLIER_TOOLS", [])  # Other tests have made some.
     for shared in (kiosk.paid, kiosk.has_begun, kiosk.may_end, kiosk.loops):
         shared.clear()
     yield
@@ -162,6 +163,15 @@ def test_a_plan_that_cannot_run_here_is_refused_before_anything_starts(tmp_path,
     assert Home.embedded is None
 
 
+def test_it_takes_no_shared_default_directory_and_warns_of_a_renamed_service(tmp_path, monkeypatch, caplog):
+    monkeypatch.delenv("AIP_HOME", raising=False)
+    with pytest.raises(UsageError, match="data directory of this application's own"):
+        aip.embed(PLAN).open()
+    for name in ("kiosk", "stall"):
+        with aip.embed({**PLAN, "metadata": {"name": name}}, home=tmp_path):
+            assert ("the service kiosk also runs here" in caplog.text) == (name == "stall")
+
+
 def test_the_work_of_another_program_is_neither_run_nor_failed(tmp_path):
     (folder := tmp_path / "other").mkdir()
     plan = {
@@ -175,7 +185,8 @@ def test_the_work_of_another_program_is_neither_run_nor_failed(tmp_path):
         aip.embed(PLAN, home=tmp_path / "second").open()
     with pytest.raises(Unavailable, match="unfinished work of other code: the plan kiosk"):
         aip.embed(folder / "plan.yaml", home=tmp_path / "home").open()
-    assert "is not running" in typed(tmp_path / "home", "submit", folder / "plan.yaml", code=1)
+    for words in (["submit", folder / "plan.yaml"], ["erase", "user:7", "--yes"]):
+        assert "is not running" in typed(tmp_path / "home", *words, code=1)
 
 
 def test_commands_and_the_console_reach_it(tmp_path):

@@ -146,6 +146,9 @@ class _OwnPlatform:
             try:
                 platform = session.client.connect(session.home)
             except PlatformUnavailable:
+                from aip.actors.records.platform import refuse_implicit_start
+
+                refuse_implicit_start(session.home)
                 session.say("no platform is running: starting one")
                 self._ends = True
                 platform = session.client.connect(session.home, start=True, on_progress=session.say)

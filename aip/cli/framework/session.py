@@ -223,13 +223,9 @@ class Session:
         try:
             platform = self.client.connect(self.home)
         except PlatformUnavailable:
-            from aip.actors.records.platform import holder_lock_path
+            from aip.actors.records.platform import refuse_implicit_start
 
-            if holder_lock_path(self.home).exists():  # Ray would keep the application from starting again.
-                raise PlatformUnavailable(
-                    f"the application that embeds the platform of {self.home.root} is not running",
-                    hint="start the application, or move its work to Ray with `aip up`",
-                ) from None
+            refuse_implicit_start(self.home)
             before_start()
             self.say("no platform is running: starting one")
             platform = self.client.connect(self.home, start=True, on_progress=self.say, **options)
@@ -288,6 +284,8 @@ def memory_bytes(process: Mapping[str, Any]) -> int:
 
 def platform_cost(status: Json) -> str:
     """How long the platform stays up, and what it uses meanwhile."""
+    if status.get("is_embedded"):
+        return f"the platform runs inside an application, process {status['tree']['pid']}, and ends with it"
     processes = status.get("processes") or []
     memory = text.size(sum(map(memory_bytes, processes)))
     idle_s = status.get("idle_stop_s")

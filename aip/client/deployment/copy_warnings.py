@@ -40,7 +40,7 @@ def copy_warnings(plan: Plan, folder: Path, *, is_local: bool = True) -> Iterato
         to_set = "name them in the plan's `env`, or write `env_file: []` if they need none"
     if declared and sandboxed:
         yield f"the plan's variables and workdir do not reach its sandboxes: {', '.join(sandboxed)}"
-    if databases := [file for file in files_with_ignored(folder) if _is_database(folder / file)]:
+    if databases := [file for file in files_with_ignored(folder) if is_database(folder / file)]:
         copied = sorted(set(databases).intersection(files_of(folder)))
         has_workdir = bool(declared and declared.workdir)
         if copied:
@@ -65,7 +65,7 @@ def warn_of_upload(source: bytes, plan_path: Path) -> None:
             warn_once(f"warning: {plan_path}: {warning}")
 
 
-def _is_database(path: Path) -> bool:
+def is_database(path: Path) -> bool:
     with contextlib.suppress(OSError):
         if path.suffix != ".py" and path.stat().st_size % _PAGE_BYTES_MIN == 0:
             with path.open("rb") as file:

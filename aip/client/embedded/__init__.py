@@ -29,7 +29,7 @@ def embed(
 
     Args:
         plan: The path of a plan, or its keys as a map in which `agents` may have classes. A service is started or updated.
-        home: The data directory; by default `AIP_HOME`. The workers of one application share it.
+        home: The application's own data directory, which its workers share. Without it, `AIP_HOME` must be set.
     """
     return Embedded(plan, home)
 
@@ -57,6 +57,11 @@ class Embedded:
 
         if self._opened is not None:
             raise UsageError("this platform is open already", hint="share its client")
+        if not (self._home or os.environ.get("AIP_HOME") or LocalConnection.test_home):
+            raise UsageError(  # Two checkouts that shared ~/.aip would take each other for workers.
+                "aip.embed needs a data directory of this application's own",
+                hint='pass home=".aip", or set AIP_HOME',
+            )
         home = Home.find(self._home)
         worker = None if LocalConnection.test_home else Worker(home, self._plan)  # A test has its own.
         self._opened = worker, connect(home, lazy=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping
@@ -21,8 +22,11 @@ from ...compute.imported_code import ImportedCode
 from ...errors import Unavailable, UsageError
 from ...orchestration.parse import parse
 from ...orchestration.stored_runs.index import RunIndex
+from ...runtime.transcripts.typed_values import RECORDED_MODULES
+from ...runtime.turns.frameworks import EARLIER_TOOLS, watch_imports
 from ...storage.settings import DEFAULT_LIMITS, Home
 from ..deployment import build
+from ..deployment.copy_warnings import is_database
 from ..interface import whoami
 from ..local import Platform
 
@@ -43,10 +47,26 @@ class Application:
             self.home, self.source, self.file, self.code.folder, inputs, by=whoami(), density=density
         )
 
+    def _unfinished_runs(self) -> list[RunSpec]:
+        rows = RunIndex(self.home).rows()
+        return [read_spec(self.home, row["run"]) for row in rows if row["finished_at_s"] is None]
+
+    def warnings(self) -> Iterator[str]:
+        plan = parse(self.source, self.file)
+        for run in self._unfinished_runs():
+            if run.serves and run.plan != plan.name:
+                yield f"the service {run.plan} also runs here, with its triggers; `aip cancel {run.run}` ends it"
+            elif run.serves and run.code_from != str(self.code.folder):
+                yield f"the work of {run.plan} began in {run.code_from}; another installation needs its own data directory"
+        for path in filter(is_database, self.code.bundle.rglob("*")):
+            yield (
+                f"each start copies the database {path.relative_to(self.code.bundle)} with the code, "
+                "and will fail once that is too large; list it in .aipignore"
+            )
+
     def earlier_bundles(self) -> set[str]:
         """Return the versions of this application that have unfinished runs. Raises `Unavailable` for runs of other code."""
-        rows = RunIndex(self.home).rows()
-        runs = [read_spec(self.home, row["run"]) for row in rows if row["finished_at_s"] is None]
+        runs = self._unfinished_runs()
         name = parse(self.source, self.file).name
         own = [run for run in runs if run.plan == name and not run.project]
         folders = {str(self.code.folder), *(run.code_from for run in own)}  # A release may have a new folder.
@@ -89,6 +109,8 @@ def imported(home: Home, plan: PlanSource) -> Iterator[Application]:
             hint='pass its path, or a map such as {"metadata": {"name": "shop"}, "agents": {"support": Support}}',
         )
     declared = parse(source, file).environment
+    _refuse_unguarded_tools()
+    _name_the_program(folder)
     home.make()
     code = ImportedCode(folder, *pack(folder, home.code), classes)
     added: dict[str, str] = {}
@@ -103,12 +125,33 @@ def imported(home: Home, plan: PlanSource) -> Iterator[Application]:
         application = Application(home, code, source, file)
         check_settings(application.spec())
         application.earlier_bundles()
+        for warning in application.warnings():
+            logging.getLogger("aip.embedded").warning("%s", warning)
         renewed(code.bundle)  # A later submission that is refused must not remove it.
         yield application
     finally:
         del build.IMPORTED[home.root]
         for name in added:
             os.environ.pop(name, None)
+
+
+def _refuse_unguarded_tools() -> None:
+    watch_imports()
+    if EARLIER_TOOLS:
+        raise UsageError(
+            f"LangChain's tool {EARLIER_TOOLS[0]!r} was made before AIP's hooks, so a call of its function could pass the guard",
+            hint="write `import aip.adapters.hooks` at the top of your program, before it makes any tool",
+        )
+
+
+def _name_the_program(folder: Path) -> None:
+    """Give `__main__` the name under which Ray would import it. Otherwise a record of its class would import it again."""
+    program = sys.modules["__main__"]
+    path = Path(getattr(program, "__file__", None) or "").resolve()
+    if path.suffix == ".py" and path.is_relative_to(folder):
+        name = program.__spec__.name if program.__spec__ else path.stem
+        if name not in sys.stdlib_module_names and sys.modules.setdefault(name, program) is program:
+            RECORDED_MODULES[program.__name__] = name
 
 
 def _of_map(plan: Mapping[str, Any]) -> tuple[bytes, Path, dict[str, type[Agent]]]:

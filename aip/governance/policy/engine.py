@@ -164,8 +164,10 @@ class _Interpreters(dict[int, tuple["weakref.ref[RegorusEngine]", Any]]):
 _of_all_threads: weakref.WeakValueDictionary[int, _Interpreters] = weakref.WeakValueDictionary()
 _kept_in_child: dict[int, list[_Interpreters | None]] = {}
 os.register_at_fork(
-    before=lambda: _kept_in_child.update({os.getpid(): [ref() for ref in _of_all_threads.valuerefs()]}),
-    after_in_parent=lambda: _kept_in_child.pop(os.getpid(), None),
+    before=lambda: _kept_in_child.update(
+        {threading.get_native_id(): [ref() for ref in _of_all_threads.valuerefs()]}
+    ),
+    after_in_parent=lambda: _kept_in_child.pop(threading.get_native_id(), None),
 )
 
 

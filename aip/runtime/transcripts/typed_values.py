@@ -43,6 +43,7 @@ _MAPS = (dict, OrderedDict, Counter, defaultdict)
 _TEXT_MODULES = codec.WRITTEN_AS_TEXT | {"decimal", "fractions", "uuid", "pathlib", "pathlib._local"}
 FACTORIES = (list, dict, set, int, float, str)
 _RESPONSE = ("status_code", "status", "reason", "reason_phrase", "text")
+RECORDED_MODULES: dict[str, str] = {}  # An application's `__main__` is recorded under the name of its file.
 _HINT = "return JSON-like values, bytes, dates, Decimals, enums, dataclasses or pydantic models"
 
 
@@ -255,7 +256,7 @@ def _in_zone(value: Any, zone: Mapping[str, str]) -> Any:
 
 
 def _name(kind: type) -> str:
-    return f"{kind.__module__}:{kind.__qualname__}"
+    return f"{RECORDED_MODULES.get(kind.__module__, kind.__module__)}:{kind.__qualname__}"
 
 
 def _class(name: str) -> type:
@@ -276,7 +277,7 @@ def _class(name: str) -> type:
     waiting: list[type] = [object]
     while waiting:
         kind = waiting.pop()
-        if kind.__qualname__ == path and kind.__module__ == module:
+        if kind.__qualname__ == path and _name(kind) == name:
             return kind
         waiting += type.__subclasses__(kind)
     raise StepsDiverged(

@@ -6,6 +6,7 @@ If a hook cannot be installed, the import fails: the framework would run past th
 
 from __future__ import annotations
 
+import gc
 import importlib
 import sys
 from collections.abc import Sequence
@@ -40,6 +41,8 @@ HOOKS = {
     "langgraph.pregel._runner": "langgraph_hooks:install_nodes",
     "langgraph.pregel.main": "langgraph_rewind:install",
 }
+# These tools of LangChain were made before the hooks, so the code may hold their functions without a guard.
+EARLIER_TOOLS: list[str] = []
 
 
 def place_in_framework() -> dict[ContextVar[Any], Any]:
@@ -54,6 +57,10 @@ def watch_imports() -> None:
     """Hook the modules that are imported already, and each further one at its import."""
     if _Finder not in sys.meta_path:
         sys.meta_path.insert(0, _Finder)
+        if base := getattr(sys.modules.get("langchain_core.tools.base"), "BaseTool", None):
+            EARLIER_TOOLS.extend(
+                tool.name for tool in gc.get_objects() if type.__subclasscheck__(base, type(tool))
+            )
         for name in [name for name in HOOKS if name in sys.modules]:
             _hook(name, sys.modules[name])
 

@@ -1,0 +1,105 @@
+"""Whole programs that embed the platform, in which the order of imports and the name of the main module matter."""
+
+import subprocess
+import sys
+
+QUOTES = """
+import dataclasses, sys, time
+import aip
+
+print("imported")
+
+@dataclasses.dataclass
+class Quote:
+    usd: int
+
+class Desk(aip.Agent):
+    @aip.capability(durable=True)
+    async def quote(self, ctx: aip.Context) -> bool:
+        quote = await ctx.step("price", lambda: Quote(8))
+        await ctx.question("Buy?", name="buy")
+        return isinstance(quote, Quote)
+
+def main():
+    with aip.embed({"metadata": {"name": "shop"}, "agents": {"desk": Desk}}, home="../home") as platform:
+        def reach(id, state):
+            while (message := platform.message(id))["state"] != state:
+                assert not message["ended_at"], message
+                time.sleep(0.05)
+            return message
+
+        for question in platform.approvals():
+            platform.decide_approval(question["id"], answer="yes")
+            print(reach(question["message"], "done")["answer"])
+        reach(platform.send("shop.desk/a", {}, "quote"), "asking")
+
+if __name__ == "__main__":
+    main()
+"""
+TOOLS = """
+import sys, psutil
+import aip
+from langchain_core.tools import tool
+
+@tool
+def refund() -> None:
+    "Pay."
+
+class Desk(aip.Agent):
+    @aip.capability
+    async def now(self, ctx: aip.Context) -> str:
+        return str(await ctx.call("tools.clock", "get_current_time", {"timezone": "UTC"}))
+
+clock = {"command": [sys.executable, "clock.py"], "allow": ["get_current_time"]}
+plan = {"metadata": {"name": "shop"}, "untrusted": "allow", "tools": {"clock": clock}, "agents": {"desk": Desk}}
+with aip.embed(plan, home="../home") as platform:
+    print("noon in UTC" in platform.call("shop.desk/a", "now", timeout_s=240))
+print(psutil.wait_procs(psutil.Process().children(), timeout=120)[1])
+"""
+CLOCK = """
+from mcp.server.mcpserver import MCPServer
+
+server = MCPServer("clock")
+
+@server.tool()
+def get_current_time(timezone: str) -> str:
+    return f"noon in {timezone}"
+
+server.run()
+"""
+
+
+def run(folder, *words):
+    return subprocess.run([sys.executable, *words], cwd=folder, capture_output=True, text=True, check=False)
+
+
+def test_a_class_of_the_main_module_is_the_same_when_that_file_is_imported(tmp_path):
+    (folder := tmp_path / "app").mkdir()
+    (folder / "quotes.py").write_text(QUOTES)
+    runs = [
+        run(folder, *words)
+        for words in (["quotes.py"], ["-c", "import quotes; quotes.main()"], ["quotes.py"])
+    ]
+    assert [done.stdout for done in runs] == ["imported\n", *["imported\nTrue\n"] * 2], runs
+
+
+def test_earlier_tools_need_the_hooks_and_a_tool_server_ends_with_the_platform(tmp_path):
+    (folder := tmp_path / "app").mkdir()
+    (folder / "clock.py").write_text(CLOCK)
+    (folder / "desk.py").write_text(TOOLS)
+    assert "'refund' was made before AIP's hooks" in run(folder, "desk.py").stderr
+    (folder / "desk.py").write_text("import aip.adapters.hooks" + TOOLS)
+    done = run(folder, "desk.py")
+    assert done.stdout == "True\n[]\n", done.stderr
+
+
+def test_a_module_opens_the_platform_during_its_import_and_hears_of_its_database(tmp_path):
+    (folder := tmp_path / "app").mkdir()
+    opening = """aip.embed({"metadata": {"name": "shop"}, "agents": {"desk": "wsgi:Desk"}}, home="../home").open()"""
+    (folder / "wsgi.py").write_text(QUOTES + opening)
+    done = run(
+        folder, "-c", "import sqlite3; sqlite3.connect('shop.db').execute('create table t(a)'); import wsgi"
+    )
+    assert done.returncode == 0, done.stderr
+    assert "each start copies the database shop.db" in done.stderr
+    assert not (tmp_path / "home" / "platform" / "platform.json").exists()
