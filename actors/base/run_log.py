@@ -35,6 +35,7 @@ from typing import Any, TextIO
 
 from aip.base.system import NO_ROOM
 from aip.base.system.log_taps import keep_enabled, printed_record, tap
+from aip.base.system.ownership import owned
 from aip.base.system.private_file import write_private
 from aip.orchestration.stored_runs import LOG_FILE, OLD_LOG_FILE, SPEC_FILE
 from aip.results.runs import LogLine
@@ -127,6 +128,13 @@ class RunLogs:
         self._lock = threading.RLock()
         self._loop: asyncio.AbstractEventLoop | None = None  # None: partial lines are written at the end.
         self._is_scheduled = False
+        owned(self, RunLogs.close)
+
+    def close(self) -> None:
+        """Close the open files. A further line opens its file again."""
+        with self._lock:
+            while self._files:
+                self._files.popitem()[1].close()
 
     def write_partial_lines(self) -> None:
         """Write partial lines on this loop. A process that multiprocessing forks has no loop, and writes them at its end."""
@@ -332,7 +340,7 @@ def capture(runs: Path, clock: Clock) -> None:
 
 def listening(runs: Path, clock: Clock) -> Callable[[], None]:
     """Send only `ctx.log` and the tracebacks of turns to the logs of runs, and return the function that ends this."""
-    handler = RunLogHandler(RunLogs(runs, clock))
+    handler = RunLogHandler(logs := RunLogs(runs, clock))
     handler.setFormatter(logging.Formatter("%(message)s"))
     loggers = logging.getLogger("aip.agent"), logging.getLogger(FAILURES)
     for logger in loggers:
@@ -342,6 +350,7 @@ def listening(runs: Path, clock: Clock) -> Callable[[], None]:
     def stop() -> None:
         for logger in loggers:
             logger.removeHandler(handler)
+        logs.close()
 
     return stop
 

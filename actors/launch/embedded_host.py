@@ -49,6 +49,7 @@ T = TypeVar("T")
 SLOTS_MAX = 1_000_000  # Slots divide machines among cells, and an application has only one.
 CANCELLED_WITHIN_S = 5.0  # A task that catches each cancellation for so long is left behind.
 FLUSHED_WITHIN_S = 5.0
+CLOSED_WITHIN_S = 1.0
 TO_RAY = "run it on Ray: stop the application, run `aip up`, and replace aip.embed by aip.connect"
 
 _log = logging.getLogger("aip.embedded")
@@ -68,9 +69,12 @@ class _LoopThread:
                 self.loop.run_forever()
         self.loop.close()
 
-    def stop(self) -> None:
+    def stop(self, processes: list[_Hosted]) -> None:
         async def stop_loop() -> None:
             await _cancel(lambda _: True)
+            await asyncio.gather(
+                *(hosted.close_clients() for hosted in processes if hosted.loop is self.loop)
+            )
             self._is_stopped = True
             self.loop.stop()
 
@@ -105,14 +109,14 @@ class _Hosted:
         self.has_left = False
         self.ended: Future[None] = Future()
         self.ended.set_running_or_notify_cancel()  # A watcher's cancellation must not reach it.
-        self._loop = loop
+        self.loop = loop
         self._owner = Owner()
         self._leaving: Future[None] | None = None
 
     def run(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         context = Context()
         context.run(OWNER.set, self._owner)
-        return context.run(asyncio.run_coroutine_threadsafe, work, self._loop)
+        return context.run(asyncio.run_coroutine_threadsafe, work, self.loop)
 
     def leave(self) -> None:
         async def leave() -> None:
@@ -127,15 +131,22 @@ class _Hosted:
             self._leaving = self.run(leave())
 
     def kill(self) -> None:
-        Context().run(asyncio.run_coroutine_threadsafe, self._kill(), self._loop)
+        Context().run(asyncio.run_coroutine_threadsafe, self._kill(), self.loop)
 
     def disconnect(self) -> None:
         """Close the journals and sockets of the process. Call it on the loop of the process."""
         self._owner.end()
 
+    async def close_clients(self) -> None:
+        while self._owner.clients:
+            with suppress(Exception):  # A process ends even if one of its connections does not.
+                client, close = self._owner.clients.popitem()
+                await asyncio.wait_for(close(client), CLOSED_WITHIN_S)
+
     async def _kill(self) -> None:
         self.disconnect()
         await _cancel(lambda task: context_of(task).get(OWNER) is self._owner)
+        await self.close_clients()
         if not self.ended.done():
             self.ended.set_result(None)
 
@@ -186,8 +197,9 @@ class EmbeddedHost(ProcessHost):
         asyncio.run_coroutine_threadsafe(
             disconnect(of_cells=True), self._cells.loop
         )  # An agent may block it.
-        self._control.stop()
-        self._cells.stop()
+        self._control.stop([*self._hosted.values()])
+        self._cells.stop([*self._hosted.values()])
+        self._hosted.clear()
         self._stop_listening()
         del EMBEDDED[self._site.platform_id]
 

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from concurrent.futures import Future
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
@@ -20,6 +21,7 @@ from aip.actors.ipc.peers import Peers
 from aip.actors.records.platform import PlatformRecord, check_client_version, record_path
 from aip.actors.records.running import find, head_is_alive, sockets_of
 
+from ..base.system.ownership import OWNER
 from ..errors import PlatformUnavailable
 from ..storage.settings import Home
 from .lifetime import remaining_s, survive_forks, timed_out
@@ -242,7 +244,9 @@ class LocalConnection:
             if self._is_closed:
                 request.close()
                 raise PlatformUnavailable("this client is closed", hint="open another with `aip.connect()`")
-            return asyncio.run_coroutine_threadsafe(request, self._loop)
+            context = copy_context()
+            context.run(OWNER.set, None)  # A client that an agent uses outlasts that agent's cell.
+            return context.run(asyncio.run_coroutine_threadsafe, request, self._loop)
 
     def _each(self, parts: AsyncGenerator[T, None]) -> Generator[T, None, None]:
         """Wait for each part of a stream, as `get` does for one answer."""

@@ -28,6 +28,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from .. import secret
+from ..base.system.ownership import owned_client
 from ..runtime.backoff import retry_after_s
 from . import cloud, embeddings
 from .api_key import REFUSED, ApiKey
@@ -290,7 +291,7 @@ class Endpoint:
     async def _post(self, path: str, body: Mapping[str, Any], headers: dict[str, str]) -> ClientResponse:
         """Send one request, and wait for the headers of its reply."""
         if self._client is None:
-            self._client = self._new_client()
+            self._client = owned_client(self._new_client(), lambda client: client.close())
         if not all(
             value.isascii() and value.isprintable() and value == value.strip() for value in headers.values()
         ):

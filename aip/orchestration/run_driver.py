@@ -24,6 +24,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from math import inf
 from typing import Any
 
+from ..base.system.ownership import owned
 from ..runtime.journal.log import DiskFull, Storage
 from ..runtime.journal.state_journal import StateJournal
 from . import run_events as ev
@@ -87,6 +88,7 @@ class RunDriver:
         self.over = False  # The run has ended, or rests: inputs are dropped until a person sends it on.
         self.closed = False  # The process ends: its successor goes on from the journal.
         self._timer: asyncio.TimerHandle | None = None
+        owned(self, RunDriver.close)
         self._unwritten: deque[msg.Step] = deque()
         self._gathered: msg.Step | None = None
         self._has_caught_up = asyncio.Event()

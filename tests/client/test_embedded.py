@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from pathlib import Path
 
 import psutil
@@ -21,6 +22,8 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 import aip
+from aip.actors.base.host import EMBEDDED
+from aip.actors.ipc import peers
 from aip.actors.nodes import agent as node_agent
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
@@ -107,21 +110,70 @@ async def test_it_leaves_the_process_as_it_is_and_shares_the_applications_object
     assert kiosk.paid == ["hello"]
 
 
-def test_a_closed_platform_leaves_no_threads_or_files_behind(tmp_path):
-    def leftovers():
-        gc.collect()
-        files = [file.path for file in psutil.Process().open_files() if file.path.startswith(str(tmp_path))]
-        return files, [thread.name for thread in set(threading.enumerate()) - threads]
+@pytest.fixture
+def plan_with_endpoint():
+    """Yield the plan with a model that keeps its connections open."""
+    script = Path(__file__).parents[2] / "scripts" / "bench_peers" / "loop_endpoint.py"
+    with subprocess.Popen(
+        [sys.executable, script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as endpoint:
+        yield {**PLAN, "models": {"writer": {**MODEL, "base_url": endpoint.stdout.readline().strip()}}}
 
+
+def use_both_agents(platform):
+    platform.call(CLERK, "note", {"text": "hello"}, timeout_s=240)
+    assert "done" in platform.call("kiosk.support/a", "ask", {"prompt": "Go."}, timeout_s=240)
+
+
+def assert_collected(leftovers):
+    deadline_s = time.monotonic() + 30
+    while leftovers() and time.monotonic() < deadline_s:
+        gc.collect()
+        time.sleep(0.1)
+    assert not leftovers()
+
+
+def open_files(folder):
+    return sorted(file.path for file in psutil.Process().open_files() if file.path.startswith(str(folder)))
+
+
+def test_a_closed_platform_leaves_no_threads_or_files_behind(tmp_path, plan_with_endpoint):
     threads = set(threading.enumerate())
     for _ in range(2):
-        with aip.embed(PLAN, home=tmp_path) as platform:
+        with aip.embed(plan_with_endpoint, home=tmp_path) as platform:
+            use_both_agents(platform)
             id = platform.send(CLERK, {}, "subscribe")
             until(lambda: platform.message(id)["state"] == "scheduled")  # noqa: B023
-    platform = None
-    deadline_s = time.monotonic() + 20
-    until(lambda: leftovers() == ([], []) or time.monotonic() > deadline_s)
-    assert leftovers() == ([], [])
+    platform = None  # A client that has called an agent maps the kill fence.
+    assert_collected(lambda: [*open_files(tmp_path), *set(threading.enumerate()) - threads])
+
+
+def test_cells_and_runs_that_end_leave_nothing_behind_and_start_again_without_ray(
+    tmp_path, plan_with_endpoint, monkeypatch
+):
+    def workers():
+        return [hosted for name, hosted in host._hosted.copy().items() if name.startswith(("cell-", "run"))]
+
+    def kept():
+        return [process.name for reference in processes if (process := reference())]
+
+    searches = []
+    monkeypatch.setattr(peers, "by_name", lambda name, *_: searches.append(name))
+    (tmp_path / "aip.yaml").write_text("limits: {idle_passivate_s: 1, idle_pool_s: 1, idle_run_s: 1}")
+    with aip.embed(plan_with_endpoint, home=tmp_path) as platform:
+        (host,) = EMBEDDED.values()
+        use_both_agents(platform)
+        processes = [weakref.ref(hosted.process) for hosted in workers()]
+        assert [host.kill_unadopted(name) for name in kept() if name.startswith("cell-")]
+        assert_collected(lambda: [name for name in kept() if name.startswith("cell-")])
+
+        use_both_agents(platform)
+        processes += [weakref.ref(hosted.process) for hosted in workers()]
+        until(lambda: not workers())
+        assert_collected(kept)
+        assert not [path for path in open_files(tmp_path) if Path(path).name.startswith("cell-")]
+        use_both_agents(platform)
+    assert not searches
 
 
 async def test_a_kill_order_that_a_thread_outlives_is_reported_and_spares_the_application(

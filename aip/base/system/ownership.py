@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar
@@ -17,6 +17,7 @@ class Owner:
 
     def __init__(self) -> None:
         self._releases: WeakKeyDictionary[Any, Callable[[Any], None]] = WeakKeyDictionary()
+        self.clients: WeakKeyDictionary[Any, Callable[[Any], Awaitable[None]]] = WeakKeyDictionary()
         self._changing = threading.Lock()
         self.has_ended = False
 
@@ -44,3 +45,10 @@ def owned(resource: T, release: Callable[[T], None]) -> T:
     if (owner := OWNER.get()) is not None:
         owner.add(resource, release)
     return resource
+
+
+def owned_client(client: T, close: Callable[[T], Awaitable[None]]) -> T:
+    """Await `close` after the tasks of the current actor have ended. Call it on the actor's loop."""
+    if (owner := OWNER.get()) is not None:
+        owner.clients[client] = close
+    return client

@@ -89,6 +89,9 @@ class MessageRecordWriter:
             left -= files[0].stat().st_size
             files.pop(0).unlink()
 
+    def __del__(self) -> None:
+        self.close()  # In an application, the writer ends before the process does.
+
     def close(self) -> None:
         if self._file >= 0:
             os.close(self._file)

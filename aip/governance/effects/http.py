@@ -35,6 +35,7 @@ import h11
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from ...base.formats.amounts import duration_s
+from ...base.system.ownership import owned
 from ...runtime.envelope import Envelope
 from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Request, json_body
 from .destination import (
@@ -544,6 +545,12 @@ class ConnectionPool:
         self._keep_alive_s = keep_alive_s
         self._idle: dict[tuple[str, str, str], list[Connection]] = {}
         self._count = 0
+        owned(self, ConnectionPool._abort_idle)
+
+    def _abort_idle(self) -> None:
+        for idle in self._idle.values():
+            for connection in idle:
+                connection.abort()
 
     def acquire(self, url: Url, addresses: Sequence[str]) -> Connection | None:
         """The connection that was used last at one of these addresses, which were checked just now."""

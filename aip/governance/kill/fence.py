@@ -300,6 +300,9 @@ class Lineage:
                     found.setdefault(parent, set()).add(child)
         return found
 
+    def __del__(self) -> None:
+        self.close()  # In an application, the writer ends before the process does.
+
     def close(self) -> None:
         if self._fd is not None:
             os.close(self._fd)

@@ -36,6 +36,7 @@ from urllib.parse import urlsplit
 import msgspec
 from pydantic import AfterValidator, Field, model_validator
 
+from ...base.system.ownership import owned_client
 from ...errors import Refused, Unavailable
 from ...storage.settings import Home
 from ...storage.settings.file import Section, section
@@ -215,7 +216,7 @@ async def connect(
         connector=web.TCPConnector(ssl=context, limit=CONNECTIONS_MAX),
         timeout=web.ClientTimeout(total=None),  # `deadline_s` is the only one.
     )
-    return OpaClient(client, settings, breaker, clock, secret)
+    return owned_client(OpaClient(client, settings, breaker, clock, secret), OpaClient.close)
 
 
 def _read(answer: _Answer, path: str) -> Decision:

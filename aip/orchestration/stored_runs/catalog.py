@@ -22,6 +22,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ...base.system.ownership import owned
 from ...storage import stores
 from ...storage.settings import Home
 
@@ -255,6 +256,7 @@ class CatalogWriter(RunCatalog):
         """Open the catalog that the last orchestrator, of this `term`, has left. Any other one is replaced by an empty one."""
         home.runs.mkdir(mode=0o700, parents=True, exist_ok=True)
         super().__init__(home, _connect(home.root / FILE))
+        owned(self, CatalogWriter.close)
         if not self._is_of(term):
             self.reset()
         self.note(term=term + 1)

@@ -17,6 +17,7 @@ from typing import TypeVar
 import httpx2
 import msgspec
 
+from ...base.system.ownership import owned_client
 from ...errors import AIPError
 from ...governance.effects.proxy import Proxy
 from .errors import FacilitatorFailed, PaymentNeeded
@@ -176,4 +177,5 @@ class Facilitator:
             self._clients[way] = httpx2.AsyncClient(
                 follow_redirects=False, trust_env=False, timeout=None, proxy=proxy
             )
+            owned_client(self._clients[way], httpx2.AsyncClient.aclose)
         return self._clients[way]

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import takewhile
 
+from ...base.system.ownership import owned
 from ...errors import AgentLost, AIPError, Cancelled, DeadlineExceeded, Deadlock, from_record
 from .. import codec
 from ..envelope import Cancel, Envelope, Item, Part, Probe, Reply
@@ -108,6 +109,7 @@ class OpenCalls:
         self._by_sender: dict[str, dict[str, None]] = {}  # Calls by sender, also some that have ended.
         self._timer: asyncio.TimerHandle | None = None
         self.next_deadline = NEVER  # When the timer goes off.
+        owned(self, OpenCalls._stop_timer)
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -196,6 +198,9 @@ class OpenCalls:
     def stop(self) -> None:
         for call in self:
             self.fail(call.envelope.id, Cancelled("this cell is stopping"))
+        self._stop_timer()
+
+    def _stop_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self.next_deadline = NEVER

@@ -16,6 +16,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 
+from ...base.system.ownership import owned
 from ...errors import AIPError, MailboxFull, Undelivered, to_record
 from ...storage.settings import Limits
 from ..backoff import Backoff
@@ -195,6 +196,12 @@ class Router:
         self.waiting_senders: dict[str, list[asyncio.Future[None]]] = {}
         self.deliver: Callable[[Envelope], bool]  # `Host.deliver`: False where the mailbox has no room.
         self.on_answer: Callable[[Envelope, AIPError | None], None] | None = None
+        self._is_abandoned = False
+        owned(self, Router._abandon)
+
+    def _abandon(self) -> None:
+        """End the offers of stalled messages, whose timers would keep a killed cell in memory."""
+        self._is_abandoned = True
 
     def route(self, envelope: Envelope, later: bool = False) -> AIPError | None:
         """Move a message towards its receiver's mailbox. `later`: after a pause, where its owner is about to change.
@@ -378,6 +385,8 @@ class Router:
             self._offer_again(recipient)
 
     def _offer_again(self, recipient: str) -> None:
+        if self._is_abandoned:
+            return
         now = self._clock()
         owner = self._locator.locate(recipient)
         if owner == self._cell:

@@ -142,9 +142,11 @@ def _is_of_aip(kind: type) -> bool:
     return str(kind.__module__).startswith("aip.")
 
 
-@cache
 def _is_watched(kind: type) -> bool:
-    """AIP's own agents keep the labels of their data themselves."""
+    """AIP's own agents keep the labels of their data themselves.
+
+    The result is not cached: each service has a class of its own, which refers to its run.
+    """
     if getattr(kind, "tracks_labels", False) is True:
         return False
     return not _is_of_aip(kind) or hasattr(kind, "_is_sandboxed")

@@ -12,6 +12,7 @@ loops: set[asyncio.AbstractEventLoop] = set()
 
 class Support(aip.LLMAgent):
     model = "writer"
+    steps_max = 10
 
     @aip.capability(effect=True, approval=aip.Approval("role:approver"))
     def refund(self, ctx: aip.Context) -> None:
