@@ -28,6 +28,7 @@ from bench_rows import (
     durable,
     economy,
     effects,
+    embedded,
     fleet,
     gateway,
     guard,
@@ -121,6 +122,13 @@ def idling(_: Options) -> Iterator[Plain]:
     with stage() as platform:
         say("leaving a platform with a gateway alone")
         yield from plain(idle.rows(platform))
+
+
+def in_application(options: Options) -> Iterator[Plain]:
+    say("starting an application that embeds the platform")
+    yield from plain(
+        peers.in_turns(embedded.rows, [embedded.PEER], options.turns) if options.peers else embedded.rows()
+    )
 
 
 def looping(options: Options) -> Iterator[Plain]:
@@ -291,6 +299,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "runs": many_runs,
     "idle": idling,
     "loop": looping,
+    "embedded": in_application,
     "fleet": fleets,
     "breaker": lambda _: iter(breaker.rows()),
     "journal": lambda _: iter(journal.rows()),
@@ -396,7 +405,7 @@ def _number(value: float | None) -> str:
     type=click.IntRange(1),
     default=peers.TURNS,
     show_default=True,
-    help="For plans, runs and loop with --peers: how often each system is measured.",
+    help="For plans, runs, loop and embedded with --peers: how often each system is measured.",
 )
 @click.option("--strict", is_flag=True, help="Exit code 1 where a goal is missed.")
 def main(

@@ -228,9 +228,14 @@ def measure(peer: Peer, *arguments: str) -> list[dict[str, Any]]:
     """The output of the peer's script. Raises `PeerFailed`."""
     missing = [package for program, package in peer.programs if shutil.which(program) is None]
     python = environment((*peer.requirements, *missing), peer.npm)
+    return run_script(python, peer.script, *peer.arguments, *arguments)
+
+
+def run_script(python: Path, script: str, *arguments: str) -> list[dict[str, Any]]:
+    """Return the measurements that a script of `bench_peers` prints. Raises `PeerFailed`."""
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "PYTHON"))}
     done = subprocess.run(
-        [str(python), str(SCRIPTS / peer.script), *peer.arguments, *arguments],
+        [str(python), str(SCRIPTS / script), *arguments],
         env={**environ, "DO_NOT_TRACK": "1"},
         capture_output=True,
         text=True,
