@@ -176,6 +176,15 @@ def test_cells_and_runs_that_end_leave_nothing_behind_and_start_again_without_ra
     assert not searches
 
 
+def test_a_child_process_ends_with_its_cell(tmp_path):
+    with aip.embed(PLAN, home=tmp_path) as platform:
+        pid = platform.call(CLERK, "start_server", timeout_s=240)
+        assert psutil.pid_exists(pid)
+        (host,) = EMBEDDED.values()
+        assert [host.kill_unadopted(name) for name in host._hosted.copy() if name.startswith("cell-")]
+        assert_collected(lambda: psutil.pid_exists(pid))
+
+
 async def test_a_kill_order_that_a_thread_outlives_is_reported_and_spares_the_application(
     tmp_path, monkeypatch, caplog
 ):

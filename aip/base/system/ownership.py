@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
+
+if TYPE_CHECKING:
+    from asyncio.subprocess import Process
 
 T = TypeVar("T")
 
@@ -52,3 +57,10 @@ def owned_client(client: T, close: Callable[[T], Awaitable[None]]) -> T:
     if (owner := OWNER.get()) is not None:
         owner.clients[client] = close
     return client
+
+
+async def kill_group(process: Process) -> None:
+    """End a child that leads a process group, in place of the kernel, which does so when the parent's process ends."""
+    if process.returncode is None:
+        os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from ...base.system.ownership import kill_group, owned_client
 from ...errors import AgentLost
 from .confinement import PACKAGE, TMP, LaunchSpec, Playback, interpreter_view
 from .host_features import TRANSIENT, Demand, HostFeatureMissing, HostFeatures
@@ -268,7 +269,7 @@ async def _spawn(talk: int, boot: str, spec: LaunchSpec | ContainerSpec) -> asyn
     )  # fmt: skip
     assert process.stdin is not None
     process.stdin.write(msgspec.json.encode(spec) + b"\n")
-    return process
+    return owned_client(process, kill_group)
 
 
 def _reason(event: Event, limits: SandboxLimits) -> str:

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from ...base.system.ownership import kill_group, owned_client
 from .lines import MESSAGE_BYTES_MAX
 
 POLL_S = 0.02
@@ -31,7 +32,7 @@ async def start_child(
     stdout: int = asyncio.subprocess.PIPE,
 ) -> asyncio.subprocess.Process:
     """Start a program whose stdin is a pipe. `stdout` and `stderr` as for `subprocess`: None is our own stderr."""
-    return await asyncio.create_subprocess_exec(
+    process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-I",
         "-S",
@@ -47,6 +48,7 @@ async def start_child(
         limit=MESSAGE_BYTES_MAX,
         start_new_session=True,
     )
+    return owned_client(process, kill_group)
 
 
 async def end_child(process: asyncio.subprocess.Process, wait_s: float) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import threading
 
 import aip
+from aip.protocols.mcp.child import start_child
 
 paid: list[str] = []
 has_begun, may_end = threading.Event(), threading.Event()
@@ -35,6 +36,11 @@ class Clerk(aip.Agent):
         loops.add(asyncio.get_running_loop())
         ctx.log.info(text)
         paid.append(text)
+
+    @aip.capability
+    async def start_server(self) -> int:
+        self.server = await start_child("/bin/sleep", ["600"], {}, None, None)
+        return self.server.pid
 
     @aip.capability
     async def fail(self) -> None:
