@@ -37,6 +37,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
@@ -251,7 +252,11 @@ class LocalPolicy:
         try:
             versions = await asyncio.to_thread(rollout.load_versions, rollout.folder(self._home))
             if versions.active is not None and versions.number > self.number:
-                ready = await asyncio.to_thread(self._prepared, versions.active, versions.is_reference_only)
+                # A thread of a pool would keep its interpreter, which takes 6 MiB.
+                thread = ThreadPoolExecutor(1, "aip-policy")
+                preparing = thread.submit(self._prepared, versions.active, versions.is_reference_only)
+                thread.shutdown(wait=False)
+                ready = await asyncio.wrap_future(preparing)
                 self.activate(ready.engine)
                 self.number, self.is_reference_only = versions.number, versions.is_reference_only
         except (AIPError, OSError) as error:

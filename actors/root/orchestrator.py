@@ -28,6 +28,7 @@ import threading
 import time
 from collections.abc import Awaitable, Collection, Iterable, Iterator
 from functools import partial
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -51,11 +52,9 @@ from aip.storage import stores
 from aip.telemetry.metrics import Measure
 
 from ..audit.process import AuditLog
-from ..bank.process import Bank
 from ..bank.slot_payments import SlotMoney
 from ..base.process import Process
 from ..base.supervisor import Branch, Child
-from ..broker.process import Broker
 from ..clients.audit import AuditClient
 from ..clients.bank import BankClient
 from ..clients.broker import BrokerClient
@@ -67,7 +66,6 @@ from ..clients.run import run_process
 from ..clients.shard import ShardClient
 from ..clients.worker import WorkerClient
 from ..councils.clerk import Clerk
-from ..effects.process import EffectGateway
 from ..ipc.paths import CONTROL, NodePaths
 from ..ipc.peers import RUN_HOST
 from ..ipc.request import handlers_of, handles
@@ -109,7 +107,12 @@ POLICY_AGAIN_S = 10.0
 ENDED_WITHIN_S = 60.0
 # Children of `control` that start at their first use: a platform without effects, durable messages or payments needs none.
 EFFECTS, BROKER, BANK = EffectsClient.process, BrokerClient.process, BankClient.process
-ON_DEMAND: dict[str, type[Process]] = {EFFECTS: EffectGateway, BROKER: Broker, BANK: Bank}
+# An application imports their modules only then.
+ON_DEMAND = {
+    EFFECTS: "aip.actors.effects.process:EffectGateway",
+    BROKER: "aip.actors.broker.process:Broker",
+    BANK: "aip.actors.bank.process:Bank",
+}
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -126,7 +129,10 @@ class Orchestrator(Process):
         self._drained: asyncio.Task[Drained] | None = None
         self._ended_children = 0
         self.vendors = Vendors()
-        if not self.host.is_embedded:  # After a restart by Ray, no other process calls `open`.
+        if not self.host.is_embedded:
+            for entry in ON_DEMAND.values():
+                resolve_name(entry)
+            # After a restart by Ray, no other process calls `open`.
             threading.Thread(target=self._open_after_restart, name="aip-open", daemon=True).start()
 
     def _open_after_restart(self) -> None:
@@ -363,13 +369,14 @@ class Orchestrator(Process):
     async def _on_demand(self, name: str) -> None:
         """A first start on a full disk would fail again and again, until `control` gives up all its children."""
         if name not in self.control.names:
+            await asyncio.to_thread(resolve_name, ON_DEMAND[name])
             await self.readiness.admit()
         await self._want(name)
 
     async def _want(self, name: str) -> None:
         for one in self._brokers() if name == BROKER else [name]:
             if one not in self.control.living:
-                self.control.add(Child(ChildSpec(one), ON_DEMAND[name]))
+                self.control.add(Child(ChildSpec(one), resolve_name(ON_DEMAND[name])))
 
     def _brokers(self) -> list[str]:
         return list(map(process_of, range(self.site.limits.broker_partitions)))

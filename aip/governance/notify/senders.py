@@ -13,7 +13,6 @@ from email.utils import formatdate
 from functools import partial
 from typing import Any
 
-import httpx2
 import msgspec
 
 from ...runtime.backoff import retry_after_s
@@ -81,6 +80,8 @@ async def _post(
     proxy: Proxy | None,
     is_secret: bool = False,
 ) -> None:
+    import httpx2  # Most platforms send no notifications.
+
     try:
         way = await proxy.for_httpx(url) if proxy else None
         async with (

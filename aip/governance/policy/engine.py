@@ -30,7 +30,6 @@ from __future__ import annotations
 import asyncio
 import importlib
 import importlib.metadata
-import itertools
 import json
 import os
 import threading
@@ -156,7 +155,14 @@ def regorus_binding() -> Any:
         raise _not_loaded("regorus", error) from error
 
 
-class _Interpreters(dict[int, tuple["weakref.ref[RegorusEngine]", Any]]):
+class _Program:
+    """Stands for modules and their data, for as long as an engine serves them."""
+
+
+_programs: weakref.WeakValueDictionary[object, _Program] = weakref.WeakValueDictionary()
+
+
+class _Interpreters(dict["weakref.ref[_Program]", Any]):
     """A map to which a weak reference can be made."""
 
 
@@ -172,14 +178,13 @@ os.register_at_fork(
 
 
 class _ThreadEngines(threading.local):
-    """The interpreters of one thread, by the number of the `RegorusEngine` that owns them."""
+    """The interpreters of one thread, by their programs."""
 
     def __init__(self) -> None:
         self.engines = _of_all_threads[threading.get_ident()] = _Interpreters()
 
 
 _thread = _ThreadEngines()
-_numbers = itertools.count()
 
 
 class RegorusEngine(_Engine):
@@ -188,18 +193,19 @@ class RegorusEngine(_Engine):
     Each thread has an interpreter of its own, because regorus panics when it is used from another one. A panic leaves an
     interpreter in an unknown state, so it also ends that thread's interpreter. A thread frees its interpreters itself, when it
     next builds one: freed by another thread, as the garbage collector would after a reload, they would print an error and leak.
+    Engines with the same modules and data share the interpreter of a thread, since an application has an engine for each cell.
     """
 
     def __init__(self, *, tests: bool = False) -> None:
         """`tests`: load the bundle's own tests too, for the load gate."""
         binding = regorus_binding()
         super().__init__(binding, f"regorus {importlib.metadata.version(REGORUS_PACKAGE)}", tests)
-        self._number = next(_numbers)
+        self._program = _Program()
 
     def evaluate(self, path: str, input: Any) -> Any:
         body = encode_input(input).decode()
-        kept = _thread.engines.get(self._number)
-        interpreter = self._build(self._loaded()) if kept is None else kept[1]
+        kept = _thread.engines.get(weakref.ref(self._program))
+        interpreter = self._build(self._loaded()) if kept is None else kept
         try:
             interpreter.set_input_json(body)
             return self._value(interpreter, path_of(path))
@@ -209,7 +215,7 @@ class RegorusEngine(_Engine):
             raise PolicyError(_one_line(error)) from error
         except BaseException:
             # A panic: the interpreter must not make the next decision.
-            _thread.engines.pop(self._number, None)
+            _thread.engines.pop(weakref.ref(self._program), None)
             raise
 
     def lacks(self, names: set[str]) -> set[str]:
@@ -220,6 +226,10 @@ class RegorusEngine(_Engine):
 
     def _build(self, bundle: Bundle) -> Any:
         """This thread's interpreter from now on. Frees those of this thread whose owners are gone."""
+        sources = tuple((module.path, module.text) for module in self._modules(bundle))
+        self._program = _programs.setdefault((sources, self._data), _Program())
+        if (kept := _thread.engines.get(weakref.ref(self._program))) is not None:
+            return kept
         interpreter = self._binding.Engine()
         interpreter.set_gather_prints(True)
         for module in self._modules(bundle):
@@ -229,9 +239,9 @@ class RegorusEngine(_Engine):
                 raise self._unparsable(module, error) from error
         interpreter.add_data_json(self._data)
         engines = _thread.engines
-        for number in [number for number, (owner, _) in engines.items() if owner() is None]:
-            del engines[number]
-        engines[self._number] = weakref.ref(self), interpreter
+        for program in [program for program in engines if program() is None]:
+            del engines[program]
+        engines[weakref.ref(self._program)] = interpreter
         return interpreter
 
     @staticmethod
@@ -261,7 +271,11 @@ def regocpp_binding() -> Any:
 
 
 def reference_name() -> str:
-    return f"rego-cpp {regocpp_binding().__version__}"
+    """Return the name for certificates. It comes from the package, since the library takes 11 MiB. Raises `Unavailable`."""
+    try:
+        return f"rego-cpp {importlib.metadata.version('regopy')}"
+    except ImportError as error:
+        raise _not_loaded("rego-cpp", error) from error
 
 
 class RegoCppEngine(_Engine):

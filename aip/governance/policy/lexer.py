@@ -45,6 +45,7 @@ _TOKEN = re.compile(
     |(?P<mark>:=|==|!=|<=|>=|[^\s\w"`])""",
     re.VERBOSE,
 )
+_UNQUOTED = {"name": Kind.NAME, "mark": Kind.MARK, "number": Kind.NUMBER}
 
 
 def tokens(text: str, file: str = "") -> Iterator[Token]:
@@ -58,21 +59,22 @@ def tokens(text: str, file: str = "") -> Iterator[Token]:
         if raw == "$" and text[match.end() : match.end() + 1] in ('"', "`"):
             # `references` would not see what it reads, and no engine in this process has it.
             raise BundleRejected(f"{file}:{line}: string interpolation is not served", hint="use sprintf")
-        if group not in ("space", "comment"):
-            yield Token(*_value(group, raw, file, line), line, at, match.end())
+        start, at = match.span()
+        if group in _UNQUOTED:
+            yield Token(_UNQUOTED[group], raw, line, start, at)
+            continue
+        if group in ("string", "raw"):
+            yield Token(Kind.STRING, _string(group, raw, file, line), line, start, at)
         line += raw.count("\n")
-        at = match.end()
 
 
-def _value(group: str, raw: str, file: str, line: int) -> tuple[Kind, str]:
-    if group == "raw":
-        return Kind.STRING, raw[1:-1]
-    if group == "string":
-        try:
-            return Kind.STRING, str(json.loads(raw, strict=False))
-        except ValueError as error:
-            raise BundleRejected(f"{file}:{line}: not a Rego string: {raw[:40]}") from error
-    return Kind(group), raw
+def _string(group: str, raw: str, file: str, line: int) -> str:
+    if group == "raw" or "\\" not in raw:
+        return raw[1:-1]
+    try:
+        return str(json.loads(raw, strict=False))
+    except ValueError as error:
+        raise BundleRejected(f"{file}:{line}: not a Rego string: {raw[:40]}") from error
 
 
 @lru_cache(MODULES_KEPT)

@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from policies_for_tests import bundle
 
-from aip.governance.policy.bundle import Bundle
+from aip.governance.policy.bundle import Bundle, from_files
 from aip.governance.policy.decision import FAULT, INPUT_BYTES_MAX, UNDEFINED, PolicyError, encode_input
-from aip.governance.policy.engine import decide
+from aip.governance.policy.engine import RegorusEngine, decide
 
 BUNDLE = bundle()
 
@@ -119,3 +119,16 @@ def test_reasons_and_obligations_are_ordered_and_placed() -> None:
 def test_an_input_that_is_no_document_is_an_error(input: Any) -> None:
     with pytest.raises(PolicyError):
         encode_input(input)
+
+
+def test_engines_share_an_interpreter_only_for_the_same_rules_and_data() -> None:
+    def loaded(added: int, number: int) -> RegorusEngine:
+        rules = f"package sum\n\nvalue := data.number + {added}\n"
+        engine = RegorusEngine()
+        engine.load(from_files({"sum.rego": rules.encode(), "data.json": b'{"number": %d}' % number}))
+        return engine
+
+    engines = [loaded(10, 1), loaded(10, 1), loaded(10, 2)]
+    assert engines.pop(0)._program is engines[0]._program
+    engines.append(loaded(20, 1))
+    assert [engine.evaluate("sum/value", {}) for engine in engines] == [11, 12, 21]
