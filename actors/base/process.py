@@ -178,6 +178,7 @@ class Process:
         prover = PeerProver(identity, partial(peer_key, self._link_key))
         peers = Peers(Path(self.site.sockets), prover, self.site.node, self.clock)
         peers.label_sync, peers.run_hosts = self.label_sync, self.site.limits.run_hosts
+        peers.has_ray = not self.site.is_embedded
         return owned(peers, Peers.abandon)
 
     async def _listen(self, name: str, methods: dict[str, Handler]) -> Endpoint:

@@ -110,6 +110,9 @@ class Peers:
         self.where: NodeOf = lambda cell: None
         self.run_hosts = DEFAULT_LIMITS.run_hosts
         self.label_sync: LabelSync | None = None
+        self.has_ray = (
+            True  # Inside an application every process is on this node, also one that has just ended.
+        )
         self._is_abandoned = False
         self._connections: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Future[Connection]] = {}
@@ -134,6 +137,8 @@ class Peers:
 
     def is_local(self, name: str) -> bool:
         """Whether the process is on this node: then it is reached by its socket, also while it is being restarted."""
+        if not self.has_ray:
+            return True
         if name.startswith("cell-"):
             node = self.where(name)
             return self.socket(name).exists() if node is None else node == self._node
@@ -306,6 +311,8 @@ async def relay(peers: Peers, label_sync: LabelSync, payload: bytes) -> bytes:
     if not _NAME.match(request.name):
         raise UsageError(f"{request.name!r} is no process of this platform")
     try:
+        if not peers.has_ray:
+            raise NotSent(request.name)
         if request.name.startswith(CLIENT):
             answer = await peers.request(request.name, request.method, request.payload)
         else:

@@ -48,7 +48,7 @@ _log = logging.getLogger("aip.embedded")
 def holding(
     home: Home,
     code: ImportedCode,
-    deploy: Callable[[EmbeddedHost, PlatformRecord], None],
+    deploy: Callable[[PlatformRecord], None],
     host_type: HostType,
 ) -> Iterator[EmbeddedHost | None]:
     """Run the platform for the time of the block. It yields None if another process has the data directory."""
@@ -67,7 +67,7 @@ def holding(
                 host = host_type(_site_of(home, record), code)
                 starting.callback(host.close)
                 _open_orchestrator(host, _site_of(home, record))
-                deploy(host, record)
+                deploy(record)
                 write_record(home, record)
                 host.let_agents_work()
                 opened.callback(_close, home, record, starting.pop_all())

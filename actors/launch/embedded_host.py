@@ -162,7 +162,7 @@ class EmbeddedHost(ProcessHost):
         self._hosted: dict[str, _Hosted] = {}
         self._is_closed = False
         self._deployed = asyncio.Event()  # It belongs to the loop of the cells.
-        self.earlier_bundles: set[str] = set()  # Unfinished runs began with these versions of the code.
+        self.earlier_bundles: set[str] = set()  # Runs and schedules name these versions of the code.
         self.has_failed = False  # The platform has to be closed and opened again.
         self._control, self._cells = _LoopThread("aip-control"), _LoopThread("aip-agents")
         self._cells.loop.set_default_executor(executor_of(site.limits))
@@ -279,6 +279,8 @@ class EmbeddedHost(ProcessHost):
 
     def check_run(self, run: RunSpec) -> None:
         check_settings(run)
+        if run.bundle in self.earlier_bundles and not run.serves:
+            return  # A schedule starts its runs from the version with which it was made.
         for pool in pools_of(run):
             self.check_pool(pool)
 
@@ -287,7 +289,8 @@ class EmbeddedHost(ProcessHost):
         if pool.code_root and Path(pool.code_root).name != self._code.digest:
             raise Unavailable(
                 f"this platform runs inside an application, and only the code that it has imported from {self._code.folder}",
-                hint="restart the application to load changed files; give other code its own data directory with --home",
+                hint="restart it to load changed code, and list the files that it writes in .aipignore; "
+                "other code needs another --home",
             )
 
     # Cells

@@ -29,6 +29,7 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.errors import AgentFailed, Killed, PlanInvalid, Unavailable, UsageError
 from aip.gateway.on_demand import OnDemand
+from aip.orchestration.schedules import Schedule
 from aip.storage.settings import Home
 from aip.testing import ScriptedModel, application, tool_call
 
@@ -248,6 +249,21 @@ def test_the_work_of_another_program_is_neither_run_nor_failed(tmp_path):
         aip.embed(folder / "plan.yaml", home=tmp_path / "home").open()
     for words in (["submit", folder / "plan.yaml"], ["erase", "user:7", "--yes"]):
         assert "is not running" in typed(tmp_path / "home", *words, code=1)
+
+
+def test_a_schedule_runs_after_releases_in_other_folders(tmp_path):
+    head = {"apiVersion": "aip/v2", "kind": "Plan", "agents": {"clerk": {"use": "kiosk:Clerk"}}}
+    tasks = {"note": {"agent": "clerk", "capability": "note", "with": {"text": "report"}}}
+    for release in range(3):
+        (folder := tmp_path / f"release-{release}").mkdir()
+        (folder / "version.txt").write_text(str(release))
+        (folder / "plan.yaml").write_text(json.dumps({**head, "metadata": {"name": "kiosk"}}))
+        (folder / "job.yaml").write_text(json.dumps({**head, "metadata": {"name": "job"}, "tasks": tasks}))
+        with aip.embed(folder / "plan.yaml", home=tmp_path / "home") as platform:
+            if not release:
+                platform.create_schedule(folder / "job.yaml", {}, Schedule("job", "0 9 29 2 *", time.time()))
+            platform.result(platform.run_schedule("job"))
+    assert kiosk.paid == ["report"] * 3
 
 
 def test_commands_and_the_console_reach_it(tmp_path):

@@ -44,7 +44,7 @@ class Embedded:
         self._opened: tuple[Worker | None, Platform] | None = None
 
     def open(self) -> Platform:
-        """Start the platform, or join the worker that has started it. It closes when the program exits.
+        """Start the platform, or join the worker that has started it. It closes when the main thread ends.
 
         Raises:
             PlanInvalid: The plan has mistakes.

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from aip.actors.ipc.paths import NodePaths
+from aip.actors.launch.embedded import HostType
 from aip.actors.launch.embedded_host import TO_RAY, EmbeddedHost, check_settings, pools_of
 from aip.actors.records.platform import PlatformRecord
 from aip.actors.records.run_spec import RunSpec, read_spec
@@ -24,6 +26,7 @@ from ...orchestration.parse import parse
 from ...orchestration.stored_runs.index import RunIndex
 from ...runtime.transcripts.typed_values import RECORDED_MODULES
 from ...runtime.turns.frameworks import EARLIER_TOOLS, watch_imports
+from ...storage import stores
 from ...storage.settings import DEFAULT_LIMITS, Home
 from ..deployment import build
 from ..deployment.copy_warnings import is_database
@@ -51,6 +54,23 @@ class Application:
         rows = RunIndex(self.home).rows()
         return [read_spec(self.home, row["run"]) for row in rows if row["finished_at_s"] is None]
 
+    def _templates(self) -> list[RunSpec]:
+        """Return the specifications from which schedules and published plans start their runs."""
+        places = (Home(store.at(self.home)) for store in (stores.SCHEDULES, stores.PUBLISHED))
+        return [read_spec(place, path.name) for place in places for path in place.runs.glob("r-*")]
+
+    def _mark(self, digest: str) -> Path:
+        """Return the file that marks a bundle as a version of this application. It is removed with the bundle."""
+        return self.home.code / f"{digest}.embedded-{parse(self.source, self.file).name}"
+
+    def host(self, host_type: HostType, site: NodePaths, code: ImportedCode) -> EmbeddedHost:
+        """Make the host. It knows the earlier versions before the orchestrator catches up on schedules."""
+        bundles = self.earlier_bundles()
+        self._mark(code.digest).touch(0o600)
+        host = host_type(site, code)
+        host.earlier_bundles = bundles
+        return host
+
     def warnings(self) -> Iterator[str]:
         plan = parse(self.source, self.file)
         for run in self._unfinished_runs():
@@ -65,8 +85,8 @@ class Application:
             )
 
     def earlier_bundles(self) -> set[str]:
-        """Return the versions of this application that have unfinished runs. Raises `Unavailable` for runs of other code."""
-        runs = self._unfinished_runs()
+        """Return the versions of this application that runs or schedules name. Raises `Unavailable` for other code."""
+        runs = [*self._unfinished_runs(), *self._templates()]
         name = parse(self.source, self.file).name
         own = [run for run in runs if run.plan == name and not run.project]
         folders = {str(self.code.folder), *(run.code_from for run in own)}  # A release may have a new folder.
@@ -74,6 +94,7 @@ class Application:
             self.code.digest,
             *(run.bundle for run in runs if run.code_from in folders and not run.project),
         }
+        bundles |= {digest for digest in {run.bundle for run in runs} if self._mark(digest).exists()}
         for run in runs:
             if any(pool.code_root and Path(pool.code_root).name not in bundles for pool in pools_of(run)):
                 raise Unavailable(
@@ -84,9 +105,8 @@ class Application:
                 check_settings(run)
         return bundles
 
-    def deploy(self, host: EmbeddedHost, record: PlatformRecord) -> None:
+    def deploy(self, record: PlatformRecord) -> None:
         """Start or update the service. The former code is gone, so neither a playback nor a rollback could keep it running."""
-        host.earlier_bundles = self.earlier_bundles()
         with Platform(self.home, record) as platform:
             platform.get(platform.orchestrator.audited())
             if (spec := self.spec(record.in_force.density)).serves:

@@ -12,6 +12,7 @@ import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor  # noqa: F401 - see the last line
 from contextlib import ExitStack
+from functools import partial
 from typing import ClassVar
 
 from aip.actors.launch.embedded import HostType, drop_inherited, holding
@@ -84,7 +85,12 @@ class Worker:
         application = self._application
         with self._holding:
             host = self._holding.enter_context(
-                holding(self.home, application.code, application.deploy, self._host_type)
+                holding(
+                    self.home,
+                    application.code,
+                    application.deploy,
+                    partial(application.host, self._host_type),
+                )
             )
             if host is not None:
                 _log.info("this worker holds the platform in %s", self.home.root)
