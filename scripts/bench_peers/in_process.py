@@ -39,7 +39,8 @@ class Program(subprocess.Popen[str]):
                 raise SystemExit(f"the program answered {answer!r}")
 
     def processes(self) -> list[psutil.Process]:
-        return [process := psutil.Process(self.pid), *process.children(recursive=True)]
+        process = psutil.Process(self.pid)
+        return [process, *process.children(recursive=True)]
 
     def cpu_s(self) -> float:
         return float(sum(sum(process.cpu_times()[:4]) for process in self.processes()))
