@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from ..agent import turn_of
+from ..errors import Killed
 from ..runtime.agent_error import sendable
 from ..runtime.transcripts.transcript import REHEARSAL
 from ..runtime.turns.ungoverned import REPORTS_MAX, TEXT_CHARS_MAX, refusal
@@ -23,6 +24,11 @@ def ungoverned(turn: TurnLimits, what: str, why: str, *, of_framework: bool = Tr
     """
     hosted: Any = turn_of(turn.ctx)
     what, why = (sendable(text)[:TEXT_CHARS_MAX] for text in (what, why))
+    if (cell := getattr(hosted, "cell", None)) is not None:  # A sandbox has no cell, and no network.
+        # A thread outlives a kill order, and inside an application nothing ends it.
+        stopped = cell.guard.fence.peek(hosted.envelope, cell.clock()) or hosted.stopped
+        if isinstance(stopped, Killed):
+            turn._end(stopped)
     hosted.note_ungoverned(what, why)
     if is_refusing(turn):
         turn._end(refusal(what, why, REHEARSAL in hosted.labels))

@@ -53,8 +53,8 @@ async def test_command_line_python_and_rest_warn_where_the_home_has_replicas(
     assert "`data: books` is not replicated" in warning
     assert "database server" in warning
 
-    local: Any = Platform.__new__(Platform)
-    vars(local).update(home=home, _spec_of=Mock(return_value=spec), submit_spec=Mock(return_value=spec.run))
+    local: Any = Platform(home, None)
+    vars(local).update(_spec_of=Mock(return_value=spec), submit_spec=Mock(return_value=spec.run))
     assert (local.submit(plan, {}), caplog.messages) == (spec.run, [warning])
 
     monkeypatch.setattr(Service, "prepared", AsyncMock(return_value=spec))

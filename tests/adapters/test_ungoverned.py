@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterator
+from concurrent.futures import Future
 from typing import Any
 
 import agents
+import openai
 import pydantic_ai
 import pytest
 from langchain_core.tools import tool
@@ -19,7 +22,7 @@ import aip
 from aip.adapters.turn_limits import current_turn_limits
 from aip.adapters.ungoverned import ungoverned
 from aip.cli.transcript import _Page
-from aip.errors import InputNeeded, PlanInvalid
+from aip.errors import InputNeeded, Killed, PlanInvalid
 from aip.orchestration.parse import parse
 from aip.runtime.turns.ungoverned import BLOCKS, REPORTS_MAX, UNSERVED, UngovernedRefused
 from aip.testing import configured, platform
@@ -177,3 +180,24 @@ async def test_no_trace_goes_to_the_vendor(vendor: Server, capability: str) -> N
         await p.call("app/a", capability)
     batch.shutdown()
     assert vendor.requests == []
+
+
+async def test_a_thread_that_outlives_a_kill_order_asks_no_vendor(vendor: Server) -> None:
+    has_begun, is_killed, outcome = threading.Event(), threading.Event(), Future()
+
+    def ask(ctx: aip.Context) -> None:
+        has_begun.set()
+        is_killed.wait()
+        try:
+            messages = [{"role": "user", "content": "Hello"}]
+            outcome.set_result(openai.OpenAI().chat.completions.create(model="gpt-4o", messages=messages))
+        except Exception as error:
+            outcome.set_result(error)
+
+    async with platform(running(ask)) as p:
+        call = asyncio.ensure_future(p.call("app/a", "in_thread"))
+        await asyncio.to_thread(has_begun.wait)
+        p.kill("app/a")
+        await asyncio.gather(call, return_exceptions=True)
+        is_killed.set()
+        assert isinstance(await asyncio.wrap_future(outcome), Killed)
