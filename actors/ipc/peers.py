@@ -201,11 +201,19 @@ class Peers:
             opening = self._opening[name] = asyncio.create_task(
                 Connection.connect(self.socket(name), self._prover), context=Context()
             )
-            opening.add_done_callback(lambda _: self._opening.pop(name, None))
+            opening.add_done_callback(lambda opened: self._keep(name, opened))
         connection = await asyncio.shield(opening)
         self._connections[name] = connection
         self._check_not_abandoned()
         return connection
+
+    def _keep(self, name: str, opened: asyncio.Future[Connection]) -> None:
+        """Register a new connection. Its callers may have been cancelled, and it would then never be closed."""
+        self._opening.pop(name, None)
+        if not opened.cancelled() and opened.exception() is None:
+            self._connections[name] = opened.result()
+            if self._is_abandoned:
+                self.close()
 
     def socket(self, name: str) -> Path:
         return self._sockets / f"{name}.s"
