@@ -39,6 +39,7 @@ USERS = {
     "pydantic-ai": ("aip/adapters/pydantic_ai",),
     "releases": ("aip/client/deployment/releases/", "aip/cli/release.py"),
     "tee": ("aip/compute/attestation/tdx.py",),
+    "testing": ("aip/testing/applications.py",),
     "vertex": ("aip/models/cloud.py",),
 }
 NOT_IMPORTED = ("analysis", "dev")  # The commands of workspaces use the first.
