@@ -32,7 +32,7 @@ async def test_the_rule_holds_for_the_agent_of_five_lines(monkeypatch: pytest.Mo
     monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(order=order, refund=refund))
     monkeypatch.delenv("OPENAI_API_KEY", raising=False)
     names: dict[str, Any] = {"__name__": __name__}
-    exec(re.findall(r"```py\n(.*?)```", readme, re.DOTALL)[0], names)
+    exec(re.findall(r"```py\n(.*?)```", readme.partition("## Bring your")[2], re.DOTALL)[0], names)
     model = ScriptedModel(
         "writer", *(tool_call("refund", customer="ada", usd=usd) for usd in (300, 400)), "Done."
     )

@@ -66,6 +66,19 @@ def until(condition):
     return value
 
 
+async def test_a_tools_thread_runs_in_a_process_that_has_had_both_kinds_of_test_platform():
+    class Starter(aip.Agent):
+        @aip.capability
+        def start(self) -> None:
+            (thread := threading.Thread(target=kiosk.has_begun.set)).start()
+            thread.join()
+
+    with application(plan=PLAN):
+        async with aip.testing.platform(Starter) as p:
+            await p.call("starter/a", "start")
+    assert kiosk.has_begun.is_set()
+
+
 def test_importing_and_naming_it_starts_nothing(tmp_path):
     program = "import aip, sys, threading; aip.embed('plan.yaml'); aip.routes(); "
     program += "print(threading.active_count(), 'ray' in sys.modules)"

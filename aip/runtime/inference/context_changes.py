@@ -201,7 +201,7 @@ class ContextChanges:
             is_original = is_alone and (id(owner), key) not in self._added
             changes.append(change := _recorded(path, owner, key, value, known, is_original))
             earlier = earlier_value(call.before, path, key)
-            if "value" in change:
+            if "value" in change and not is_kept:
                 self._warn_if_lasting(owner, _without_keys(call.roots, path, key), call.roots)
             if "value" in change and not is_single(value):
                 if (partial := [given.left_out(change["value"][0])]) != change["value"]:

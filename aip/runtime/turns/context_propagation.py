@@ -43,12 +43,21 @@ CHUNK_BYTES = 64 * 2**10  # As much as a pipe holds.
 # Threads and pools
 
 
-@functools.cache
 def inherit(variable: ContextVar[Any], *, processes: bool = True) -> None:
     """Have all threads and pools of this process inherit `variable`; without `processes` only pools of threads."""
-    setattr(Thread, "start", _starting(Thread.start, variable))  # noqa: B010 - mypy takes no assignment to a method
+    _wrap_threads(variable)
     for owner, name, place in ((ThreadPoolExecutor, "submit", 1), *(_with_processes() if processes else ())):
-        setattr(owner, name, _submitting(getattr(owner, name), place, variable))
+        _wrap_pool(variable, owner, name, place)
+
+
+@functools.cache
+def _wrap_threads(variable: ContextVar[Any]) -> None:
+    setattr(Thread, "start", _starting(Thread.start, variable))  # noqa: B010 - mypy takes no assignment to a method
+
+
+@functools.cache
+def _wrap_pool(variable: ContextVar[Any], owner: type, name: str, place: int) -> None:
+    setattr(owner, name, _submitting(getattr(owner, name), place, variable))
 
 
 def _with_processes() -> tuple[tuple[type, str, int], ...]:
