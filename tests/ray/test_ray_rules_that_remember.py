@@ -151,11 +151,17 @@ def test_a_sum_holds_for_the_own_tools_of_an_agent_in_a_sandbox(platform, bank):
         platform.call("boxed.bank/a", "twice", {"customer": "boxed"})
 
 
+def regenerate(platform, prompt, conversation):
+    """Begin a conversation again with this prompt, as only the protocols of front ends do."""
+    client = platform.get(platform.chat._client())
+    return platform.get(client.send(prompt, "", conversation, [], "", False, branch=True))
+
+
 def test_a_chat_has_one_memory_across_turns_and_regenerating_which_goes_with_it(desk):
     desk.edit("models:", "untrusted: approval\nmodels:", "plan.yaml")
     conversation = desk.say("5 marmalade")
-    chat = desk.platform.chat  # Only the protocols of front ends regenerate.
-    again = desk.platform.get(chat._client.send("5 marmalade", "", conversation, [], "", False, branch=True))
+    chat = desk.platform.chat
+    again = regenerate(desk.platform, "5 marmalade", conversation)
     list(chat.events(conversation, again["turn"]))
     desk.say("4", conversation)
     desk.say("2", conversation)
@@ -192,7 +198,7 @@ def test_a_prompt_that_the_person_has_edited_away_is_no_longer_typed(desk):
     kept, edited = (desk.say("3 or 2") for _ in "ab")
     desk.say(pays_two, kept)
     assert "paid 2" in desk.ledger.read_text()
-    turn = desk.platform.get(chat._client.send(pays_two, "", edited, [], "", False, branch=True))
+    turn = regenerate(desk.platform, pays_two, edited)
     (waiting,) = until(desk.platform.approvals)
     assert "`usd` has '2', which the person has not typed" in str(waiting)
     chat.stop(turn["conversation"])
