@@ -108,7 +108,9 @@ def test_a_draft_has_the_tools_of_servers_and_loads_and_a_wrong_name_does_not(
     typed, tmp_path, platform, monkeypatch
 ):
     plan, rules = str(EXAMPLES / "support" / "plan.yaml"), tmp_path / "rules.yaml"
-    monkeypatch.setattr(platform, "inspect_code", inspect_code, raising=False)
+    monkeypatch.setattr(
+        platform, "inspect_code", lambda folder, entries, setup: inspect_code(folder, entries, setup=setup)
+    )
     drafted = typed("policy", "draft", plan).stdout
     assert "#   - tools.time.get_current_time" in drafted
     rules.write_text(drafted.replace("  # - {", "  - {").replace("  # reads:\n  #", "  reads:\n  "))

@@ -15,6 +15,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from click.testing import CliRunner
 
+from aip.actors.base.ray_host import RayHost
 from aip.actors.cell import process
 from aip.actors.records.pool import PoolSpec
 from aip.actors.retention.background_sealing import seal_earlier_files
@@ -220,6 +221,7 @@ async def test_a_tool_server_on_a_worker_gets_the_documents(
     cell = object.__new__(process.CellProcess)
     pool, site = PoolSpec("", {}, ""), SimpleNamespace(is_control=False, node="worker")
     vars(cell).update(pool=pool, site=site, peers=Mock(), _folders={}, _code_root="", _enter_environment=None)
+    cell.host = RayHost()
     config = {"command": ["serve"], "folder": str(tmp_path / "gone"), "packed": bundle.name}
 
     await cell._made({"tools.files": TOOL_SERVER}, {"tools.files": config})
