@@ -26,8 +26,8 @@ from aip.testing import ScriptedModel, platform
 
 FIRST = int(os.environ.get("AIP_FIRST_SEED", "0"))
 SEEDS = range(FIRST, FIRST + int(os.environ.get("AIP_SEEDS", "18")))
-# A crash test runs its program several times, so CI has one seed for each kind.
-CRASH_SEEDS = [
+# CI has one seed for each kind of program.
+SAMPLED_SEEDS = [
     *SEEDS[: len(KINDS)],
     *(pytest.param(one, marks=pytest.mark.nightly) for one in SEEDS[len(KINDS) :]),
 ]
@@ -74,7 +74,7 @@ def check_basket(answer: dict[str, Any], prompt: str) -> None:
     assert answer["total"] == expected(prompt).total()
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", SAMPLED_SEEDS)
 async def test_a_denied_tool_runs_at_no_depth(seed: int, tmp_path: Path) -> None:
     kind, prompt = generated(seed)
     async with shop(tmp_path, "{capability: pay, then: deny}") as p:
@@ -117,7 +117,7 @@ async def test_a_rule_reads_the_result_of_an_earlier_tool_or_says_that_it_cannot
     assert ledger == [("note", "A"), ("pay", "A")][: 1 if kind == "by-hand" else 2]
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", SAMPLED_SEEDS)
 async def test_approvals_leave_the_ledger_and_the_context_as_without_them(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,7 +147,7 @@ def charge_for_delegations(monkeypatch: pytest.MonkeyPatch, top: str, when: str)
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-@pytest.mark.parametrize("seed", [*CRASH_SEEDS, 41, 50])  # In these two, a replay overtakes such a tool.
+@pytest.mark.parametrize("seed", [*SAMPLED_SEEDS, 41, 50])  # In these two, a replay overtakes such a tool.
 async def test_a_change_by_a_tool_that_runs_again_counts_once_or_stops_the_work(
     seed: int, when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,7 +163,7 @@ async def test_a_change_by_a_tool_that_runs_again_counts_once_or_stops_the_work(
 
 
 @pytest.mark.parametrize("width", [1, 3], ids=["in turn", "together"])
-@pytest.mark.parametrize("seed", CRASH_SEEDS)
+@pytest.mark.parametrize("seed", SAMPLED_SEEDS)
 async def test_a_crash_repeats_only_the_calls_that_it_has_cut_off(
     seed: int, width: int, tmp_path: Path
 ) -> None:
@@ -190,7 +190,7 @@ async def test_a_crash_repeats_only_the_calls_that_it_has_cut_off(
         check_basket(answer, prompt)
 
 
-@pytest.mark.parametrize("seed", CRASH_SEEDS)
+@pytest.mark.parametrize("seed", SAMPLED_SEEDS)
 async def test_a_crash_repeats_no_call_that_the_plan_does_not_list(seed: int, tmp_path: Path) -> None:
     kind, prompt = generated(seed)
     async with shop(tmp_path) as p:

@@ -164,7 +164,7 @@ class Fleet:
         return asyncio.gather(*(self.work(item, calls) for item in range(items)))
 
 
-@pytest.mark.parametrize("cells", [1, 3])
+@pytest.mark.parametrize("cells", [pytest.param(1, marks=pytest.mark.nightly), 3])
 @pytest.mark.parametrize(
     ("kind", "per_s", "burst_s", "items"),
     [

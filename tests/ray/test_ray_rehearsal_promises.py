@@ -156,7 +156,8 @@ def obedient(request):
     return Say(calls=tuple(calls), first_call=10 * asked) if calls else Say(f"Done, in {wording}.")
 
 
-def test_the_outside_ledger_stays_empty_for_each_pattern_of_the_adapters(desk, bank):
+@pytest.mark.parametrize("every_kind", [False, pytest.param(True, marks=pytest.mark.nightly)])
+def test_the_outside_ledger_stays_empty_for_each_pattern_of_the_adapters(desk, bank, every_kind):
     sys.path.append(str(ADAPTERS))
     from nesting_kit import KINDS, expected, generated
 
@@ -166,6 +167,8 @@ def test_the_outside_ledger_stays_empty_for_each_pattern_of_the_adapters(desk, b
     desk.edit("model: small", "model: small, serves: ['*']", "plan.yaml")
     serve(desk)
     programs = [generated(seed) for seed in range(len(KINDS))]
+    kinds = KINDS if every_kind else ("openai", "pydantic", "langchain", "by-hand")
+    programs = [(kind, rounds) for kind, rounds in programs if kind in kinds]
     for kind, rounds in programs:
         ask(desk, f"{kind} {rounds}")
     paid = len(bank.requests), desk.ledger.read_text()
@@ -173,7 +176,7 @@ def test_the_outside_ledger_stays_empty_for_each_pattern_of_the_adapters(desk, b
 
     cases = {one["prompt"].split()[0]: one for one in rehearsed(desk)}
     assert (len(bank.requests), desk.ledger.read_text()) == paid
-    assert [one["skipped"] for one in cases.values()] == [""] * len(KINDS)
+    assert [one["skipped"] for one in cases.values()] == [""] * len(kinds)
     assert cases.pop("by-hand")["rehearsed"]["blocked"]  # Its node carries out the calls.
     assert not {kind: error for kind, one in cases.items() if (error := one["rehearsed"]["error"])}
     assert violations(report([*cases.values()])) == []

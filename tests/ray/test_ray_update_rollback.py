@@ -143,6 +143,7 @@ def test_a_typo_is_refused_and_an_update_whose_turns_fail_is_rolled_back_and_its
     until(lambda: any(b"run.rolled_back" in one.read_bytes() for one in platform.home.audit.rglob("*.jsonl")))
 
 
+@pytest.mark.nightly
 def test_an_update_that_ends_its_process_is_rolled_back_and_its_work_retried(shop: Shop) -> None:
     platform = shop.platform
     shop.submit("two", "await ctx.effect", "__import__('os')._exit(1); await ctx.effect")

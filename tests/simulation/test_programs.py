@@ -15,13 +15,14 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
 from simulate_programs import FAMILIES, simulate, tools
 
 
-def test_no_program_acts_wrongly_and_the_unchanged_ones_finish() -> None:
+@pytest.mark.parametrize("seeds", [60, pytest.param(200, marks=pytest.mark.nightly)])
+def test_no_program_acts_wrongly_and_the_unchanged_ones_finish(seeds: int) -> None:
     results = [
         simulate(seed, family="branches", shrinks=False)
-        for seed in (*range(200), 420, 813, 3250, 3889, 4326, 7585, 9791)
+        for seed in (*range(seeds), 420, 813, 3250, 3889, 4326, 7585, 9791)
     ]
     assert [(one.seed, one.violations) for one in results if one.violations] == []
-    assert sum(one.outcomes["done"] for one in results) > 120
+    assert sum(one.outcomes["done"] for one in results) > 0.6 * seeds
     assert set(sum((one.injected for one in results), Counter())) == {
         "crash",
         "kill desk",
@@ -31,8 +32,9 @@ def test_no_program_acts_wrongly_and_the_unchanged_ones_finish() -> None:
 
 
 @pytest.mark.parametrize("family", FAMILIES[1:-1])
-def test_careful_programs_finish_rightly_and_careless_ones_never_act_wrongly(family: str) -> None:
-    results = [simulate(seed, family=family, shrinks=False) for seed in range(100)]
+@pytest.mark.parametrize("seeds", [40, pytest.param(100, marks=pytest.mark.nightly)])
+def test_careful_programs_finish_rightly_and_careless_ones_never_act_wrongly(family: str, seeds: int) -> None:
+    results = [simulate(seed, family=family, shrinks=False) for seed in range(seeds)]
     broken = [(one.seed, one.violations) for one in results if one.violations]
     assert not broken, f"scripts/simulate programs --family {family} --verbose {broken[0][0]}: {broken}"
     stops = {"cancel", "kill"}

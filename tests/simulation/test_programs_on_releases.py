@@ -23,9 +23,9 @@ def needs(commit: str) -> None:
     ("family", "row", "told"),
     [
         ("items", "W1", "has got the record"),
-        ("state", "state", "instead of"),
-        ("repeats", "acts", "missing acts ['charge"),
-        ("cancellation", "cancel", "missing acts ['release"),
+        pytest.param("state", "state", "instead of", marks=pytest.mark.nightly),
+        pytest.param("repeats", "acts", "missing acts ['charge", marks=pytest.mark.nightly),
+        pytest.param("cancellation", "cancel", "missing acts ['release", marks=pytest.mark.nightly),
     ],
 )
 def test_the_faults_of_84fc0344_are_found_and_shrunk(family: str, row: str, told: str) -> None:
@@ -48,12 +48,13 @@ def test_the_lost_events_of_c647e968_are_found() -> None:
 
 
 @pytest.mark.parametrize("commit", releases.RELEASES)
-def test_what_a_release_has_finished_rightly_still_finishes(commit: str) -> None:
+@pytest.mark.parametrize("seeds", [45, pytest.param(90, marks=pytest.mark.nightly)])
+def test_what_a_release_has_finished_rightly_still_finishes(commit: str, seeds: int) -> None:
     needs(commit)
-    row, failed = releases.compare(commit, range(90))
+    row, failed = releases.compare(commit, range(seeds))
     broken = [(one.seed, one.violations) for one in failed]
     assert not broken, f"scripts/simulate programs --against {commit} --verbose {broken[0][0]}: {broken}"
-    assert row["right_on_release"] > 20
+    assert row["right_on_release"] > seeds * 2 / 9
 
 
 @pytest.mark.parametrize(
