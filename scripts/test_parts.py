@@ -23,7 +23,7 @@ KINDS = {
     PLAIN: ("", 8),
     QUIET: ("quiet", 1),
 }
-QUICK_FILE_S_MAX = 5  # The quick run has the files without Ray that take no longer.
+QUICK_FILE_S_MAX = 9  # The quick run has the files without Ray that take no longer.
 QUICK_ON_RAY = ("agents", "approvals", "cli", "effects", "models", "runs")
 LEFT_OUT = (
     f"test: left out: most tests on Ray, and the other files that take over {QUICK_FILE_S_MAX} s. "
