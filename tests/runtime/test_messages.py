@@ -276,6 +276,19 @@ async def test_cancelling_a_caller_reaches_the_agent(p):
     assert await p.call("echo/a", "failed") == ["cancelled"]
 
 
+async def test_a_call_whose_caller_has_left_is_taken_out_of_the_mailbox(p, gate):
+    """The agent never begins a call that was cancelled while it waited (O5)."""
+    holding = asyncio.ensure_future(p.call("echo/a", "hold"))
+    await until(lambda: gate.at_work)
+    queued = asyncio.ensure_future(p.call("echo/a", "hear", number=1))
+    await until(lambda: waiting(p, "echo/a"))
+    queued.cancel()
+    await until(lambda: not waiting(p, "echo/a"))
+    gate.open.set()
+    assert await holding == "let go"
+    assert await p.call("echo/a", "recall") == []
+
+
 async def test_a_chain_that_closes_on_itself_is_a_deadlock_that_names_the_circle(p):
     """O4."""
     with pytest.raises(Deadlock) as caught:

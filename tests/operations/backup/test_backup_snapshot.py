@@ -166,3 +166,21 @@ def test_journals_that_refer_to_each_other_in_a_circle_are_in_step(
         write(tmp_path / str(number), files)
         first, second, third = (open_copy(tmp_path / str(number) / name).last_index for name in names)
         assert first >= second >= third >= max(first - 1, before)
+
+
+def test_a_long_scan_reads_the_kernels_events_on_its_way(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshot, "LOOK_EVERY_S", -1.0)
+    write(tmp_path, dict.fromkeys(["a", "b", "c"], b"old"), is_old=True)
+    order: list[str] = []
+    read = snapshot._Events.read
+
+    def noted(events: snapshot._Events) -> Iterator[str]:
+        order.append("events")
+        return read(events)
+
+    monkeypatch.setattr(snapshot._Events, "read", noted)
+    assert taken(tmp_path, meanwhile=order.append) == files_in(tmp_path)
+    first, *_, last = (place for place, name in enumerate(order) if name != "events")
+    assert "events" in order[first:last]
