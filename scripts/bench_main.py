@@ -57,6 +57,7 @@ from bench_rows import (
     sleepers,
     small_runs,
     start,
+    steady,
     wake,
     workspace,
 )
@@ -75,6 +76,7 @@ class Options:
     large: bool
     questions: Path | None = None
     turns: int = 1
+    commit: str = ""
 
 
 def runtime(options: Options) -> Iterator[Plain]:
@@ -195,7 +197,16 @@ def divided_broker(_: Options) -> Iterator[Plain]:
             yield from plain(list(partitions.rows(platform, count)))
 
 
+def steady_turns(options: Options) -> Iterator[Plain]:
+    say("streamed turns at steady rates, on each server in turn")
+    try:
+        yield from (row.plain() for row in steady.rows(with_peers=options.peers, commit=options.commit))
+    except peers.PeerFailed as failed:
+        raise click.ClickException(str(failed)) from None
+
+
 def loaded_service(options: Options) -> Iterator[Plain]:
+    yield from steady_turns(options)
     with stage() as platform:
         say("turns and webhooks at a rising rate, then a crowd at once")
         crowd = service_load.CROWD_LARGE if options.large else service_load.CROWD
@@ -315,6 +326,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "gateway": http,
     "chat": chatting,
     "service": loaded_service,
+    "steady": steady_turns,
     "partitions": divided_broker,
     "conversations": lambda options: plain(
         conversations.rows(conversations.COUNT_LARGE if options.large else conversations.COUNT)
@@ -347,7 +359,8 @@ PARTS = (
     "audit",
     "effects",
     "kill",
-)  # Of the others.
+    "steady",
+)  # Other benchmarks include these.
 ALL = tuple(name for name in BENCHES if name not in PARTS)
 
 
@@ -407,15 +420,25 @@ def _number(value: float | None) -> str:
     show_default=True,
     help="For plans, runs, loop and embedded with --peers: how often each system is measured.",
 )
+@click.option(
+    "--commit", default="", help="For service and steady: measure AIP at this commit in the same run."
+)
 @click.option("--strict", is_flag=True, help="Exit code 1 where a goal is missed.")
 def main(
-    name: str, as_json: bool, peers: bool, large: bool, questions: Path | None, turns: int, strict: bool
+    name: str,
+    as_json: bool,
+    peers: bool,
+    large: bool,
+    questions: Path | None,
+    turns: int,
+    commit: str,
+    strict: bool,
 ) -> None:
     """Measure the platform. Numbers of a busy machine say little: compare ratios."""
     found: list[Plain] = []
     began = time.monotonic()
     for bench in ALL if name == "all" else (name,):
-        for row in BENCHES[bench](Options(peers, large, questions, turns)):
+        for row in BENCHES[bench](Options(peers, large, questions, turns, commit)):
             found.append(row)
             if as_json:
                 print(json.dumps(row), flush=True)

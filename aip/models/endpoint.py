@@ -30,6 +30,7 @@ import msgspec
 from .. import secret
 from ..base.system.ownership import owned_client
 from ..runtime.backoff import retry_after_s
+from ..runtime.tick import tick_after
 from . import cloud, embeddings
 from .api_key import REFUSED, ApiKey
 from .chat import ANSWER_BYTES_MAX, Answer, Request
@@ -59,8 +60,9 @@ END_S_MAX = 0.05  # From a stream's last event to the end of its body, which mos
 CONNECT_S_MAX = 10.0  # A host that does not answer within it is down or not there.
 ERROR_BYTES_MAX = 2**20  # The most that is read of the body of an error status.
 SINGLE_MAX = 8  # The first texts of a stream are not joined, so that a short answer keeps its parts.
-JOIN_S = 0.05  # Between two texts of a stream. Each costs a message in every process on its way.
-# So many streams together join theirs for longer: to about this many texts a second, and at most for `JOIN_S_MAX`.
+# Later texts leave at multiples of this time, those of all streams together: a frame wakes every process on its way.
+JOIN_S = 0.1
+# Many open streams skip such ticks, to stay at about this many texts a second. None waits longer than `JOIN_S_MAX`.
 TEXTS_PER_S, JOIN_S_MAX = 500, 1.0
 # Below the five seconds of common servers: a request on a connection that is being closed is charged in full.
 KEEP_ALIVE_S = 4.0
@@ -162,7 +164,7 @@ class Endpoint:
 
     async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]:
         """The answer's texts as they come, and at last the answer. Raises the errors of `errors.py`."""
-        answer_stream, single = self._dialect.codec.stream(), SINGLE_MAX if self._join_s() == JOIN_S else 0
+        answer_stream, single = self._dialect.codec.stream(), SINGLE_MAX if self._join_ticks() == 1 else 0
         idle_s, chars, pace = self._config.idle_timeout_s, 0, _Pace()
         async with self._counted(self._bytes(request, timeout_s, idle_s, pace)) as parts:
             async for part in parts:
@@ -177,7 +179,7 @@ class Endpoint:
                 for text in filter(None, [*texts[:single], "".join(texts[single:])]):
                     single = max(0, single - 1)
                     chars += len(text)
-                    pace.due_at = asyncio.get_running_loop().time() + self._join_s()
+                    pace.due_at = tick_after(JOIN_S, self._join_ticks())
                     yield text
                 if answer_stream.done:
                     await _read_to_its_end(parts)
@@ -188,8 +190,8 @@ class Endpoint:
             yield rest
         yield self._dialect.marked(answer)
 
-    def _join_s(self) -> float:
-        return min(max(JOIN_S, self._streams / TEXTS_PER_S), JOIN_S_MAX)
+    def _join_ticks(self) -> int:
+        return max(1, math.ceil(min(self._streams / TEXTS_PER_S, JOIN_S_MAX) / JOIN_S))
 
     @asynccontextmanager
     async def _counted(
@@ -276,8 +278,9 @@ class Endpoint:
                 if pace is not None:
                     content.on_eof(pace.woken.set)
                 while not content.at_eof():
-                    async with _until(ends, idle_s):
-                        part = await content.readany()
+                    if not (part := content.read_nowait()):
+                        async with _until(ends, idle_s):
+                            part = await content.readany()
                     yield part
                     if pace is not None and not content.is_eof():
                         await pace.wait()

@@ -1,12 +1,17 @@
-"""Pauses of periodic tasks that end together. At rest, waking a process costs more than the work that its tasks then do."""
+"""Lets periodic tasks wake at the same moments. Waking a process costs more than the work that its tasks then do."""
 
 from __future__ import annotations
 
 import asyncio
 
 
+def tick_after(period_s: float, count: int = 1) -> float:
+    """Return the loop's time at the `count`-th next multiple of the period."""
+    period_ms = max(1, round(period_s * 1_000))  # The timers of uvloop count whole milliseconds.
+    now_ms = round(asyncio.get_running_loop().time() * 1_000)
+    return (now_ms // period_ms + count) * period_ms / 1_000
+
+
 async def next_tick(period_s: float) -> None:
     """Sleep until the loop's clock is at the next multiple of the period, which is at most one period away."""
-    period_ms = max(1, round(period_s * 1_000))  # Whole milliseconds, as the timers of uvloop have them.
-    now_ms = round(asyncio.get_running_loop().time() * 1_000)
-    await asyncio.sleep((period_ms - now_ms % period_ms) / 1_000)
+    await asyncio.sleep(tick_after(period_s) - asyncio.get_running_loop().time())

@@ -116,22 +116,25 @@ def service(stage: Stage, more: str = "", people: int = PEOPLE) -> Iterator[tupl
         minted = [mint(DEFAULT, Role.OPERATOR, f"user:{number}", time.time()) for number in range(people)]
         for record, _ in minted:
             page.add_key(record)
-    with _model() as model:
+    with model() as model_port:
         list(
             stage.platform.watch(
-                stage.platform.submit(stage.plan("chat", PLAN.format(port=model) + more), {})
+                stage.platform.submit(stage.plan("chat", PLAN.format(port=model_port) + more), {})
             )
         )
         place = {"host": "127.0.0.1", "port": (port := free_port())}
         serving.up(stage.home, serving.Deployment("aip.gateway.app:replica", (place,)))
-        yield port, [shown for _, shown in minted], model
+        yield port, [shown for _, shown in minted], model_port
 
 
 @contextmanager
-def _model() -> Iterator[int]:
-    with subprocess.Popen([sys.executable, ENDPOINT], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as model:
-        assert model.stdout is not None
-        yield int(model.stdout.readline())
+def model() -> Iterator[int]:
+    """Run the model's endpoint, and yield its port."""
+    with subprocess.Popen(
+        [sys.executable, ENDPOINT], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as process:
+        assert process.stdout is not None
+        yield int(process.stdout.readline())
 
 
 async def first_token_ms(port: int, key: str, talk: Talk) -> float:

@@ -11,6 +11,7 @@ import asyncio
 import json
 import random
 import time
+from collections.abc import AsyncIterator
 from contextlib import closing
 from typing import NamedTuple
 
@@ -99,10 +100,8 @@ def crowd_rows(stage: Stage, port: int, keys: list[str], count: int) -> list[Row
 
 
 async def _step(port: int, keys: list[str], per_s: float, step_s: float) -> Step:
-    rng, due = random.Random(per_s), time.perf_counter()
-    ends, turns, hooks = due + step_s, list[asyncio.Task[float]](), list[asyncio.Task[None]]()
-    while (due := due + rng.expovariate(per_s)) < ends:
-        await asyncio.sleep(due - time.perf_counter())
+    rng, turns, hooks = random.Random(per_s), list[asyncio.Task[float]](), list[asyncio.Task[None]]()
+    async for due in arrivals(per_s, step_s, rng):
         if rng.random() < WEBHOOK_SHARE:
             hooks.append(asyncio.create_task(_webhook(port)))
         else:
@@ -113,12 +112,21 @@ async def _step(port: int, keys: list[str], per_s: float, step_s: float) -> Step
     return Step(per_s, 1e3 * quantile([one.result() for one in turns], 0.95), "")
 
 
-async def turn(port: int, key: str, due: float) -> float:
+async def arrivals(per_s: float, step_s: float, rng: random.Random) -> AsyncIterator[float]:
+    """Yield the times of a Poisson process, each when it is due."""
+    due = time.perf_counter()
+    ends = due + step_s
+    while (due := due + rng.expovariate(per_s)) < ends:
+        await asyncio.sleep(due - time.perf_counter())
+        yield due
+
+
+async def turn(port: int, key: str, due: float, talk: chat.Talk = chat.turn) -> float:
     """The time from `due` to the first token of a new conversation. Raises if the answer is not whole."""
     link = await asyncio.open_connection("127.0.0.1", port)
     with closing(link[1]):
         late_s = time.perf_counter() - due
-        heard = await chat.turn(link, key, f"{WORDS} {PAUSE_S} 1 {next(NUMBERS)}", Heard(0.0, ""))
+        heard = await talk(link, key, f"{WORDS} {PAUSE_S} 1 {next(NUMBERS)}", Heard(0.0, ""))
     if heard.text != WHOLE:
         raise RuntimeError(f"the answer was {heard.text!r}")
     return late_s + heard.first_s

@@ -1,7 +1,8 @@
 """Frames between cells: many messages to one destination in one delivery.
 
 `FrameSender` has an outbox for each destination. At most one frame per destination is in flight; what gathers meanwhile leaves
-together in the next. There is no timer: one message when idle, thousands under load.
+together in the next. So a frame has one message when idle, and thousands under load. An item that no caller waits for, such as
+a deadlock probe, joins the next frame, and leaves by itself only after `DEFERRED_S`.
 
     the frame was        its items
     acknowledged         are the receiver's; messages without room in their mailbox come back in the ack (`Router.accepted`)
@@ -51,6 +52,7 @@ NON_MEMBER_TRIES_MAX = 20
 CATCH_UP_S = 2.0  # A cell learns of a membership by a push, at the latest with its next heartbeat.
 FLUSH_S = 1.0  # How long a cell that leaves waits for its last items to go out.
 ACK_HOLD_S = 0.001  # How long an ack waits for the replies to its own frame: a quick agent answers within one delivery.
+DEFERRED_S = 0.1
 SOURCES_MAX = 20_000  # Whose last frames are remembered: twice the cells of a platform. Each run is one.
 NOTHING: Mapping[int, str] = {}
 
@@ -58,7 +60,7 @@ NOTHING: Mapping[int, str] = {}
 class Outbox:
     """Items that wait for one destination."""
 
-    __slots__ = ("busy", "in_flight", "is_given_up", "is_orphaned", "queue", "tries")
+    __slots__ = ("busy", "in_flight", "is_given_up", "is_orphaned", "queue", "timer", "tries")
 
     def __init__(self) -> None:
         self.queue: deque[Item] = deque()
@@ -66,6 +68,7 @@ class Outbox:
         self.in_flight: Sequence[Item] = ()  # The items of the frame whose fate is not known yet.
         self.is_orphaned = False  # Its destination has left the membership meanwhile.
         self.is_given_up = False  # Its destination is no member, and has accepted no connection.
+        self.timer: asyncio.TimerHandle | None = None  # It starts the frame of deferred items.
         self.tries = 0  # In a row, without an answer.
 
     def next_items(self, items_max: int, bytes_max: int) -> list[Item]:
@@ -178,8 +181,8 @@ class FrameSender:
         )
         self.is_closing = False  # Frames that are queued from now on may not be sent.
 
-    def send(self, destination: str, item: Item) -> None:
-        """Queue one item for another cell and see that it leaves."""
+    def send(self, destination: str, item: Item, is_deferred: bool = False) -> None:
+        """Queue one item for another cell. It leaves at once, or with `is_deferred` within `DEFERRED_S`."""
         if isinstance(item, Reply):
             for ack in self.open_acks.get(destination, ()):
                 if ack.add(item):
@@ -191,9 +194,20 @@ class FrameSender:
         if outbox is None:
             outbox = self.outboxes[destination] = Outbox()
         outbox.queue.append(item)
-        if not outbox.busy:
-            outbox.busy = True
-            self._pumps[destination] = self._tasks.start(self._pump(destination, outbox))
+        if outbox.busy:
+            return
+        if not is_deferred or self.is_closing:
+            self._start_pump(destination, outbox)
+        elif outbox.timer is None:
+            outbox.timer = asyncio.get_running_loop().call_later(
+                DEFERRED_S, self._start_pump, destination, outbox
+            )
+
+    def _start_pump(self, destination: str, outbox: Outbox) -> None:
+        if outbox.timer is not None:
+            outbox.timer.cancel()
+        outbox.busy, outbox.timer = True, None
+        self._pumps[destination] = self._tasks.start(self._pump(destination, outbox))
 
     def probe(self, destination: str, item: Item) -> Outbox:
         """Send an item unless others are under way. The outbox will tell whether the destination is gone."""
@@ -297,6 +311,9 @@ class FrameSender:
 
     async def flush(self) -> None:
         """Return when all outboxes are empty, or after `flush_s`. A frame that does not arrive may fill another outbox."""
+        for destination, outbox in self.outboxes.items():
+            if outbox.timer is not None:
+                self._start_pump(destination, outbox)
         with suppress(TimeoutError):
             async with asyncio.timeout(self.flush_s):
                 while self._pumps:

@@ -20,7 +20,7 @@ from ...base.system.ownership import owned
 from ...errors import AIPError, MailboxFull, Undelivered, to_record
 from ...storage.settings import Limits
 from ..backoff import Backoff
-from ..envelope import Cancel, Claim, Credit, Envelope, HandOver, Item, Kind, Reply, Taken, Waited
+from ..envelope import Cancel, Claim, Credit, Envelope, HandOver, Item, Kind, Probe, Reply, Taken, Waited
 from ..executor import Tasks
 from ..guard.credential import person_of
 from ..ports import Audit, Clock, Locator, Transport
@@ -246,12 +246,12 @@ class Router:
 
     # Outcomes -------------------------------------------------------------------------------------------------------
 
-    def send(self, destination: str, item: Item) -> None:
-        """Send an item to a cell, which may be this one."""
+    def send(self, destination: str, item: Item, is_deferred: bool = False) -> None:
+        """Send an item to a cell, which may be this one. A deferred item and a probe wait briefly for the next frame."""
         if destination == self._cell:
             self._handle(destination, item)
         else:
-            self.frames.send(destination, item)
+            self.frames.send(destination, item, is_deferred or type(item) is Probe)
 
     def answer(self, envelope: Envelope, payload: bytes | None = None, error: AIPError | None = None) -> None:
         """Send the outcome of a message to its caller. Errors of a tell, which has no caller, go to the audit log."""

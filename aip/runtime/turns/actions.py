@@ -268,7 +268,9 @@ class Actions:
     def progress(self, fraction: float | None, text: str) -> Awaitable[None]:
         turn = self.turn
         reported = turn.reported
-        if reported.kind != Kind.TELL:
+        if (
+            reported.kind == Kind.CALL
+        ):  # A tell has no caller, and the reader of a stream gets only its parts.
             # As exact types: a frame with numpy's would not be sent, and take its neighbours' messages with it.
             done = None if fraction is None else float(fraction)
             item = Progress(reported.id, done, sendable(str(text)[:500]))

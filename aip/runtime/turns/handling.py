@@ -216,8 +216,9 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
                 if passages and (yielded := yielded + 1) % cell.limits.stream_window == 0:
                     await asyncio.sleep(0)  # No window stops an agent that never waits.
     finally:
+        # Readers have this text already, so it travels with the reply.
         for data in passages.end() if passages else ():
-            cell.router.send(envelope.origin, Part(envelope.id, number, data))
+            cell.router.send(envelope.origin, Part(envelope.id, number, data), is_deferred=True)
             number += 1
     return codec.encode(number)
 
