@@ -6,6 +6,8 @@ import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from aip.actors.records.running import find
+
 from ..client.local import connect
 from ..errors import AIPError, NotFound
 from ..storage.settings import Home
@@ -45,7 +47,8 @@ class _Routes:
                 raise NotFound(
                     f"there is no {path[:200]}", hint=f"this application serves {', '.join(PATHS)}"
                 )
-            await asyncio.to_thread(self._platform._await_takeover)
+            if find(self._platform.home) is None:
+                await asyncio.to_thread(self._platform._await_takeover)
             gateway = await self._current_gateway()
         except AIPError as error:
             await problem_response(error)(scope, receive, send)

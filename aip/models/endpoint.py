@@ -30,7 +30,7 @@ import msgspec
 from .. import secret
 from ..base.system.ownership import owned_client
 from ..runtime.backoff import retry_after_s
-from ..runtime.tick import tick_after
+from ..runtime.tick import until_tick_s
 from . import cloud, embeddings
 from .api_key import REFUSED, ApiKey
 from .chat import ANSWER_BYTES_MAX, Answer, Request
@@ -179,7 +179,7 @@ class Endpoint:
                 for text in filter(None, [*texts[:single], "".join(texts[single:])]):
                     single = max(0, single - 1)
                     chars += len(text)
-                    pace.due_at = tick_after(JOIN_S, self._join_ticks())
+                    pace.due_at = asyncio.get_running_loop().time() + until_tick_s(JOIN_S, self._join_ticks())
                     yield text
                 if answer_stream.done:
                     await _read_to_its_end(parts)

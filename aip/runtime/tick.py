@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 
 
-def tick_after(period_s: float, count: int = 1) -> float:
-    """Return the loop's time at the `count`-th next multiple of the period."""
+def until_tick_s(period_s: float, count: int = 1) -> float:
+    """Return the time until the loop's clock is at the `count`-th next multiple of the period."""
     period_ms = max(1, round(period_s * 1_000))  # The timers of uvloop count whole milliseconds.
     now_ms = round(asyncio.get_running_loop().time() * 1_000)
-    return (now_ms // period_ms + count) * period_ms / 1_000
+    return (count * period_ms - now_ms % period_ms) / 1_000
 
 
 async def next_tick(period_s: float) -> None:
     """Sleep until the loop's clock is at the next multiple of the period, which is at most one period away."""
-    await asyncio.sleep(tick_after(period_s) - asyncio.get_running_loop().time())
+    await asyncio.sleep(until_tick_s(period_s))

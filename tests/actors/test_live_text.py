@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -118,6 +120,35 @@ async def test_ten_times_the_pieces_cost_the_control_processes_no_more(
     more = {(to, what): count for (to, what), count in (many - few).items() if what not in by_clock}
     # Requests that are made together may or may not share a message.
     assert sum(count for (to, _), count in more.items() if to not in ("cell", "gateway")) < 10, more
+
+
+async def test_one_turn_needs_few_frames_and_requests(shop: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange, frames, requests = Connection.exchange, list[str](), Counter[str]()
+
+    def counted(self: Connection, method: str, payload: bytes) -> Any:
+        if method == "deliver":
+            frames.append(" ".join(type(item).__name__ for item in decode_frame(payload).items))
+        else:
+            requests[method] += 1
+        return exchange(self, method, payload)
+
+    await shop.talk("Hello", "Hello.", agent="shop.desk")
+    monkeypatch.setattr(chat, "WAIT_S", 3_600.0)
+    monkeypatch.setattr("aip.runtime.delivery.frames.DEFERRED_S", 3_600.0)
+    monkeypatch.setattr(Connection, "exchange", counted)
+    monkeypatch.setattr(os, "fdatasync", journal_syncs := Mock(wraps=os.fdatasync))
+    turn = await ask(shop, "Once ", first := asyncio.Event(), "upon", second := asyncio.Event())
+    async with shop.stream(turn) as events:
+        await read_text(events, "Once ")
+        first.set()
+        await read_text(events, "upon")
+        second.set()
+        assert told([event async for event in events]) == "[end done]"
+    # The message, the first piece and the end each go through the service's process. The second piece goes past it.
+    assert frames == [*["Envelope"] * 2, *["Part"] * 2, "Follow", "Text", *["Part Part Part Reply"] * 2]
+    for method, count_max in {"chat_send": 1, "chat_events": 3, "activate": 1, "steps": 4}.items():
+        assert requests[method] <= count_max, method
+    assert journal_syncs.call_count <= 2, "the broker syncs the accepted turn and the finished one"
 
 
 async def test_a_cell_on_another_node_gathers_the_pieces_of_text(shop: Scene) -> None:

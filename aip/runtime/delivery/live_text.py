@@ -28,6 +28,8 @@ from ..envelope import Envelope, Follow, Item, Kind, Text
 LIVE = "aip.live"
 PASSAGE_CHARS_MAX = 65_536  # Bounds what waits for a reader that stands still.
 REPEATED_CHARS_MIN = 16
+# The keys of the parts that sum a turn up. No reader acts on one before the reply, with which it therefore travels.
+SUMMARY_KEYS = ("spent", "state", "answer")
 KEPT_S = 60.0  # After its end, since its last part may still be under way when the turn is stopped.
 
 
@@ -121,6 +123,10 @@ class LiveText:
     def arrived(self, said: Text) -> None:
         for follower in self._followers.get(said.ticket, ()):
             follower.add(said)
+
+
+def is_summary(part: Any) -> bool:
+    return isinstance(part, dict) and next(iter(part), None) in SUMMARY_KEYS
 
 
 class PassageWriter:

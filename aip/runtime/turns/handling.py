@@ -17,7 +17,7 @@ from .. import codec
 from ..codec import all_parts
 from ..delivery.calls import receipt_check
 from ..delivery.frames import Outbox
-from ..delivery.live_text import PassageWriter
+from ..delivery.live_text import PassageWriter, is_summary
 from ..envelope import Kind, Part, Taken
 from ..guard import approval
 from ..outages import PROBE
@@ -206,10 +206,11 @@ async def _send_parts(turn: CellTurn, promised: Callable[[Any], Any], parts: Any
                     number += 1
                     continue
                 encoded = codec.encode(value := promised(part), cell.limits)
+                is_deferred = passages is not None and is_summary(value)
                 for data in passages.parts(value, encoded) if passages else (encoded,):
                     while number - turn.credited >= cell.limits.stream_window:
                         await _wait_for_reader(turn, turn.wake)
-                    cell.router.send(envelope.origin, Part(envelope.id, number, data))
+                    cell.router.send(envelope.origin, Part(envelope.id, number, data), is_deferred)
                     number += 1
                     while needs_receipt(data) and turn.credited < number:
                         await _wait_for_reader(turn, turn.wake)

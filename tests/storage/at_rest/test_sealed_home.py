@@ -86,6 +86,15 @@ def check_all(home: Home) -> None:
     assert PersonKeyFolder(home).by_id("id1") == b"k" * 32
 
 
+def test_a_file_of_a_sealed_home_can_be_removed_twice(home: Home) -> None:
+    wish(home)
+    seal_home(home)
+    write_file(note := home.root / "note", b"text")
+    at_rest.remove_file(note)
+    at_rest.remove_file(note)
+    assert not note.exists()
+
+
 def test_a_sealed_home_shows_no_secret_and_opens_to_the_same_bytes(home: Home) -> None:
     before = files(home)
     wish(home)
