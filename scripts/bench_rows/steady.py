@@ -81,7 +81,7 @@ def rows(
     """Measure both hosts, and beside them the other systems and AIP at an earlier commit, where those are asked for."""
     with ExitStack() as stack:
         model_url = f"http://127.0.0.1:{stack.enter_context(chat.model())}/v1"
-        commands = {
+        commands: dict[str, tuple[Sequence[str | Path], Path]] = {
             ON_RAY: ([sys.executable, SCRIPTS / "chat_on_ray.py"], ROOT),
             EMBEDDED: ([sys.executable, SCRIPTS / "embedded_chat" / "program.py", model_url], ROOT),
         }
