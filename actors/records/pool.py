@@ -234,7 +234,6 @@ class Pool:
 
         True if the wanted cells have changed.
         """
-        agents = sum(load for cell, load in self.load.items() if not node_of_cell(cell))
         if self._is_awaited(now):
             self._awaited_at = now
         if not self.is_idle(now):
@@ -247,15 +246,22 @@ class Pool:
             self.successors.clear()
             return True
         serving = self.serving()
-        needed = min(-(-agents // self.density), cells_max)
+        needed = self.cells_needed(cells_max)
         if serving and needed > len(serving):
             self._spare_since = None
             self.grow(needed - len(serving))
             return True
         # A cell that is drained from now on ends after the next membership is published.
         ended = self._end_drained()
-        self._drain_spare(serving - self._on_leaving_nodes, agents, now)
+        self._drain_spare(serving - self._on_leaving_nodes, self._agents(), now)
         return ended
+
+    def cells_needed(self, cells_max: int) -> int:
+        """How many shared cells the present agents fill."""
+        return min(-(-self._agents() // self.density), cells_max)
+
+    def _agents(self) -> int:
+        return sum(load for cell, load in self.load.items() if not node_of_cell(cell))
 
     def _is_awaited(self, now: float) -> bool:
         """Whether messages wait for a cell that is starting; for `CELL_START_S` at most."""

@@ -44,7 +44,7 @@ from .colocation import Colocation
 from .membership import MembershipPublisher
 from .node_cells import follow_callers, may_read
 from .project_quotas import ProjectQuotas
-from .spreading import Spreading
+from .spreading import IdleCores, Spreading
 from .well_known import well_known_manifests, well_known_pool
 
 CELLS_WITHIN_S = 120.0  # A run waits so long for all its cells. A cloud takes about that for a machine.
@@ -77,6 +77,7 @@ class Pools:
     naming: asyncio.Lock = field(default_factory=asyncio.Lock)  # Held while names are compared and declared.
     ending: set[str] = field(default_factory=set)  # The pools of services whose names are being retracted.
     _well_known: set[str] = field(default_factory=set)  # Such types that this process has declared.
+    _idle_cores: IdleCores = field(default_factory=IdleCores)
 
     @cached_property
     def spreading(self) -> Spreading:
@@ -415,11 +416,14 @@ class Pools:
         self._make_room(now)
         self._grow_busy(now)
         most, nodes = self.cells_max(), self._staying()
+        is_one_machine = self.cluster.has_room_here and len(nodes) < 2
+        self._idle_cores.look(now)
         for pool in list(self.by_name.values()):
             pool.waiting = sum(calls for run, calls in waiting.items() if run in pool.runs)
-            if pool.resize(now, self.spreading.cells_max(pool, most, nodes, now)) | pool.replace_cells_on(
-                self.cluster.leaving, now
-            ):
+            cells_max = self.spreading.cells_max(pool, most, nodes, now)
+            if is_one_machine:
+                cells_max = self._idle_cores.cells_max(pool, cells_max)
+            if pool.resize(now, cells_max) | pool.replace_cells_on(self.cluster.leaving, now):
                 self._reconcile(pool)
         if self._follow_callers() or self._draining() != draining:
             await self.membership.publish()

@@ -2,14 +2,20 @@
 
 A cell is busy while its event loop wants a processor. Calls that wait for a vendor need none, so they add no cell or node.
 A turn that has begun stays in its cell: a further cell helps the work that begins after it.
+
+On a platform of one machine, agents at the default density get a further cell only for a core that is idle (`IdleCores`).
+Without one, the cell would take its time from the others, and make their batches smaller.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
+
+from aip.base.system import idle_cpu_s
+from aip.storage.settings import DEFAULT_LIMITS
 
 from ..nodes.cluster import slots_of
 from ..records.pool import Pool
@@ -19,7 +25,34 @@ BUSY_FOR_S = 10.0  # Longer than a start with its imports.
 GATE_WITHIN_S = 20.0  # By then the calls of new agents wait at their gate, if they have to.
 WAITING_FOR_S = 5.0  # Each burst of calls waits a moment for its slots, also if the vendor has room.
 AGENTS_OF_CELL_MIN = 4  # Fewer are not spread evenly by a hash.
+CORE_IDLE = 0.75  # Of the time. A core counts as idle beside the platform's housekeeping.
 Nodes = Mapping[str, Mapping[str, Any]]
+
+
+class IdleCores:
+    """The cores of this machine that had no work of any program between the last two looks."""
+
+    def __init__(self, read_idle_s: Callable[[], float | None] = idle_cpu_s) -> None:
+        self._read_idle_s = read_idle_s
+        self._last: tuple[float, float] | None = None  # The time of the last look, and the idle time then.
+        self._left: int | None = None  # None: the system does not tell.
+
+    def look(self, now: float) -> None:
+        if (idle_s := self._read_idle_s()) is None:
+            self._last = self._left = None
+            return
+        then, idle_before_s = self._last or (now, idle_s)
+        idle_cores = (idle_s - idle_before_s) / (now - then) if now > then else 0.0
+        self._last, self._left = (now, idle_s), max(0, int(idle_cores + 1 - CORE_IDLE))
+
+    def cells_max(self, pool: Pool, most: int) -> int:
+        """The cells that a pool may have now. Those that it lacks take idle cores. A density that was set is obeyed."""
+        if self._left is None or pool.spec.density or pool.density != DEFAULT_LIMITS.density:
+            return most
+        cells = len(pool.serving())
+        further = min(self._left, max(0, pool.cells_needed(most) - cells)) if cells else 0
+        self._left -= further
+        return min(most, cells + further)
 
 
 @dataclass(eq=False)

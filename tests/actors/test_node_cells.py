@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,9 +11,11 @@ import pytest
 from aip.actors.records.pool import Pool, PoolSpec
 from aip.actors.root.membership import membership
 from aip.actors.root.node_cells import STARTED_WITHIN_S, follow_callers, may_read, portable_types
-from aip.actors.root.spreading import BUSY_FOR_S, Spreading
+from aip.actors.root.spreading import BUSY_FOR_S, IdleCores, Spreading
+from aip.base.system import idle_cpu_s, is_linux
 from aip.orchestration.parse.agents import MODEL_AGENT, TOOL_SERVER
 from aip.runtime.delivery.placement import Placement
+from aip.storage.settings import DEFAULT_LIMITS, Limits
 
 FAR, NEAR = "http://vendor.example/v1", "http://localhost:11434/v1"
 
@@ -27,8 +31,8 @@ def own(**config: Any) -> PoolSpec:
     return PoolSpec("m", {"model": entry}, "", configs={"model": config}, at_control=True)
 
 
-def running(spec: PoolSpec, node: str) -> Pool:
-    pool = Pool(spec, 0)
+def running(spec: PoolSpec, node: str, limits: Limits = DEFAULT_LIMITS) -> Pool:
+    pool = Pool(spec, 0, limits)
     pool.hold("r", 1)
     pool.want((), (), 0)
     pool.joined(f"cell-{spec.pool}-0", node, 1)
@@ -122,3 +126,40 @@ def test_bursts_that_wait_only_for_a_moment_get_a_node(waits_s, grows) -> None:
         pool.waiting = 5_000 * (now % 10 < waits_s)
         found.add(spreading.cells_max(pool, 100, nodes("node-b"), now))
     assert (100 in found) is grows
+
+
+def cells_after(idle_cores: float | None, *pools: Pool) -> list[int]:
+    """The cells of these pools, each with 5,000 agents, after a second with so many idle cores."""
+    readings = iter((None, None) if idle_cores is None else (100.0, 100.0 + idle_cores))
+    cores = IdleCores(lambda: next(readings))
+    cores.look(0)
+    cores.look(1)
+    for pool in pools:
+        pool.load[f"cell-{pool.spec.pool}-0"] = 5_000
+        pool.resize(1, cores.cells_max(pool, 4))
+    return [len(pool.serving()) for pool in pools]
+
+
+@pytest.mark.parametrize(
+    ("idle_cores", "cells"),
+    [(0.0, [1, 1]), (0.7, [1, 1]), (0.85, [2, 1]), (4.0, [4, 2]), (30.0, [4, 4]), (None, [4, 4])],
+)
+def test_pools_of_one_machine_add_a_cell_only_for_an_idle_core(
+    idle_cores: float | None, cells: list[int]
+) -> None:
+    pools = (running(PoolSpec(name, {}, "/code"), "node-0") for name in "ab")
+    assert cells_after(idle_cores, *pools) == cells
+
+
+def test_a_density_that_was_set_is_obeyed_without_an_idle_core() -> None:
+    by_plan = running(PoolSpec("a", {}, "/code", density=500), "node-0")
+    by_settings = running(PoolSpec("b", {}, "/code"), "node-0", Limits(density=100))
+    assert cells_after(0.0, by_plan, by_settings) == [4, 4]
+
+
+@pytest.mark.skipif(not is_linux(), reason="only Linux tells")
+def test_idle_time_is_that_of_the_usable_processors(monkeypatch: pytest.MonkeyPatch) -> None:
+    table = "cpu  2 0 2 900 90 0\ncpu0 1 0 1 600 60 0\ncpu1 1 0 1 300 30 0\nintr 7\n"
+    monkeypatch.setattr(Path, "read_text", lambda _: table)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {1})
+    assert idle_cpu_s() == 330 / os.sysconf("SC_CLK_TCK")

@@ -152,6 +152,17 @@ def usable_cpus() -> int:
         return os.cpu_count() or 1
 
 
+def idle_cpu_s() -> float | None:
+    """The time since boot in which the usable processors have had no work, summed (proc_stat(5)). None where it is unknown."""
+    if sys.platform == "linux":
+        usable = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+        with contextlib.suppress(OSError):
+            rows = (line.split() for line in Path("/proc/stat").read_text().splitlines())
+            ticks = sum(int(row[4]) + int(row[5]) for row in rows if row and row[0] in usable)  # idle, iowait
+            return ticks / os.sysconf("SC_CLK_TCK") or None  # Some sandboxes show only zeros.
+    return None
+
+
 def ephemeral_port_min() -> int:
     """The lowest port that the kernel chooses by itself."""
     if is_linux():
