@@ -14,7 +14,7 @@ from .settings import Limits
 
 RETRY_AFTER_S = 1.0
 STREAMS_OF_END_USER, STREAMS_OF_OTHERS = 1_000, 10_000  # A front end may have one key for all.
-SENT_AT_ONCE = 1_024  # The broker answers in order, and an approval must not wait behind all new turns.
+SENT_AT_ONCE = 128  # The broker answers in order, and an approval must not wait behind all new turns.
 
 
 class ChatLoad:

@@ -1,9 +1,15 @@
-"""The limit on the requests that one replica has in progress, and the requests that are answered beyond it."""
+"""The limits on the requests that one replica has in progress and begins at once, and the urgent requests that skip both.
+
+An urgent request needs several rounds of the event loop, and a round runs all that is ready. So other requests begin in the order
+of their arrival, only `BEGUN_IN_ROUND` in a round, which keeps the rounds short when thousands arrive together.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
+from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
 
@@ -18,6 +24,7 @@ from .settings import Limits
 SPARE_CONNECTIONS = 1_000  # For urgent requests and refusals.
 OWN_FILES = 1_000  # Journals, the sockets of the platform's processes, and connections to vendors.
 RETRY_AFTER_S = 1.0
+BEGUN_IN_ROUND = 32  # Each takes up to a millisecond.
 
 IS_URGENT = ContextVar("is_urgent", default=False)  # Of the present request.
 _URGENT = re.compile(
@@ -46,12 +53,42 @@ def capacity(limits: Limits) -> tuple[int, int]:
     return min(limits.requests_at_once, connections - min(SPARE_CONNECTIONS, connections // 4)), connections
 
 
+class RoundLimit:
+    """Lets tasks pass in the order of their arrival. After each `BEGUN_IN_ROUND`, the next ones wait for a further round."""
+
+    def __init__(self) -> None:
+        self._passed = (
+            0  # Since the last call of `_next_round`, which is scheduled while this is at the limit.
+        )
+        self._waiting: deque[asyncio.Future[None]] = deque()
+
+    async def wait(self) -> None:
+        if self._passed < BEGUN_IN_ROUND:
+            self._count_passed()
+        else:
+            self._waiting.append(released := asyncio.get_running_loop().create_future())
+            await released
+
+    def _count_passed(self) -> None:
+        self._passed += 1
+        if self._passed == BEGUN_IN_ROUND:
+            asyncio.get_running_loop().call_soon(self._next_round)
+
+    def _next_round(self) -> None:
+        self._passed = 0
+        while self._waiting and self._passed < BEGUN_IN_ROUND:
+            if not (released := self._waiting.popleft()).cancelled():
+                released.set_result(None)
+                self._count_passed()
+
+
 class OverloadMiddleware:
     def __init__(
         self, app: ASGIApp, requests_max: int, respond: Callable[[Scope, AIPError], Response]
     ) -> None:
         self._app, self._requests_max, self._respond = app, requests_max, respond
         self._count = 0
+        self._round_limit = RoundLimit()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http" or is_urgent(scope):
@@ -67,6 +104,7 @@ class OverloadMiddleware:
             self._count += 1
             IS_URGENT.set(False)  # A request may inherit the context of the one before it on its connection.
             try:
+                await self._round_limit.wait()
                 await self._app(scope, receive, send)
             finally:
                 self._count -= 1

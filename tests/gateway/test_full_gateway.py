@@ -77,6 +77,29 @@ async def test_a_full_replica_refuses_in_its_own_words_and_answers_urgent_reques
     assert len(full.paths) == 2 + len(URGENT)
 
 
+@pytest.mark.parametrize("crowd", [100, 1_000])
+async def test_an_urgent_request_overtakes_a_crowd_that_begins_in_its_order(crowd):
+    begun = []
+
+    async def app(scope, receive, send):
+        begun.append(scope["path"])
+
+    limited = OverloadMiddleware(app, crowd, None)
+    paths = [*(f"/v1/runs/{number}" for number in range(crowd)), "/v1/kill"]
+    tasks = [asyncio.create_task(limited({"type": "http", "path": path}, None, None)) for path in paths]
+    await asyncio.sleep(0)
+    assert begun == [*paths[: overload.BEGUN_IN_ROUND], "/v1/kill"]
+    begun.pop()
+    for left in (60, 61):  # Their clients have given up.
+        tasks.pop(left).cancel()
+        del paths[left]
+    while not all(task.done() for task in tasks):
+        before = len(begun)
+        await asyncio.sleep(0)
+        assert len(begun) - before <= overload.BEGUN_IN_ROUND
+    assert begun == paths[:-1]
+
+
 async def test_idle_connections_make_room_for_a_request(full, monkeypatch):
     monkeypatch.setattr(http_server, "CLOSED_AT_ONCE", 4)
     monkeypatch.setattr(http_server, "IDLE_AFTER_S", 1.0)
