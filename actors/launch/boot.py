@@ -6,9 +6,7 @@ The command line never imports Ray: this process does, once, and ends; the detac
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 
@@ -17,7 +15,7 @@ from aip.storage.settings import RECOVERY_RECORD, Home
 
 from ..records import platform as record
 from ..records.running import find
-from . import ray_head, worker
+from .driver import run_driver
 
 BOOT_TIMEOUT_S = 120.0
 MODULE = "aip.actors.launch.boot"
@@ -47,31 +45,13 @@ def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None 
             from . import keys
 
             keys.refuse_unfinished(home)
-    environment = record.driver_environment(home, platform)
-    arguments = [str(home.root), str(idle_stop_s)]
-    with tempfile.TemporaryFile() as output:
-        try:
-            server, files = ray_head.fork_server_socket(platform.temp_dir), [output.fileno()] * 3
-            forked = worker.fork(server, MODULE, arguments, environment, files)
-            if forked is not None:
-                forked.settimeout(BOOT_TIMEOUT_S)
-                code = ord(forked.recv(1) or b"\1")
-            else:
-                code = subprocess.run(  # noqa: S603 - our own interpreter and module
-                    [sys.executable, "-P", "-m", MODULE, *arguments],
-                    env=environment,
-                    stdin=subprocess.DEVNULL,
-                    stdout=output,
-                    stderr=output,
-                    timeout=BOOT_TIMEOUT_S,
-                    check=False,
-                ).returncode
-        except (TimeoutError, subprocess.TimeoutExpired):
-            raise PlatformUnavailable(f"the actors did not start within {BOOT_TIMEOUT_S:g} s") from None
-        output.seek(0)
-        tail = "\n".join(output.read().decode(errors="replace").strip().splitlines()[-15:])
-    if code:
-        raise PlatformUnavailable(f"the actors did not start:\n{tail}", hint="see `aip doctor`")
+    environment, arguments = record.driver_environment(home, platform), [str(home.root), str(idle_stop_s)]
+    try:
+        done = run_driver(platform, MODULE, arguments, environment, BOOT_TIMEOUT_S)
+    except TimeoutError:
+        raise PlatformUnavailable(f"the actors did not start within {BOOT_TIMEOUT_S:g} s") from None
+    if done.code:
+        raise PlatformUnavailable(f"the actors did not start:\n{done.error_tail}", hint="see `aip doctor`")
 
 
 def _start(home: Home, platform: record.PlatformRecord, idle_stop_s: float) -> None:

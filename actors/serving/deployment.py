@@ -17,8 +17,7 @@ import gc
 import importlib
 import json
 import os
-import subprocess
-import sys
+import signal
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -28,11 +27,13 @@ from aip.errors import PlatformUnavailable, Unavailable
 from aip.storage.settings import Home
 
 from ..launch import launcher, worker
+from ..launch.driver import run_driver
 from ..launch.ray_head import import_path
 from ..records import platform as record
 from ..records.frozen import watched
 from . import shared_port
 
+MODULE = "aip.actors.serving.deployment"
 APPLICATION = "aip-gateway"
 NAMESPACE = "serve"
 CONTROLLER = "serve-controller"  # The name of its health page.
@@ -48,6 +49,8 @@ SERVE_PERIODS = {
     "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000",
     "RAY_SERVE_EVENT_LOOP_MONITORING_INTERVAL_S": "60",  # Each look lists all tasks, of which a stream has three.
 }
+# The start of a gateway takes three rounds of a new controller, which are shorter for so long.
+START_S, START_ROUND_S = 10.0, 0.05
 DEPLOYMENT = worker.SERVE  # This variable gives the deployment to the replicas.
 
 
@@ -150,31 +153,13 @@ def _in_ray(home: Home, *words: str) -> bytes:
         "AIP_HOME": str(home.root),
         **({"PYTHONPATH": path} if path else {}),
     }
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "aip.actors.serving.deployment",
-        words[0],
-        running.address,
-        *words[1:],
-    ]
     try:
-        done = subprocess.run(  # noqa: S603 - our own interpreter and module
-            command,
-            env=environment,
-            cwd=home.root,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=DEPLOY_S,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
+        done = run_driver(running, MODULE, [words[0], running.address, *words[1:]], environment, DEPLOY_S)
+    except TimeoutError:
         raise PlatformUnavailable(f"the gateway was not ready after {DEPLOY_S:g} s") from None
-    if done.returncode:
-        tail = "\n".join(done.stderr.decode(errors="replace").strip().splitlines()[-15:])
-        raise PlatformUnavailable(f"the gateway did not start:\n{tail}", hint="see `aip doctor`")
-    return done.stdout.strip().splitlines()[-1] if done.stdout.strip() else b""
+    if done.code:
+        raise PlatformUnavailable(f"the gateway did not start:\n{done.error_tail}", hint="see `aip doctor`")
+    return done.output.strip().rpartition(b"\n")[2]
 
 
 # Inside Ray
@@ -201,13 +186,21 @@ def watch_controller() -> None:
             await asyncio.Event().wait()
 
     _watching.append(asyncio.get_running_loop().create_task(beat()))
+    _hurry_first_rounds()
+
+
+def _hurry_first_rounds() -> None:
+    from ray.serve._private import controller
+
+    settings, name = vars(controller), "CONTROL_LOOP_INTERVAL_S"
+    if name in settings:  # If Ray renames it, the start is only slower.
+        asyncio.get_running_loop().call_later(START_S, settings.__setitem__, name, settings[name])
+        settings[name] = START_ROUND_S
 
 
 def _deploy(address: str, wanted: Deployment) -> None:
     environment = {DEPLOYMENT: json.dumps(asdict(wanted)), **SERVE_PERIODS}
-    environment["RAY_SERVE_CONTROLLER_CALLBACK_IMPORT_PATH"] = (
-        "aip.actors.serving.deployment:watch_controller"
-    )
+    environment["RAY_SERVE_CONTROLLER_CALLBACK_IMPORT_PATH"] = f"{MODULE}:watch_controller"
     if wanted.serve_port:
         environment |= {"RAY_SERVE_ENABLE_HA_PROXY": "1", "RAY_SERVE_THROUGHPUT_OPTIMIZED": "1"}
         environment["RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S"] = str(PROXY_READY_S)
@@ -274,11 +267,13 @@ def _shut_down(address: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m aip.actors.serving.deployment")
+    parser = argparse.ArgumentParser(prog=f"python -m {MODULE}")
     parser.add_argument("verb", choices=["up", "down", "state"])
     parser.add_argument("address")
     parser.add_argument("wanted", nargs="?", default="{}")
     options = parser.parse_args()
+    signal.alarm(int(DEPLOY_S))  # The caller gives up then, and cannot end a child of the fork server.
+    os.chdir(Home.find().root)  # Ray puts this folder on the import path of the replicas.
     match options.verb:
         case "up":
             wanted = json.loads(options.wanted)

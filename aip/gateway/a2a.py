@@ -23,8 +23,10 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import importlib
 import logging
 import re
+import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -64,6 +66,7 @@ CARDS_PER_S = 5.0  # Of one address. A card is some kilobytes, and clients may k
 CARD_S = 60  # How long a client may keep a card: after an upgrade it can be outdated so long.
 A2A_JSON, JSON = "application/a2a+json", "application/json"
 VERSION_HEADER = "A2A-Version"
+ERRORS_MODULE = "aip.protocols.a2a.errors"
 # The SDK writes the JSON of an event on one line.
 EVENT_DATA = re.compile(rb"^(data: ?)([^\r\n]+)", re.MULTILINE)
 
@@ -186,6 +189,8 @@ class ErrorResponse(Response):
         self._id = id
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if ERRORS_MODULE not in sys.modules:  # A refusal may come before the mount has imported the SDK.
+            await asyncio.to_thread(importlib.import_module, ERRORS_MODULE)
         from ..protocols.a2a.errors import http_error, rpc_error
 
         is_rpc = scope["method"] == "POST" and not split(scope["path"])[1]
@@ -371,4 +376,5 @@ A2A = Mount(
     scopes=(SCOPE,),
     public={WELL_KNOWN: CARDS_PER_S, f"{PATH}/{{type}}{WELL_KNOWN}": CARDS_PER_S},
     problem=ErrorResponse,
+    imports=("a2a.server.routes", "aip.protocols.a2a.server"),
 )

@@ -138,4 +138,4 @@ async def lifespan(service: Service) -> AsyncIterator[ASGIApp]:
     yield serve
 
 
-ACP = Mount(PATH, lifespan, scopes=(SCOPE,), problem=error_response)
+ACP = Mount(PATH, lifespan, scopes=(SCOPE,), problem=error_response, imports=("aip.protocols.acp.server",))

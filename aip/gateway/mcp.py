@@ -312,4 +312,10 @@ def error_response(error: BaseException) -> Response:
     return Response(msgspec.json.encode(body), problem.status_code, headers_of(problem), "application/json")
 
 
-MCP = Mount(PATH, lifespan, scopes=(SCOPE,), problem=error_response)
+MCP = Mount(
+    PATH,
+    lifespan,
+    scopes=(SCOPE,),
+    problem=error_response,
+    imports=("mcp.server.streamable_http_manager", "aip.protocols.mcp.server"),
+)

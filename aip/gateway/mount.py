@@ -17,6 +17,9 @@ the certificate has proven the name. An `Origin` must be on the same host, or lo
 
 from __future__ import annotations
 
+import asyncio
+import importlib
+import logging
 import socket
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -48,7 +51,10 @@ Lifespan = Callable[["Service"], AbstractAsyncContextManager[ASGIApp]]
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """`path` and all paths below it are served by the app that `lifespan` yields; the gateway enters it when it starts."""
+    """`path` and all paths below it are served by the app that `lifespan` yields; the gateway enters it when it starts.
+
+    A mount with `imports` is entered at its first request, after a thread has imported these modules.
+    """
 
     path: str
     lifespan: Lifespan
@@ -62,6 +68,7 @@ class Mount:
     body_s_max: float = BODY_S
     problem: Callable[[BaseException], Response] = problem_response
     cross_origin: bool = False  # Whether pages of the `origins` in gateway.yaml may call it.
+    imports: tuple[str, ...] = ()  # The SDK of a protocol takes up to a second and 30 MiB.
 
     def covers(self, path: str) -> bool:
         return path == self.path or path.startswith(f"{self.path}/")
@@ -91,11 +98,53 @@ class Mounted:
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
-        async with self.mount.lifespan(self._service) as self._app:
+        async with (self._deferred if self.mount.imports else self.mount.lifespan)(
+            self._service
+        ) as self._app:
             try:
                 yield
             finally:
                 self._app = None
+
+    @asynccontextmanager
+    async def _deferred(self, service: Service) -> AsyncIterator[ASGIApp]:
+        """The lifespan of a mount with `imports`. One task enters and leaves the real one, as its task groups demand."""
+        is_wanted, is_tried, is_over = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        app: ASGIApp | None = None
+
+        async def keep_open() -> None:
+            nonlocal app
+            await is_wanted.wait()
+            try:
+                for module in () if is_over.is_set() else self.mount.imports:
+                    await asyncio.to_thread(importlib.import_module, module)
+                if not is_over.is_set():
+                    async with self.mount.lifespan(service) as app:
+                        is_tried.set()
+                        await is_over.wait()
+            except Exception:
+                logging.getLogger(__name__).exception("the mount %s has failed", self.mount.path)
+            finally:
+                app = None
+                is_tried.set()
+
+        async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+            is_wanted.set()
+            await is_tried.wait()
+            if app is None:
+                raise PlatformUnavailable(
+                    f"the gateway could not open {self.mount.path}",
+                    hint="the log of its replica has the cause; then restart the gateway",
+                )
+            await app(scope, receive, send)
+
+        keeping = asyncio.create_task(keep_open())
+        try:
+            yield serve
+        finally:
+            is_over.set()
+            is_wanted.set()
+            await keeping
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         is_answered = False

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -111,6 +115,43 @@ async def test_a_mount_lives_as_long_as_the_app_and_finds_its_caller(app: FastAP
             for path in ("/test", "/test/", "/test/a/b"):
                 assert (await http.post(path, content=b"[1]")).json() == ["user:ada", "[1]"]
         assert LIFE == ["opened", "closed"]
+
+
+@pytest.mark.parametrize(
+    ("module", "requests", "life", "status"),
+    [("json", 0, [], None), ("json", 3, ["opened", "closed"], 200), ("no_such_sdk", 2, [], 503)],
+)
+async def test_a_mount_with_imports_opens_once_at_its_first_request(
+    app: FastAPI, home: Home, module: str, requests: int, life: list[str], status: int | None
+) -> None:
+    LIFE.clear()
+    deferred = application(home, mounts=[replace(MOUNT, imports=(module,), body_s_max=60)])
+    deferred.state.service.sockets = app.state.service.sockets
+    async with deferred.router.lifespan_context(deferred), client(deferred, headers=key(home)) as http:
+        assert (await http.post("/test", headers={"Authorization": ""})).status_code == 401
+        assert LIFE == []
+        answers = await asyncio.gather(*(http.post("/test") for _ in range(requests)))
+    assert ([answer.status_code for answer in answers], LIFE) == ([status] * requests, life)
+
+
+def test_a_replica_starts_without_the_sdks_of_its_protocols(home: Home) -> None:
+    program = """
+import asyncio, sys
+from aip.gateway.app import application
+from aip.gateway.mount import Mounted
+from aip.gateway.protocols import MOUNTS
+from aip.storage.settings import Home
+
+async def open_all():
+    service = application(Home.find()).state.service
+    for mount in MOUNTS:
+        async with Mounted(mount, service).opened():
+            print(*sys.modules.keys() & {"mcp", "a2a", "aip.protocols.acp.server"}, end="")
+
+asyncio.run(open_all())
+"""
+    environment = {**os.environ, "AIP_HOME": str(home.root)}
+    assert subprocess.check_output([sys.executable, "-c", program], env=environment) == b""
 
 
 async def test_every_refusal_has_the_form_of_the_protocol(app: FastAPI, home: Home) -> None:
