@@ -1,6 +1,6 @@
 """The policy in one process. The guard checks every message against it, and a new version replaces it at run time.
 
-    AIP_HOME/policy/versions.json   checked ten times a second (one `stat`); a new version is prepared in a thread, then activated
+    AIP_HOME/policy/versions.json   checked five times a second (one `stat`); a thread prepares a new version, then it is active
 
 Obligations of a decision are met here, or the message is refused:
 
@@ -98,7 +98,8 @@ from .seen_labels import SeenLabels
 if TYPE_CHECKING:
     from aip.governance.effects.gateway import Proposal, Ruling
 
-LOOK_EVERY_S = 0.1
+LOOK_EVERY_S = 0.2  # On the tick of the heartbeat, so that no process wakes for it.
+FIRST_LOOK_EVERY_S = 0.1
 FIRST_S = 60.0  # A new home may have to compare policy engines first.
 # Met by the decision itself, or by the message path.
 MET = frozenset({"isolation", "record_before", "notice"})
@@ -239,7 +240,7 @@ class LocalPolicy:
                     raise PlatformUnavailable(
                         "no policy came into force", hint="see `aip policy show`, `aip audit tail`"
                     )
-                await asyncio.sleep(LOOK_EVERY_S)
+                await asyncio.sleep(FIRST_LOOK_EVERY_S)
 
     async def follow(self) -> None:
         while True:

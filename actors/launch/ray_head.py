@@ -52,7 +52,8 @@ AGENT_PORTS = (
     "runtime-env-agent-port",
 )
 AGENT_PORT_MIN = 20_000  # Ray gives its workers ports below.
-REPORT_EVERY_MS = 15_000  # Of Ray's agent on its node and processes; Ray's default is 5,000.
+# Of Ray's agent, by default 5,000. Each report reads the memory maps of all processes, and Prometheus asks less often.
+REPORT_EVERY_MS = 15_000
 # The raylet's housekeeping, by default five or ten times a second. None of it detects the death of a process or a node.
 HOUSEKEEPING_PERIODS = {
     "RAY_raylet_check_gc_period_milliseconds": "1000",
@@ -60,9 +61,17 @@ HOUSEKEEPING_PERIODS = {
     "RAY_local_fs_monitor_interval_ms": "1000",
 }
 EVENTS_SCAN_S = 3_600  # Without a dashboard, Ray's agent has no receiver for the events in its files.
+# Only a dashboard shows Ray's events of tasks and the statistics of its event loops. Each process would report them every second.
+WITHOUT_DASHBOARD = {
+    "REPORTER_UPDATE_INTERVAL_MS": str(REPORT_EVERY_MS),
+    "SCAN_EVENT_DIR_INTERVAL_SECONDS": str(EVENTS_SCAN_S),
+    "RAY_task_events_report_interval_ms": "0",
+    "RAY_ray_events_report_interval_ms": "0",
+    "RAY_enable_task_events_to_dashboard_head": "0",
+    "RAY_event_stats": "0",
+}
 ENDED_KEPT_MAX = 100  # Actors and workers that Ray's dashboard shows after their end.
-# Of each of the three files of an agent's log. Without a dashboard, Ray's agent logs the same traceback every second.
-AGENT_LOG_BYTES_MAX = 128 * 2**10
+AGENT_LOG_BYTES_MAX = 128 * 2**10  # Of each of the three files of an agent's log.
 LOG_TAIL_LINES = 30  # What a terminal shows at once.
 
 Progress = Callable[[str], None]
@@ -235,9 +244,7 @@ def _environment(
         MARKER: platform.platform_id,
     }
     if platform.dashboard_url is None:
-        # Each report reads the memory maps of all processes. Without a dashboard only Prometheus gets it, and asks less often.
-        environment.setdefault("REPORTER_UPDATE_INTERVAL_MS", str(REPORT_EVERY_MS))
-        environment.setdefault("SCAN_EVENT_DIR_INTERVAL_SECONDS", str(EVENTS_SCAN_S))
+        environment = WITHOUT_DASHBOARD | environment
     path = import_path(inherited.get("PYTHONPATH", ""))
     return environment | ({"PYTHONPATH": path} if path else {})
 

@@ -37,6 +37,7 @@ from aip.errors import AIPError
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.site import headquarters_status
 from aip.governance.policy import rollout
+from aip.governance.policy.settings import NAME as POLICY_SECTION
 from aip.orchestration.stored_runs import is_asleep
 from aip.results.platform import PlatformStatus, ProcessTree, SlotBid
 from aip.runtime.hosting.drain import Drain, Drained, Role, Step, Work
@@ -49,6 +50,8 @@ from aip.runtime.supervision.runner import Living
 from aip.runtime.supervision.supervisor import ChildSpec, Strategy, SupervisorSpec
 from aip.runtime.tick import next_tick
 from aip.storage import stores
+from aip.storage.settings.current import stamp
+from aip.storage.settings.file import FILE
 from aip.telemetry.metrics import Measure
 
 from ..audit.process import AuditLog
@@ -352,9 +355,18 @@ class Orchestrator(Process):
 
     async def _keep_policy_active(self) -> None:
         """Keep a policy active, and enter each new one in the audit log."""
-        noted = 0
+        noted, home = 0, self.site.home
+        inputs = (
+            rollout.folder(home) / rollout.VERSIONS,
+            home.root / FILE,
+            home.root / f"{POLICY_SECTION}.yaml",
+        )
+        seen = None
         while True:
             try:
+                if (stamps := [stamp(path) for path in inputs]) == seen:
+                    await next_tick(WATCH_EVERY_S)
+                    continue
                 await asyncio.to_thread(rollout.ensure_active, self.site.home)
                 versions = await asyncio.to_thread(rollout.load_versions, rollout.folder(self.site.home))
                 if versions.active is not None and versions.number != noted:
@@ -366,6 +378,7 @@ class Orchestrator(Process):
                         "number": noted,
                     }
                     self.feed.note(kind, "policy", detail)
+                seen = stamps
             except (AIPError, OSError) as error:
                 self.feed.note("policy.rejected", "policy", {"error": str(error)[:1_000]})
                 await asyncio.sleep(POLICY_AGAIN_S)

@@ -84,6 +84,7 @@ from ..ports import (
     Transport,
 )
 from ..state.succession import MOVES_MAX
+from ..tick import next_tick
 from ..turns.activation import Activation
 from ..turns.caller_log import LogReader, send_to_callers
 from ..turns.services import TurnServices
@@ -555,7 +556,7 @@ class Cell:
 
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(SWEEP_S)
+            await next_tick(SWEEP_S)
             self.sweep()
 
     def sweep(self) -> None:
