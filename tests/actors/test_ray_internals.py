@@ -58,6 +58,7 @@ NAMES = {
     "ray.experimental.internal_kv:_internal_kv_get": ["key"],
     "ray.experimental.internal_kv:internal_kv_get_gcs_client": [],
     "ray.serve._private.client:CLIENT_POLLING_INTERVAL_S": [],
+    "ray.serve._private.controller:CONTROL_LOOP_INTERVAL_S": [],
 }
 # Modules that are run, imported in advance, left out or silenced by their names.
 MODULES = [
@@ -121,6 +122,8 @@ VARIABLES = {
     "RAY_USAGE_STATS_ENABLED": "_common/usage/usage_constants.py",
     "RAY_USE_TLS": "_common/tls_utils.py",
     "RAY_enable_autoscaler_v2": GCS,
+    "RAY_enable_task_events_to_dashboard_head": RAYLET,
+    "RAY_event_stats": RAYLET,
     "RAY_external_storage_namespace": GCS,
     "RAY_gcs_rpc_server_reconnect_timeout_s": GCS,
     "RAY_health_check_failure_threshold": GCS,
@@ -133,6 +136,8 @@ VARIABLES = {
     "RAY_prestart_worker_first_driver": GCS,
     "RAY_raylet_check_gc_period_milliseconds": RAYLET,
     "RAY_worker_niceness": GCS,
+    "RAY_ray_events_report_interval_ms": GCS,
+    "RAY_task_events_report_interval_ms": RAYLET,
 }
 # Manifests are only checked for these, which KubeRay's operator sets.
 OF_KUBERAY = {
