@@ -132,12 +132,12 @@ class Broker(Process):
         self.task(self._expire_outdated())
         self.task(self._events.follow())
         self.task(with_room(self._follow_orders))
+        self.task(self.store.keep_trail())
 
     async def _follow_orders(self) -> None:
         while True:
             for one in self.store.projects.values():
                 self.store.orders.release(one)
-            self.store.write_trail()
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _upkeep(self) -> None:

@@ -43,6 +43,9 @@ from .partitions import Partitions
 from .project import Deliver, ProjectMessages, has_ended
 from .webhooks import WebhookSender
 
+# Messages that end within this time share an audit entry. After a lost disk, an end that the log lacks may need a person.
+TRAIL_AFTER_S = 0.1
+
 
 class MessageStore:
     def __init__(self, broker: Process, deliver: Deliver, partitions: Partitions) -> None:
@@ -55,6 +58,7 @@ class MessageStore:
         self.orders = OrderWaits(broker.kill_check, broker.clock, lambda run: has_ended(home, run))
         self.cell = OnDemandCell(self._client)
         self.has_event_news = asyncio.Event()  # An outside event has come, or a wait for one has begun.
+        self._has_trail = asyncio.Event()
         self.webhook_sender = WebhookSender(home)
 
     async def open(self) -> None:
@@ -76,6 +80,8 @@ class MessageStore:
             self.has_event_news,
         )
         project.messages.may_be_durable = self.types.may_be_durable
+        project.messages.on_trail = self._has_trail.set
+        self._has_trail.set()  # The trail begins with the latest changes of the journal.
         return project
 
     @handles(BrokerClient.send)
@@ -122,6 +128,13 @@ class MessageStore:
             except AIPError as error:
                 answers[places] = [error] * (places.stop - places.start)
         return answers
+
+    async def keep_trail(self) -> None:
+        while True:
+            await self._has_trail.wait()
+            await asyncio.sleep(TRAIL_AFTER_S)
+            self._has_trail.clear()
+            self.write_trail()
 
     def write_trail(self) -> None:
         """Note in the audit log which messages have ended or were caused, so that it can settle a restore."""

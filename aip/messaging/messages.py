@@ -197,6 +197,7 @@ class Messages:
         self.on_clean_up: Callable[[Message, Progress], None] = lambda *_: None  # At its start and its end.
         self.may_be_durable: Callable[[Message], bool] | None = None  # Without it there are no clean-ups.
         self._trail: dict[str, list[Any]] | None = None  # It is kept from `begin_trail` on.
+        self.on_trail: Callable[[], None] = lambda: None  # At the first row after `take_trail`.
 
     def begin_trail(self) -> None:
         """Collect a row for each message that ends or that other work causes, beginning with the latest ones."""
@@ -215,6 +216,8 @@ class Messages:
 
     def _add_to_trail(self, message: Message, progress: Progress, *, is_changed: bool = False) -> None:
         if self._trail is not None and (is_changed or message.causes or progress.state in ENDED):
+            if not self._trail:
+                self.on_trail()
             cause = (message.causes[0], message.accepted_at) if message.causes else ()
             self._trail[message.id] = [message.id, progress.state.value, *cause]
 
