@@ -28,7 +28,7 @@ from aip.runtime.delivery.peer_identity import PEER
 from aip.runtime.delivery.placement import Membership
 from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.ports import CellLost, NotSent
-from aip.runtime.state.checkpoint import CheckpointTable, Record
+from aip.runtime.state.checkpoint import MADE, CheckpointTable, Record
 from aip.runtime.state.doubt import SAYS_CHARS_MAX, Doubt, doubt_id
 
 from ..base.process import Process, only_clients
@@ -190,6 +190,8 @@ class ShardDoubts:
         about = {name: detail.get(name, "") for name in ("effect", "key", "run")}
         status, result = self._table.effect(agent, about["key"])
         if is_of_connector and result and result.endswith(_KEPT):
+            return
+        if status == MADE:  # Only work that needs its lost result asks a person.
             return
         if status in ("done", "failed"):
             self._process.feed.note(f"effect.{status}", agent, about | {"recovered": True})
