@@ -4,6 +4,7 @@
     it has ended, and so have the messages that it caused        resolved
     it is a run that a person has cancelled                      cancelled
     nothing, and the log is complete                             released
+    it has caused work, but all of it is without an effect         released, so that it causes that work again
     it is a timer that repeats, whose firings have all ended     released, without those firings
     anything else, such as an effect without the work's end      held
 
@@ -41,6 +42,7 @@ from ...storage.settings import Home
 OVER = frozenset(
     {"done", "cancelled", "refused"}
 )  # A message in another state has work left, or needs a person.
+STOPPED = frozenset({"cancelled", "refused", "failed", "expired"})
 JOURNALED_S_MAX = 5.0  # A message that was accepted so shortly before a backup may be missing from it.
 # The log has these changes of operators, but not all that it takes to repeat them.
 NOT_REPEATED = (
@@ -76,6 +78,7 @@ class NewerLog:
     caused: defaultdict[str, dict[str, float]] = field(default_factory=lambda: defaultdict(dict))
     claims: dict[str, str] = field(default_factory=dict)  # The work that has taken each outside event.
     cancelled_runs: set[str] = field(default_factory=set)
+    unsuccessful_runs: set[str] = field(default_factory=set)
     paused_runs: set[str] = field(default_factory=set)
     schedules: dict[str, str] = field(default_factory=dict)  # Each is paused, resumed or removed.
     kill_orders: dict[str, list[dict[str, Any]]] = field(default_factory=dict)  # By target.
@@ -135,6 +138,8 @@ class NewerLog:
                 self.claims.pop(subject, None)
             case "run.ended":
                 self.states[subject] = "done"
+                if detail.get("state") != "succeeded":
+                    self.unsuccessful_runs.add(subject)
             case "run.retry":
                 self.states.pop(subject, None)
                 self.cancelled_runs.discard(subject)
@@ -175,8 +180,11 @@ class NewerLog:
             self._effects_of.get(work, []),
         )
         unfinished = [id for id in caused if self.states.get(id) not in OVER]
-        if work.startswith(FIRING) and caused:  # A firing stands for the run or message that it has started.
-            state, caused, unfinished = None if unfinished else "done", {}, []
+        if work.startswith(FIRING) and caused and not unfinished:
+            state = "done"  # A firing stands for the run or message that it has started.
+        is_over = not unfinished and (repeats or state in OVER)
+        if caused and not is_over and self.is_complete and all(map(self._may_run_again, (work, *caused))):
+            return Verdict("release", "neither it nor the work that it has caused has had an effect")
         if unfinished:
             return Verdict(
                 "hold", f"it has caused work that had not ended, which is lost: {_some(unfinished)}"
@@ -211,6 +219,12 @@ class NewerLog:
                 "hold", f"it had not ended, and would send these messages again: {_some(list(caused))}"
             )
         return Verdict("release", "it has had no effect after the backup")
+
+    def _may_run_again(self, work: str) -> bool:
+        """Whether work has had no effect and no part in an event, and was not stopped, which a replay would undo."""
+        marked = self._effects_of, self.claims, self._claimers
+        stopped = self.cancelled_runs, self.paused_runs, self.unsuccessful_runs
+        return self.states.get(work) not in STOPPED and not any(work in ids for ids in (*marked, *stopped))
 
     def _caused_by(self, work: str, held: Container[str]) -> dict[str, None]:
         """Return the work that has followed from this one after the backup, over any number of steps."""

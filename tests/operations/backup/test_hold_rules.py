@@ -135,6 +135,7 @@ def effect(outcome, *work, **more):
     return entry(f"effect.{outcome}", effect="pay", key="pay:1", work=work, **more)
 
 
+SENT, SENT_BY_RUN = (["m-2", "scheduled", cause, 140.0] for cause in ("m-1", "r-1"))
 FIRING = "schedule/rent/T"
 STARTED = entry("schedule.started", "rent", at="T", run="r-2")
 
@@ -152,15 +153,26 @@ STARTED = entry("schedule.started", "rent", at="T", run="r-2")
         ("m-1", [effect("done", "m-1"), states(["m-1", "done"])], "resolve"),
         ("m-1", [states(["m-1", "cancelled"])], "resolve"),
         ("m-1", [states(["m-1", "failed"])], "hold"),
-        ("m-1", [states(["m-1", "done"], ["m-2", "scheduled", "m-1", 140.0])], "hold"),
+        ("m-1", [states(["m-1", "done"], SENT)], "release"),
+        ("m-1", [states(SENT)], "release"),
+        ("m-1", [states(["m-1", "cancelled"], SENT)], "hold"),
+        ("m-1", [states(["m-1", "failed"], SENT)], "hold"),
+        ("m-1", [states(["m-1", "done"], SENT), effect("done", "m-1")], "hold"),
+        ("m-1", [states(["m-1", "done"], SENT), effect("begun", "m-2")], "hold"),
+        ("m-1", [states(["m-1", "done"], SENT, ["m-3", "cancelled", "m-1", 141.0])], "hold"),
+        ("m-1", [states(["m-1", "done"], ["m-2", "failed", "m-1", 140.0])], "hold"),
+        ("m-1", [states(["m-1", "done"], SENT), entry("event.claimed", "m-8", work=["m-2"])], "hold"),
+        ("m-1", [states(["m-1", "done"], SENT), entry("event.claimed", "m-2", work=["m-8"])], "hold"),
+        ("r-1", [entry("run.ended", "r-1", state="succeeded"), states(SENT_BY_RUN)], "release"),
+        ("r-1", [entry("run.ended", "r-1", state="killed"), states(SENT_BY_RUN)], "hold"),
         (
             "m-1",
             [states(["m-1", "done"], ["m-2", "done", "m-1", 140.0], ["m-3", "held", "m-2", 141.0])],
-            "hold",
+            "release",
         ),
         ("m-1", [states(["m-1", "done"], ["m-2", "done", "m-1", 140.0])], "resolve"),
         ("m-1", [states(["m-1", "done"], ["m-held", "scheduled", "m-1", 99.0])], "resolve"),
-        ("m-1", [states(["m-2", "done", "m-1", 140.0])], "hold"),
+        ("m-1", [states(["m-2", "done", "m-1", 140.0])], "release"),
         ("m-1", [entry("event.claimed", "m-2", work=["m-1"]), states(["m-2", "done"])], "hold"),
         ("m-2", [entry("event.claimed", "m-2", work=["m-1"]), states(["m-2", "done"])], "hold"),
         (
@@ -174,6 +186,7 @@ STARTED = entry("schedule.started", "rent", at="T", run="r-2")
         ("r-1", [entry("run.pause", "r-1")], "hold"),
         (FIRING, [], "release"),
         (FIRING, [STARTED], "release"),
+        (FIRING, [STARTED, entry("run.cancel", "r-2")], "hold"),
         (FIRING, [STARTED, effect("done", "r-2", FIRING)], "hold"),
         (FIRING, [STARTED, effect("done", "r-2", FIRING), entry("run.ended", "r-2")], "resolve"),
     ],

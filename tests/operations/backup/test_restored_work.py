@@ -224,6 +224,28 @@ def test_the_newer_log_settles_work_and_repeats_what_operators_have_done(paid):
     assert sorted(paid()) == ["A1", "A3", "A4", "A5", "B1"]
 
 
+def test_work_whose_message_was_lost_sends_it_again_unless_that_was_cancelled(paid):
+    with opened("old") as platform:
+        wanted, unwanted = waiting(
+            platform, *(platform.send(CLERK, {"invoice": name}, "order_payment") for name in ("A1", "A2"))
+        )
+        typed("old", "backup", "backup")
+        for work in (wanted, unwanted):
+            approve(platform, work)
+        until(lambda: {state(platform, work) for work in (wanted, unwanted)} == {"done"})
+        _, payment = waiting(platform, *(platform.message(work)["answer"] for work in (wanted, unwanted)))
+        platform.cancel_message(payment)
+        until(lambda: state(platform, payment) == "cancelled")
+    typed("new", "restore", "backup")
+    with opened("new") as platform:
+        settled = typed("new", "restored", "settle", "old")
+        assert (settled["release"], settled["resolve"]) == ([wanted], [unwanted])
+        approve(platform, wanted)
+        for invoice in ("A2", "A1"):
+            platform.send_event(invoice)
+        assert until(paid) == ["A1"]
+
+
 def test_a_log_that_does_not_continue_the_backup_settles_nothing():
     for home in ("old", "other"):
         with opened(home) as platform:

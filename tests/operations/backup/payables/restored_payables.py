@@ -40,6 +40,10 @@ class Clerk(aip.Agent):
         await ctx.sleep(wait_s)
         await ctx.send(ctx.agent, {"invoice": invoice}, "pay", after=wait_s)
 
+    @aip.capability(approval=aip.Approval("role:operator", expires="1h"))
+    async def order_payment(self, invoice: str, ctx: aip.Context) -> str:
+        return await ctx.send(ctx.agent, {"invoice": invoice}, "pay_on_event")
+
     @aip.capability
     async def set_timer(self, invoice: str, wait_s: float, ctx: aip.Context, repeats: bool = False) -> str:
         when = {"every": wait_s} if repeats else {"after": wait_s}
