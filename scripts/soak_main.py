@@ -5,15 +5,12 @@ It prints a line a minute and one for each fault, then one for each figure and c
 
 from __future__ import annotations
 
-import json
 import random
-import re
-import shutil
 import signal
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -26,21 +23,16 @@ sys.path[:0] = [str(ROOT), str(ROOT / "scripts")]
 from acceptance_checks.user import OUTPUT_SHOWN_CHARS, Failed, User  # noqa: E402
 from acceptance_main import fresh_user, run_check  # noqa: E402
 from soak_parts.faults import REPLACED_WITHIN_S, Fault, Faults  # noqa: E402
-from soak_parts.load import DONE_WITHIN_S, Load, expect_none  # noqa: E402
+from soak_parts.load import Load, expect_none  # noqa: E402
 from soak_parts.manager import Manager  # noqa: E402
 from soak_parts.meter import SAMPLE_EVERY_S, Meter  # noqa: E402
-from soak_parts.payables import Payables, lost_work, webhook_secret, wrong_payments  # noqa: E402
-from soak_parts.vendor import serving  # noqa: E402
+from soak_parts.payables import Payables, lost_work, wrong_payments  # noqa: E402
+from soak_parts.project import clients, deploy, project  # noqa: E402
+from soak_parts.restore import Outcome, lose_and_restore, summary  # noqa: E402
 from soak_parts.verdict import Figure, Quarters, Sample  # noqa: E402
 
 from aip.actors.launch.ray_head import free_port  # noqa: E402
-from aip.client.interface import Place  # noqa: E402
-from aip.client.remote import RemotePlatform  # noqa: E402
 from aip.storage.settings import Home  # noqa: E402
-
-RETENTION_DAYS = 300 / 86_400  # Longer than a restart: a client must still find its run.
-RETENTION = ("runs_days", "conversations_days", "code_days", "audit_days")
-SERVICES = {"desk": "service.yaml", "payables": "payables.yaml"}
 
 
 def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[str]) -> list[Fault]:
@@ -55,7 +47,8 @@ def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[s
     "No figure of the last quarter of the time may be over 10 % above that of the second. Logs and journals need a quarter "
     "of an hour to reach their limits at the rate 1, so a short test fails on them.",
     epilog="\b\nExamples:\n  scripts/soak --minutes 60 --seed 7\n  scripts/soak --minutes 0\n"
-    "  scripts/soak --fault kill:broker --fault freeze:gateway --fault outage:20",
+    "  scripts/soak --fault kill:broker --fault freeze:gateway --fault outage:20\n"
+    "  scripts/soak --restores 20 --embedded",
 )
 @click.option(
     "--minutes",
@@ -80,16 +73,46 @@ def _faults(_context: click.Context, _option: click.Parameter, given: Sequence[s
     metavar="KIND:TARGET",
     help="Only these faults, and no measure of growth: kill:PROCESS, freeze:PROCESS or outage:SECONDS.",
 )
+@click.option(
+    "--restores",
+    default=0,
+    type=click.IntRange(0),
+    metavar="SEEDS",
+    help="In place of all else: take a backup, lose the data directory and restore it, for so many seeds from --seed on.",
+)
+@click.option(
+    "--embedded", is_flag=True, help="With --restores: run the platform by `aip.embed`, not on Ray."
+)
 @click.option("--keep", is_flag=True, help="Leave the folder behind, with all samples in work/samples.jsonl.")
-def main(minutes: float, rate: float, seed: int, only: list[Fault], keep: bool) -> None:
+def main(
+    minutes: float, rate: float, seed: int, only: list[Fault], restores: int, embedded: bool, keep: bool
+) -> None:
+    if (embedded and not restores) or (restores and only):
+        raise click.UsageError("--embedded needs --restores, which takes no --fault")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # So that the platform is ended on the way out.
-    with fresh_user(here=True, keep=keep) as user:
-        try:
-            passed = soak(user, 0.0 if only else minutes * 60, rate, seed, only)
-        except (Failed, subprocess.TimeoutExpired) as error:
-            raise click.ClickException(str(error)) from None
+    try:
+        if restores:
+            passed = restore(range(seed, seed + restores), rate, embedded, keep)
+        else:
+            with fresh_user(here=True, keep=keep) as user:
+                passed = soak(user, 0.0 if only else minutes * 60, rate, seed, only)
+    except (Failed, subprocess.TimeoutExpired) as error:
+        raise click.ClickException(str(error)) from None
     click.echo(f"{sum(passed)} of {len(passed)} checks passed")
     sys.exit(not all(passed))
+
+
+def restore(seeds: range, rate: float, is_embedded: bool, keep: bool) -> list[bool]:
+    outcomes: list[Outcome] = []
+
+    def check(seed: int) -> str:
+        with fresh_user(here=True, keep=keep) as user:
+            outcomes.append(lose_and_restore(user, seed, rate, is_embedded))
+        return str(outcomes[-1])
+
+    passed = [run_check(f"seed {seed}", check, seed) for seed in seeds]
+    click.echo("\n".join(summary(outcomes)))
+    return passed
 
 
 def soak(user: User, duration_s: float, rate: float, seed: int, only: Sequence[Fault]) -> list[bool]:
@@ -120,28 +143,17 @@ def soak(user: User, duration_s: float, rate: float, seed: int, only: Sequence[F
 @contextmanager
 def _under_load(user: User, rate: float, seed: int) -> Iterator[Faults]:
     """Start models, platform, services and clients. At the end the clients finish their work, and the platform stops."""
-    home, payments = Home(user.home), user.folder / "payments"
-    with _model() as model_port, serving(payments) as vendor:
-        plans = _prepare(user, {"MODEL_PORT": model_port, "VENDOR_PORT": vendor.server_port})
-        with Manager(user, free_port()) as manager:
-            user.until(manager.is_ready, "the platform is not ready", DONE_WITHIN_S)
-            services = {
-                name: user.aip(
-                    "submit", plans / file, "--detach", code=0, timeout_s=DONE_WITHIN_S
-                ).stdout.strip()
-                for name, file in SERVICES.items()
-            }
-            key = user.aip("project", "key", "default", "--for", "user:ada", "--role", "admin", code=0)
-            with RemotePlatform(Place(url=manager.url, key=key.stdout.strip())) as platform:
-                load = Load(home, platform, plans / "run.yaml", user.folder / "ledger", rate)
-                payables = Payables(platform, payments, rate)
-                for one in (load, payables):
-                    one.start()
-                    one.wait_for_each()
-                    expect_none(one.wrong)
-                yield Faults(home, manager, vendor, load, payables, services, random.Random(seed), click.echo)
-                payables.stop()
-                load.stop()
+    with project(user) as vendor, Manager(user, free_port()) as manager:
+        services = deploy(user, manager)
+        with clients(user, manager, rate) as (load, payables):
+            for client in (load, payables):
+                client.start()
+                client.wait_for_each()
+                expect_none(client.wrong)
+            home, rng = Home(user.home), random.Random(seed)
+            yield Faults(home, manager, vendor, load, payables, services, rng, click.echo)
+            payables.stop()
+            load.stop()
 
 
 def work_is_done_once(faults: Faults) -> str:
@@ -191,28 +203,6 @@ CHECKS: tuple[Callable[[Faults], str], ...] = (
 def audit_log_verifies(user: User) -> str:
     user.aip("down", code=0)
     return user.aip("audit", "verify", code=0).stdout.strip().splitlines()[0]
-
-
-def _prepare(user: User, ports: Mapping[str, int]) -> Path:
-    """Write the settings, and return the folder of the plans."""
-    Home(user.home).make()
-    settings = {"retention": dict.fromkeys(RETENTION, RETENTION_DAYS)}
-    (user.home / "aip.yaml").write_text(json.dumps(settings), encoding="utf-8")
-    user.environment["INVOICES"] = webhook_secret()
-    plans = user.folder / "plans"
-    shutil.copytree(ROOT / "scripts/soak_parts/plans", plans, ignore=shutil.ignore_patterns("__*"))
-    for service in (plans / file for file in SERVICES.values()):
-        text = re.sub("|".join(ports), lambda found: str(ports[found[0]]), service.read_text("utf-8"))
-        service.write_text(text, encoding="utf-8")
-    return plans
-
-
-@contextmanager
-def _model() -> Iterator[int]:
-    command = [sys.executable, str(ROOT / "scripts/bench_peers/chat_endpoint.py")]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as model:
-        assert model.stdout is not None
-        yield int(model.stdout.readline())
 
 
 def _operations(load: Load, payables: Payables) -> tuple[int, int]:

@@ -51,7 +51,11 @@ class User:
         return [str(self.checkout / "scripts/aip"), *map(str, arguments)]
 
     def aip(
-        self, *arguments: object, code: int, timeout_s: float = COMMAND_TIMEOUT_S, home: Path | None = None
+        self,
+        *arguments: object,
+        code: int | tuple[int, ...],
+        timeout_s: float = COMMAND_TIMEOUT_S,
+        home: Path | None = None,
     ) -> subprocess.CompletedProcess[str]:
         done = subprocess.run(
             self.command(*arguments),
@@ -62,7 +66,7 @@ class User:
             timeout=timeout_s,
             check=False,
         )
-        if done.returncode != code:
+        if done.returncode not in (code if isinstance(code, tuple) else (code,)):
             said = (done.stdout + done.stderr)[-OUTPUT_SHOWN_CHARS:]
             raise Failed(f"aip {' '.join(map(str, arguments))}: exit {done.returncode}, not {code}\n{said}")
         return done

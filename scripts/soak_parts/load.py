@@ -45,13 +45,17 @@ AGAIN_S = 0.5
 MESSAGE_ENDS = frozenset({"done", "failed", "refused", "cancelled", "expired"})
 
 
+class Abandoned(Exception):
+    """A client has stopped waiting for its work."""
+
+
 class Load:
     def __init__(self, home: Home, platform: RemotePlatform, plan: Path, ledger: Path, rate: float) -> None:
         self._home = home
         self._platform = platform
         self._plan = plan
         self._ledger = ledger
-        self._stopped = threading.Event()
+        self._stopped, self._abandoned = threading.Event(), threading.Event()
         self._conversation = ""
         self._effects: dict[str, str] = {}  # By key: "written" or "in doubt".
         self.done = dict.fromkeys(A_MINUTE, 0)
@@ -79,6 +83,18 @@ class Load:
         for thread in self._threads:
             thread.join()
 
+    def abandon(self) -> None:
+        """End the clients without waiting for their work."""
+        self._abandoned.set()
+        self.stop()
+
+    def effects(self) -> dict[str, str]:
+        """Return the outcome of each effect whose work has ended."""
+        return dict(self._effects)
+
+    def written(self) -> list[str]:
+        return self._ledger.read_text(encoding="utf-8").split() if self._ledger.exists() else []
+
     def wait_for_each(self) -> None:
         """Wait until work of each kind has begun and ended from now on, or has gone wrong."""
         before = dict(self.done)
@@ -87,7 +103,7 @@ class Load:
 
     def check_ledger(self) -> str:
         """Raises `Failed`."""
-        expect_none(ledger_faults(self._ledger.read_text(encoding="utf-8").split(), self._effects))
+        expect_none(ledger_faults(self.written(), self._effects))
         return f"{len(self._effects)} effects, {Counter(self._effects.values())['in doubt']} in doubt"
 
     def _keep(self, kind: str, work: Callable[[int], None], every_s: float) -> None:
@@ -95,6 +111,8 @@ class Load:
         while not self._stopped.wait(max(0.0, due_s - time.monotonic())):
             try:
                 work(self.done[kind])
+            except Abandoned:
+                return
             except Exception as error:  # noqa: BLE001 - a client that ended unseen would pass
                 self.wrong.append(f"{kind} {self.done[kind]}: {type(error).__name__}: {error}"[:2_000])
                 return
@@ -102,7 +120,7 @@ class Load:
             due_s = max(due_s + every_s, time.monotonic())  # No burst follows an outage.
 
     def _until(self, request: Callable[[], T], is_final: Callable[[T], bool] = lambda _: True) -> T:
-        return until(request, self.repeats, is_final)
+        return until(request, self.repeats, is_final, abandoned=self._abandoned)
 
     def _run(self, number: int) -> None:
         key = f"run-{number}"
@@ -158,10 +176,11 @@ def until(
     repeats: Counter[str],
     is_final: Callable[[T], bool] = lambda _: True,
     pause_s: float = AGAIN_S,
+    abandoned: threading.Event | None = None,
 ) -> T:
-    """Repeat a request until it has a final answer. Raises `Failed`, and errors that no retry can mend."""
+    """Repeat a request until it has a final answer. Raises `Failed`, `Abandoned`, and errors that no retry can mend."""
     deadline = time.monotonic() + DONE_WITHIN_S
-    while True:
+    while abandoned is None or not abandoned.is_set():
         try:
             answer = request()
         except AIPError as error:
@@ -176,6 +195,7 @@ def until(
         if time.monotonic() > deadline:
             raise Failed(f"no end after {DONE_WITHIN_S:.0f} s: {last}")
         time.sleep(pause_s)
+    raise Abandoned
 
 
 def _prompt(number: int) -> str:

@@ -26,11 +26,12 @@ from pathlib import Path
 
 import httpx2
 
+from aip.client.local import Platform
 from aip.client.remote import GatewayUnreachable, RemotePlatform
 from aip.errors import AIPError
 from aip.results.approvals import ApprovalRow
 
-from .load import AGAIN_S, DONE_WITHIN_S, MESSAGE_ENDS, until
+from .load import AGAIN_S, DONE_WITHIN_S, MESSAGE_ENDS, Abandoned, until
 from .plans.payer import APPROVAL_ABOVE_USD
 from .vendor import order
 
@@ -84,7 +85,7 @@ class Payables:
         self._ledger = ledger
         self._every_s = 1 / A_SECOND / rate
         self._hooks = httpx2.Client(base_url=platform.place.url, timeout=WEBHOOK_S, trust_env=False)
-        self._no_more, self._stopped = threading.Event(), threading.Event()
+        self._no_more, self._stopped, self._abandoned = (threading.Event() for _ in range(3))
         self._sender, self._person = self._thread(self._send_all), self._thread(self._decide_all)
         self._invoices: dict[str, Invoice] = {}
         self.repeats = Counter[str]()  # By the code of the error.
@@ -116,6 +117,13 @@ class Payables:
         self._person.join()
         self._hooks.close()
 
+    def abandon(self) -> None:
+        """End the senders and the person without waiting for the open invoices."""
+        for event in (self._abandoned, self._no_more, self._stopped):
+            event.set()
+        self._sender.join()
+        self._person.join()
+
     def wait_for_each(self) -> None:
         """Wait until a webhook and a chat from now on are done, and all earlier invoices have ended, or one has gone wrong."""
         earlier = self.invoices
@@ -138,7 +146,8 @@ class Payables:
     def _thread(self, work: Callable[[], None], about: str = "") -> threading.Thread:
         def reporting() -> None:
             try:
-                work()
+                with contextlib.suppress(Abandoned):
+                    work()
             except Exception as error:  # noqa: BLE001 - a client that ended unseen would pass
                 self.wrong.append(f"{about or work.__name__}: {type(error).__name__}: {error}"[:2_000])
 
@@ -156,18 +165,21 @@ class Payables:
 
     def _follow(self, invoice: Invoice) -> None:
         platform, repeats = self._platform, self.repeats
+        patiently = partial(until, abandoned=self._abandoned)
         if invoice.is_chat:
-            turn = until(lambda: platform.chat.send(invoice.order, agent=PAYER, key=invoice.name), repeats)
+            turn = patiently(
+                lambda: platform.chat.send(invoice.order, agent=PAYER, key=invoice.name), repeats
+            )
             id, invoice.acknowledged_s = turn["turn"], time.time()
-            until(lambda: list(platform.chat.events(turn["conversation"], id, wait=True)), repeats)
+            patiently(lambda: list(platform.chat.events(turn["conversation"], id, wait=True)), repeats)
         else:
-            id, invoice.acknowledged_s = until(lambda: self._post(invoice), repeats), time.time()
+            id, invoice.acknowledged_s = patiently(lambda: self._post(invoice), repeats), time.time()
             time.sleep(LOOK_EVERY_S)
-        ended = until(
+        ended = patiently(
             lambda: platform.message(id), repeats, lambda one: one["state"] in MESSAGE_ENDS, LOOK_EVERY_S
         )
         if ended["state"] != "done":
-            listed = until(lambda: platform.messages(ended["state"]), repeats)
+            listed = patiently(lambda: platform.messages(ended["state"]), repeats)
             invoice.is_listed = any(one["message"] == id for one in listed)
             invoice.code = ended["error"]["code"] if ended["error"] else ""
         invoice.state, invoice.ended_s = ended["state"], time.time()
@@ -195,24 +207,25 @@ class Payables:
     def _decide_all(self) -> None:
         seen: set[str] = set()
         while not self._stopped.wait(LOOK_EVERY_S):
-            rows = until(self._platform.approvals, self.repeats)
+            rows = until(self._platform.approvals, self.repeats, abandoned=self._abandoned)
             for row in rows:
                 with contextlib.suppress(AIPError):  # An open row is in the next list again.
-                    self._decide(row, is_known=row["id"] in seen)
+                    self.decide(row, self._platform, is_known=row["id"] in seen)
             seen = {row["id"] for row in rows}
 
-    def _decide(self, row: ApprovalRow, is_known: bool) -> None:
+    def decide(self, row: ApprovalRow, platform: RemotePlatform | Platform, is_known: bool = True) -> None:
+        """Decide on an approval, or on a doubt that the person has seen before."""
         arguments = row["arguments"] if isinstance(row["arguments"], dict) else {}
         if (invoice := self._invoices.get(arguments.get("invoice", ""))) is None:
             return  # An effect of the other load, whose agent goes on without a person.
         if row["kind"] == "approval":
             if not invoice.is_denied:
                 invoice.approved_s = invoice.approved_s or time.time()
-            self._platform.decide_approval(row["id"], not invoice.is_denied)
+            platform.decide_approval(row["id"], not invoice.is_denied)
         elif row["kind"] == "doubt" and is_known:  # A doubt may end by itself, while a process restarts.
             invoice.was_in_doubt, is_paid = True, invoice.name in self.payments()
             effect = row["id"].rpartition("/")[2]
-            self._platform.resolve_effect(effect, is_paid, "transferred" if is_paid else None)
+            platform.resolve_effect(effect, is_paid, "transferred" if is_paid else None)
 
 
 def webhook_secret() -> str:
