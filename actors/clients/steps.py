@@ -16,11 +16,14 @@ from aip.runtime.transcripts.transcript import State, Work
 from ..ipc.request import idempotent
 from .shard import ShardClient
 
+FIRST_BYTES_MAX = 32 * 2**10  # A larger entry travels once, on its own, instead of there and back.
+
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Open(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     work: Work
+    first: bytes = b""
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, tag="a"):
@@ -58,12 +61,12 @@ class ShardSteps(ShardClient):
     async def steps(self, requests: list[Request], /) -> list[Answer]:
         """Answer requests in their order, each on its own, as far as the answers fit."""
 
-    async def open(self, work: Work) -> tuple[int, Sequence[bytes]]:
-        first = await self._submit(Open(work))
-        entries = list(first.entries)
-        while len(entries) < first.count:
-            entries += (await self._submit(Read(work.id, first.attempt, len(entries)))).entries
-        return first.attempt, entries
+    async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
+        opened = await self._submit(Open(work, first if len(first) <= FIRST_BYTES_MAX else b""))
+        entries = list(opened.entries)
+        while len(entries) < opened.count:
+            entries += (await self._submit(Read(work.id, opened.attempt, len(entries)))).entries
+        return opened.attempt, entries
 
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
         return self._submit(Append(id, attempt, number, entry, state))

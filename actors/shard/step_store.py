@@ -6,7 +6,8 @@ An entry is in the journal when it is answered, so it survives `kill -9`. It is 
 effect begins: no effect outlives the answer of the model that asked for it.
 
 Memory has the work that is in progress. Work that has ended or waits is written to its file in the background, and so is work
-that has been silent for long: its attempt may have died.
+that has been silent for long: its attempt may have died. A busy store gathers such work for some seconds, since many files share
+their syncs. Readers find it in the journal meanwhile.
 
 Transcripts leave when they are due (`transcripts/lifetime.py`), when their run ends, and with their person. Each of these finds
 its transcripts in the index, removes their files, then their records in the journal, and last their rows: after a crash in
@@ -19,6 +20,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -70,6 +72,7 @@ from ..clients.steps import Answer, Append, Open, Read, Request, ShardSteps
 from ..ipc.request import handles
 
 FILE_EVERY_S = 0.5
+GATHER_S = 5.0  # Ended work waits at most so long for its file while further entries come.
 FILED_AT_ONCE_MAX = 1_000
 SILENT_S = 600.0
 # The journal keeps what was filed until it is compacted: after so many filed bytes, if they are most of it, or so long
@@ -113,6 +116,8 @@ class StepStore:
         self._journal: StateJournal | None = None
         self._entry_bytes = self._filed_bytes = 0  # In the journal, and those of them that have left memory.
         self._resting: dict[str, None] = {}  # Works at hand that have ended or wait.
+        self._is_busy = False  # An entry has come since the last look for work to file.
+        self._gathers_until = 0.0
         self._silent_at = 0.0  # The next look for silent ones.
         self._runs: set[str] = set()  # Whose agents have had work at hand, until their end.
         self._compact_at: float | None = None
@@ -142,11 +147,14 @@ class StepStore:
             self._start_task(self._keep_filing())
         return self._journal
 
-    def _keep(self, records: Sequence[Record]) -> None:
-        self._opened().append(*[(RECORD_KIND, encode_record(record)) for record in records])
+    def _keep(self, records: Sequence[Record], *, can_wait: bool = False) -> None:
+        self._opened().append(
+            *[(RECORD_KIND, encode_record(record)) for record in records], can_wait=can_wait
+        )
         for record in records:
             if isinstance(record, EntryRecord):
                 self._entry_bytes += len(record.entry)
+                self._is_busy = True
                 if record.state != "running":
                     self._resting[record.id] = None
             elif isinstance(record, OpenRecord) and lifetime.is_in_run(record.work):
@@ -172,16 +180,38 @@ class StepStore:
 
     @handles(ShardSteps.steps)
     async def serve(self, requests: list[Request], /) -> list[Answer]:
-        answers, size_bytes = [], 0
-        for request in requests:
+        answers: list[Answer] = []
+        size_bytes = 0
+        while len(answers) < len(requests) and size_bytes < PAGE_BYTES_MAX:
+            records = self._plain_entries(requests, len(answers))
             try:
-                answers.append(await self._answer(request, PAGE_BYTES_MAX - size_bytes))
+                if records:
+                    self._keep(records)
+                    answer = _DONE
+                else:
+                    answer = await self._answer(requests[len(answers)], PAGE_BYTES_MAX - size_bytes)
             except AIPError as error:
-                answers.append(Answer(error=to_record(error)))
-            size_bytes += sum(map(len, answers[-1].entries))
-            if size_bytes >= PAGE_BYTES_MAX:
-                break
+                answer = Answer(error=to_record(error))
+            answers += [answer] * max(1, len(records))
+            size_bytes += sum(map(len, answer.entries))
         return answers
+
+    def _plain_entries(self, requests: list[Request], start: int) -> list[Record]:
+        """The records of the next requests, as far as these append small, new entries to work at hand. They share one write."""
+        records: list[Record] = []
+        counts: dict[str, int] = {}
+        logs, now = self.table.logs, self._clock()
+        for request in islice(requests, start, None):
+            if not isinstance(request, Append) or len(request.entry) > INLINE_BYTES_MAX:
+                break
+            id, log = request.id, logs.get(request.id)
+            if log is None or log.attempt != request.attempt or id in self._changing:
+                break
+            if request.number != counts.get(id, log.count):
+                break
+            counts[id] = request.number + 1
+            records.append(EntryRecord(id, request.entry, request.state, now))
+        return records
 
     async def _answer(self, request: Request, room_bytes: int) -> Answer:
         if isinstance(request, Append):
@@ -190,14 +220,17 @@ class StepStore:
         # Files are small and read on the loop: filing must not come between a look at one and the decision.
         id = request.work.id if isinstance(request, Open) else request.id
         if isinstance(request, Open) and "message" in request.work.labels:
-            request = Open(await self._of_message(request.work))
+            request = Open(await self._of_message(request.work), request.first)
         if isinstance(request, Open):
             await self._refuse_ended(request.work)
         await self._unchanged(id)
         filed = self.files.read(id)
         if isinstance(request, Open):
             self._check(request.work.agent)
-            self._keep([self.table.decide_open(request.work, filed, self._clock())])
+            first = request.first if len(request.first) <= INLINE_BYTES_MAX else b""
+            # The start of new work shares the sync of its first step.
+            is_new = filed is None and id not in self.table.logs
+            self._keep(self.table.decide_start(request.work, first, filed, self._clock()), can_wait=is_new)
         log = self.table.whole(id, filed)
         if log is None or (isinstance(request, Read) and log.attempt != request.attempt):
             raise Superseded(f"another attempt at {id} has begun")
@@ -219,7 +252,7 @@ class StepStore:
         if work.run not in self._services:  # The last run may have ended since the last sweep.
             await self._end_runs()
             self._services.append(work.run)
-        if self.files.path(tombstone).exists() and not self.files.path(work.id).exists():
+        if self.files.has(tombstone) and not self.files.has(work.id):
             raise lifetime.ServiceEnded(f"this call of {work.capability} began in a service that has ended")
 
     async def _of_message(self, work: Work) -> Work:
@@ -278,7 +311,7 @@ class StepStore:
             for turn in range(round(SWEEP_EVERY_S / FILE_EVERY_S)):
                 await asyncio.sleep(FILE_EVERY_S)
                 # Each on its own: a full disk stops filing, and a sweep makes room.
-                for work in (self.file, self._compact_if_due, *(() if turn else (self.sweep,))):
+                for work in (self._file_if_due, self._compact_if_due, *(() if turn else (self.sweep,))):
                     if self._is_closed:
                         return
                     try:
@@ -292,6 +325,16 @@ class StepStore:
 
     def _not_filed(self, error: Exception) -> None:
         self._note("transcript.not_filed", str(self.files.folder), {"error": str(error)[:500]})
+
+    async def _file_if_due(self) -> None:
+        is_busy, self._is_busy = self._is_busy, False
+        now = self._clock()
+        is_gathering = now < self._gathers_until <= now + GATHER_S  # The clock may have been set back.
+        if is_busy and is_gathering and len(self._resting) < FILED_AT_ONCE_MAX:
+            return
+        if self._resting:
+            self._gathers_until = now + GATHER_S
+        await self.file()
 
     async def file(self) -> None:
         """Write the work that is not in progress to its files, and let it leave memory."""
@@ -332,6 +375,8 @@ class StepStore:
         if ids:
             size_bytes = sum(len(entry) for id in ids for entry in self.table.logs[id].entries)
             self._keep([FiledRecord(id) for id in ids])
+            for id in ids:
+                self._resting.pop(id, None)
             self._filed_bytes += size_bytes
             self._compact_at = self._compact_at or self._clock() + COMPACT_AFTER_S
 
@@ -504,7 +549,7 @@ class StepStore:
         def without_original(log: Log) -> Log | None:
             original = log.work.labels.get(lifetime.ORIGINAL, "")
             is_copy = log.work.capability == REHEARSAL and WORK.match(original)
-            is_orphan = is_copy and original not in self.table.logs and not self.files.path(original).exists()
+            is_orphan = is_copy and original not in self.table.logs and not self.files.has(original)
             return None if is_orphan else log
 
         def filed(*kinds: str) -> list[str]:

@@ -157,8 +157,8 @@ class Trial(LocalPlatform):
                 turn.stop(error)
         return True
 
-    async def _open(self, work: Work) -> tuple[int, Sequence[bytes]]:
-        attempt, entries = await self.steps.open(work)
+    async def _open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
+        attempt, entries = await self.steps.open(work, first)
         self._agents[work.id], self._attempts[work.id] = work.agent, attempt
         return attempt, entries
 

@@ -6,6 +6,7 @@ A ceiling is computed: one over the processor time that the busiest process take
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 
 from aip.actors.records.processes import process_costs
@@ -18,6 +19,7 @@ BENCH = "partitions"
 COUNTS = (1, 4, 8)
 PEOPLE, TURNS = 200, 2_000
 GOAL_PER_S = 2_000
+SETTLE_S = 2.0  # The last transcripts of a crowd are filed after its end.
 NEXT = {"run-": "the service's process", "checkpoint-": "the step store, with its threads"}
 
 
@@ -46,5 +48,6 @@ async def _crowd(port: int, keys: list[str], count: int) -> None:
 
 
 def _cpu_s(stage: Stage) -> dict[str, float]:
+    time.sleep(SETTLE_S)
     by_pid = {one.pid: one.cpu_s for one in process_costs(stage.home)}
     return {one["process"]: by_pid.get(one["pid"], 0.0) for one in stage.platform.processes()}

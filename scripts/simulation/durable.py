@@ -152,15 +152,15 @@ class StepShard(CheckpointShard):
         answers: list[Any] = []
         for request in requests:
             try:
-                answers.append(self._open(request) if isinstance(request, Work) else self._append(*request))
+                answers.append((self._open if isinstance(request[0], Work) else self._append)(*request))
             except AIPError as error:
                 answers.append(error)
         return answers
 
-    def _open(self, work: Work) -> tuple[int, list[bytes]]:
-        record = self._steps.decide_open(work, None, 0.0)
-        self._keep_steps([record])
-        return record.attempt, list(self._steps.logs[work.id].entries)
+    def _open(self, work: Work, first: bytes) -> tuple[int, list[bytes]]:
+        self._keep_steps(self._steps.decide_start(work, first, None, 0.0))
+        log = self._steps.logs[work.id]
+        return log.attempt, list(log.entries)
 
     def _append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> bool:
         self._keep_steps(self._steps.decide_append(id, attempt, number, entry, state, None, 0.0))
@@ -178,8 +178,8 @@ class ShardSteps(ShardCheckpoints):
         super().__init__(*arguments)
         self._requests: Batcher[Any, Any] = Batcher(self._send, lambda _: 1)
 
-    async def open(self, work: Work) -> tuple[int, Sequence[bytes]]:
-        return cast(tuple[int, Sequence[bytes]], await self._requests.submit(work))
+    async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
+        return cast(tuple[int, Sequence[bytes]], await self._requests.submit((work, first)))
 
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
         return self._requests.submit((id, attempt, number, entry, state))

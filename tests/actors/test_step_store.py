@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import ctypes
 import errno
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from step_kit import Shard, entry, work
 
 from aip.actors.shard import step_store
+from aip.base.system import shared_sync
 from aip.consensus.home_files import Treatment, treatment_of
 from aip.errors import Corrupt
 from aip.runtime.journal import disk
@@ -19,10 +23,11 @@ from aip.runtime.journal.disk import convert_journals
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.transcripts import files as transcript_files
 from aip.runtime.transcripts.files import INLINE_BYTES_MAX
-from aip.runtime.transcripts.step_log import StepsErased, Superseded
+from aip.runtime.transcripts.step_log import StepsErased, StepsLost, Superseded
 from aip.storage.at_rest.conversion import lying_open, open_home, seal_home, seal_rest
 
 A, B = work("a"), work("b")
+EXT4, FUSE = 0xEF53, 0x65735546
 LARGE = "x" * INLINE_BYTES_MAX
 
 
@@ -77,7 +82,7 @@ async def test_a_crash_while_work_is_filed_loses_and_doubles_nothing(shard: Shar
     await shard.attempt(A)
     places = {
         "index": (shard.store.files.index, "add"),
-        "file": (transcript_files, "_replace"),
+        "file": (transcript_files, "_write_draft"),
         "record": (shard.store, "_keep"),
     }
     with pytest.MonkeyPatch.context() as patch:
@@ -127,7 +132,7 @@ async def test_a_full_disk_refuses_a_step_and_keeps_all_others(shard: Shard) -> 
     await shard.steps.open(B)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(disk, "_write_all", no_room)
-        patch.setattr(transcript_files, "append_private", no_room)
+        patch.setattr(transcript_files, "append_whole", no_room)
         for text in ("small", LARGE):
             with pytest.raises(DiskFull):
                 await shard.steps.append(B.id, 1, 0, entry(text), "running")
@@ -193,6 +198,123 @@ async def test_a_step_costs_one_write_and_no_fsync_and_filing_two_fsyncs(
     syncs.clear()
     await shard.store.file()
     assert len(syncs) <= 2 * len(many) + 4  # File and folder; and the indexes, which all share.
+
+
+def file_system(patch: pytest.MonkeyPatch, kind: int, syncfs: Any) -> None:
+    def fstatfs(_: int, found: Any) -> int:
+        found[0] = kind
+        return 0
+
+    patch.setattr(shared_sync, "_libc", lambda: SimpleNamespace(fstatfs=fstatfs, syncfs=syncfs))
+
+
+@pytest.mark.parametrize("count", [20, 200])
+@pytest.mark.parametrize("kind", [EXT4, FUSE])
+async def test_many_transcripts_share_three_syncs_where_the_file_system_allows_it(
+    shard: Shard, monkeypatch: pytest.MonkeyPatch, count: int, kind: int
+) -> None:
+    def look(_: int) -> int:
+        names = [path.name for path in shard.files()]
+        seen.append([sum(name.endswith(".tmp") for name in names), len(shard.store.files.ids_on_disk())])
+        return 0
+
+    seen: list[list[int]] = []
+    syncs: list[int] = []
+    monkeypatch.setattr(os, "fsync", syncs.append)
+    file_system(monkeypatch, kind, look)
+    many = [work(str(n), person=f"user:{n}") for n in range(count)]
+    for each in many:
+        await shard.attempt(each)
+        shard.store.files.path(each.id).parent.mkdir(parents=True, exist_ok=True)
+    syncs.clear()
+    await shard.store.file()
+    if kind == EXT4:
+        assert seen == [[0, 0], [count, 0], [0, count]]  # Rows, then contents, then names.
+        assert len(syncs) == 3 + 2  # Two folders of the index are new.
+    else:
+        assert seen == []
+        assert len(syncs) > 2 * count
+    assert shard.store.table.logs == {}
+    assert set(shard.listed(limit=count)) == {each.id for each in many}
+
+
+@pytest.mark.parametrize("failing", [0, 1, 2])
+async def test_work_stays_in_the_journal_if_a_shared_sync_fails(shard: Shard, failing: int) -> None:
+    def syncfs(_: int) -> int:
+        ctypes.set_errno(errno.EIO)
+        return -(next(calls) == failing)
+
+    calls = iter(range(3))
+    many = [work(str(n), person=f"user:{n}") for n in range(20)]
+    for each in many:
+        await shard.attempt(each)
+    with pytest.MonkeyPatch.context() as patch:
+        file_system(patch, EXT4, syncfs)
+        with pytest.raises(OSError, match="Input/output"):
+            await shard.store.file()
+    assert len(shard.store.table.logs) == len(many)
+    assert not [path for path in shard.files() if path.suffix == ".tmp"]
+    await shard.store.file()
+    assert (shard.store.table.logs, len(shard.listed(limit=50))) == ({}, len(many))
+
+
+async def test_a_busy_store_gathers_ended_work_for_a_limited_time(shard: Shard) -> None:
+    async def waiting_after(name: str, pause_s: float) -> int:
+        if name:
+            await shard.attempt(work(name))
+        shard.now += pause_s
+        await shard.store._file_if_due()
+        return len(shard.store.table.logs)
+
+    assert await waiting_after("first", 0.5) == 0
+    assert [await waiting_after(name, 0.5) for name in ("b", "c", "")] == [1, 2, 0]
+    assert [await waiting_after(name, step_store.GATHER_S / 2) for name in "de"] == [1, 0]
+    assert await waiting_after("after the clock was set back", -3_600) == 0
+
+
+async def test_new_work_gets_its_first_entry_with_its_opening(shard: Shard) -> None:
+    assert await shard.steps.open(A, entry("one")) == (1, [entry("one")])
+    assert shard.requests == 1
+    shard.restart()
+    assert await shard.steps.open(A, entry("another")) == (2, [entry("one")])
+    assert await shard.steps.open(B, entry(LARGE)) == (1, [])
+
+
+async def test_entries_of_one_message_share_a_write_and_have_their_own_answers(
+    shard: Shard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for each in (A, B):
+        await shard.steps.open(each)
+    writes, write = [], disk._write_all
+    monkeypatch.setattr(disk, "_write_all", lambda *given: writes.append(write(*given)))
+    sent = [(each.id, 1, number) for number in range(50) for each in (A, B)]
+    sent += [(A.id, 1, 49), (A.id, 2, 50), (A.id, 1, 51), (A.id, 1, 50)]
+    answers = await asyncio.gather(
+        *(shard.steps.append(*place, entry(str(place[2])), "running") for place in sent),
+        return_exceptions=True,
+    )
+    assert [type(answer) for answer in answers if isinstance(answer, Exception)] == [Superseded, StepsLost]
+    assert len(writes) == 2
+    shard.restart()
+    assert (await shard.steps.open(A))[1] == [entry(str(number)) for number in range(51)]
+
+
+async def test_a_home_that_is_sealed_while_work_is_filed_has_no_open_transcript(
+    shard: Shard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def seal_meanwhile(*given: Any, sync: bool) -> None:
+        write(*given, sync=sync)
+        monkeypatch.setattr(transcript_files, "_write_draft", write)
+        seal_home(shard.home)
+        seal_rest(shard.home)
+
+    await shard.attempt(A, "Elm Street")
+    monkeypatch.setenv("HOME_KEY", "9c" * 32)
+    (shard.home.root / "aip.yaml").write_text("at_rest: {key: secret:HOME_KEY}")
+    write = transcript_files._write_draft
+    monkeypatch.setattr(transcript_files, "_write_draft", seal_meanwhile)
+    await shard.store.file()
+    assert b"Elm Street" not in shard.store.files.path(A.id).read_bytes()
 
 
 async def test_transcripts_are_sealed_and_opened_with_their_home(

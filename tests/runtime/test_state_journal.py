@@ -12,6 +12,7 @@ import sys
 import textwrap
 import threading
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -46,6 +47,24 @@ class Total:
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_journal, "SYNC_EVERY_S", 0.001)
+
+
+async def test_a_record_that_can_wait_shares_a_later_sync_or_gets_its_own(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state_journal, "SYNC_LATE_S", 0.0)
+    tasks: list[Any] = []
+    journal = state_journal.StateJournal(DiskStorage(tmp_path, "a test"), start_task=tasks.append)
+    journal.append((1, b"1"), can_wait=True)
+    journal.append((1, b"2"))
+    await tasks.pop()
+    assert (journal.journal.durable_index, journal.syncs) == (2, 1)
+    journal.append((1, b"3"), can_wait=True)
+    (late,) = tasks
+    await late
+    await tasks.pop()
+    assert (journal.journal.durable_index, journal.syncs) == (3, 2)
+    await journal.close()
 
 
 VICTIM = """

@@ -2,6 +2,7 @@
 
                         Linux                               macOS
     sync of a file      fsync, fdatasync                    F_FULLFSYNC: fsync leaves the data in the drive's cache
+    of many files       syncfs (`shared_sync.py`)           each on its own
     room for a file     fallocate                           written zeros; none for later appends
     other processes     /proc, which needs no import        psutil
     processors          those of the affinity mask          all

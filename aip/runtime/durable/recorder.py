@@ -70,6 +70,7 @@ from ..transcripts.transcript import (
     Ungoverned,
     Work,
     decode_entry,
+    encode_entry,
     party,
     work_id,
 )
@@ -202,33 +203,27 @@ class Recorder:
             is_private=any(map(conversation_owner, (turn.agent, envelope.sender, *envelope.chain))),
             is_nested=bool(turn.run) and any(f"/{turn.run}." in caller for caller in envelope.chain),
         )
-        attempt, entries = await steps.open(work)
+        arguments = refs.arguments if refs else envelope.payload
+        begun = Attempt(
+            clock(), turn.agent, envelope.id, name, arguments, False, True, True, True, True, turn.keys.is_explicit
+        )  # fmt: skip
+        first = encode_entry(begun)
+        attempt, entries = await steps.open(work, first)
         recorder = cls(turn, steps, clock, id, attempt, entries, release_events)
-        before = Transcript(map(decode_entry, entries))
+        has_begun = len(entries) == 1 and entries[0] == first
+        before = Transcript(() if has_begun else map(decode_entry, entries))
         last, recorder._unrecorded = before.outcome, UnrecordedCalls(before)
         # A run that starts a further attempt after an answer has rejected that answer (R9).
         is_rejected = (
             last and last.state == "succeeded" and not envelope.chain and before.attempts[-1].name != name
         )
         is_retry = bool(is_rejected or (last and last.state == "failed"))
-        arguments = refs.arguments if refs else envelope.payload
         if not before.attempts or before.attempts[0].arguments == arguments:
             recorder._writer.refs = refs
         # An outage says nothing against the answers before it, which are paid for.
         drops = is_retry and not (last and last.error and outside_cause(last.error))
-        begun = Attempt(
-            clock(),
-            turn.agent,
-            envelope.id,
-            name,
-            None if entries else arguments,
-            drops,
-            True,
-            True,
-            True,
-            True,
-            turn.keys.is_explicit,
-        )
+        if before.attempts:
+            begun = msgspec.structs.replace(begun, at_s=clock(), arguments=None, is_retry=drops)
         before.apply(begun)
         turn.keys.is_explicit = before.attempts[0].is_explicit
         recorder._event_claims.recover(before)
@@ -242,7 +237,8 @@ class Recorder:
                 recorder._keys.reserve(step.begun.capability, step.begun.key)
                 if step.cancelled_s is None and not (step.ended and step.ended.error and step.ended.replays):
                     recorder._keyless.keep(step.begun.key)
-        recorder._writer.write(begun)
+        if not has_begun:
+            recorder._writer.write(begun)
         recorder.has_records = bool(before.steps or before.notes)
         recorder.answer = last.result if last and not is_retry else None
         recorder.state = state_records(id, before, recorder._records[""], is_retry)

@@ -10,7 +10,8 @@ stands for all records up to then.
 What it guarantees, beside the journal's own promises (`log.py`)
   - Every fsync and every write of a snapshot runs in an executor; the event loop waits only when a segment is full, or
     where it `may_block` and the disk is fast (`GroupCommit`).
-  - A record that nobody waits for is durable `SYNC_EVERY_S` and one fsync later at most.
+  - A record that nobody waits for is durable `SYNC_EVERY_S` and one fsync later at most. One that `can_wait` shares
+    the fsync of a later record, and gets its own after `SYNC_LATE_S`.
   - A snapshot is taken after `snapshot_records` records or `SNAPSHOT_BYTES`, whichever comes first, where the disk has room for
     it. That bounds the folder, and what a start replays. It waits for half as many bytes as the last one had, so a state that
     grows large does not spend its time on snapshots.
@@ -37,6 +38,7 @@ from .replicated import commit_of, open_journal
 SNAPSHOT_RECORDS = 10_000
 SNAPSHOT_BYTES = 16 * 2**20  # A folder has up to three times as many bytes of records.
 SYNC_EVERY_S = 0.05
+SYNC_LATE_S = 1.0
 FIRST_PURGE_S = 60.0  # The last process may have ended before its purge. A start has more urgent work.
 PURGE_EVERY_S = 86_400.0  # The event loop waits while the whole state is written.
 PURGE_AGAIN_S = 60.0  # After a full disk.
@@ -112,7 +114,8 @@ class StateJournal:
         self._executor = executor or ThreadPoolExecutor(2, thread_name_prefix="journal")
         self._commit = commit_of(self.journal, self._executor, may_block=may_block)
         self._start_task = start_task
-        self._is_syncing = False
+        self._is_syncing = self._syncs_late = False
+        self._due_index = 0  # Of the last record that is to be synced soon.
         self._purged_index = 0
         self._is_taking_snapshot = asyncio.Lock()
         self._snapshot_bytes = self._behind_bytes = 0  # Of the newest snapshot, and of the records behind it.
@@ -126,15 +129,31 @@ class StateJournal:
         """fsyncs so far, to see how many records share one."""
         return self._commit.syncs
 
-    def append(self, *records: tuple[int, bytes]) -> None:
-        """Write records of (kind, payload) at once: all, or an error and none."""
+    def append(self, *records: tuple[int, bytes], can_wait: bool = False) -> None:
+        """Write records of (kind, payload) at once: all, or an error and none.
+
+        Records `can_wait` for their sync if a power cut that takes them undoes no finished work.
+        """
         if not records:
             return
         self.journal.append_many(records)
         self._behind_bytes += sum([len(payload) for _, payload in records])
+        if not can_wait:
+            self._sync_soon()
+        elif not self._syncs_late:
+            self._syncs_late = True
+            self._start_task(self._sync_late())
+
+    def _sync_soon(self) -> None:
+        self._due_index = self.journal.last_index
         if not self._is_syncing:
             self._is_syncing = True
             self._start_task(self._sync_behind())
+
+    async def _sync_late(self) -> None:
+        await asyncio.sleep(SYNC_LATE_S)
+        self._syncs_late = False
+        self._sync_soon()
 
     async def durable(self) -> None:
         """Return when all that was appended survives a power cut. Callers that wait together share one fsync."""
@@ -153,7 +172,7 @@ class StateJournal:
     async def _sync_behind(self) -> None:
         """Sync and shorten the journal until nothing new has come."""
         try:
-            while self.journal.durable_index < self.journal.last_index:
+            while self.journal.durable_index < self._due_index:
                 # Not at once: whoever waits for the next record would also wait for this fsync.
                 await asyncio.sleep(SYNC_EVERY_S)
                 await self._commit.synced()

@@ -13,16 +13,18 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from pathlib import Path, PurePath
 
 import msgspec
 
-from ...base.system.private_file import append_private, make_folder, sync_folder
+from ...base.system import sync_file
+from ...base.system.private_file import append_private, append_whole, make_folder, sync_folder
+from ...base.system.shared_sync import shared_sync
 from ...errors import Corrupt, FromLater, UsageError
 from ...storage import stores
-from ...storage.at_rest import cipher_at, held, read_file, remove_file
+from ...storage.at_rest import cipher_at, held, read_file, remove_file, sealed_home_of
 from . import lifetime
 from .index import TranscriptIndex
 from .step_log import Log
@@ -32,6 +34,8 @@ INLINE_BYTES_MAX = 256 * 2**10  # Larger entries would fill the journal and the 
 WORK = re.compile(r"w-[0-9a-f]{32}\Z")
 RUN = re.compile(r"r-[0-9a-z]{18}\Z")
 _REFERENCE = b"\xc1"  # MessagePack begins no value with it.
+# A draft of `private_file` has a random name, so only a list of the folder would find it after a crash.
+_DRAFT = ".tmp"
 
 _file = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
 _log = msgspec.msgpack.Decoder(Log)
@@ -47,11 +51,24 @@ class TranscriptFiles:
         self._filed_us = 0
 
     def path(self, id: str) -> Path:
+        return Path(self._place(id))
+
+    def _place(self, id: str) -> str:
+        """The path of a log as a text. A `Path` takes longer to make than the file system takes to answer."""
         if not WORK.match(id):
             raise UsageError(f"not the id of a piece of work: {id[:80]!r}")
-        return self.folder / f"{id[2:4]}/{id}"
+        return f"{self.folder}/{id[2:4]}/{id}"
+
+    def has(self, id: str) -> bool:
+        try:
+            os.stat(self._place(id))
+        except FileNotFoundError:
+            return False
+        return True
 
     def read(self, id: str) -> Log | None:
+        if not self.has(id):  # Most work is new.
+            return None
         path = self.path(id)
         try:
             version, log = _file.decode(read_file(path))
@@ -77,14 +94,37 @@ class TranscriptFiles:
                 append_private(self._runs / run, b"")
                 sync_folder(self._runs)
         self.index.add(placed, now)
-        for log in placed:
-            _replace(self.path(log.work.id), msgspec.msgpack.encode((VERSION, log)))
-        self._sync(log.work.id for log in logs)
+        self._replace({self._place(log.work.id): msgspec.msgpack.encode((VERSION, log)) for log in placed})
+
+    def _replace(self, contents: Mapping[str, bytes]) -> None:
+        """Write files by their paths, durably. Each gets its name only once its content is durable."""
+        folders = {path.rpartition("/")[0] for path in contents}
+        for folder in folders:
+            if not os.path.isdir(folder):
+                make_folder(Path(folder))
+        is_sealed = sealed_home_of(self.folder) is not None
+        try:
+            with shared_sync(self.folder, len(contents)) as is_shared:
+                for path, data in contents.items():
+                    cipher = cipher_at(Path(path)) if is_sealed else None
+                    _write_draft(path, data if cipher is None else cipher.seal(data), sync=not is_shared)
+            with shared_sync(self.folder, len(contents)) as is_shared:
+                for path in contents:
+                    with held(Path(path).parent) if is_sealed else nullcontext():
+                        os.replace(path + _DRAFT, path)
+                for folder in () if is_shared else folders:
+                    sync_folder(Path(folder))
+        except OSError:
+            for path in contents:
+                with suppress(FileNotFoundError):
+                    os.unlink(path + _DRAFT)
+            raise
+        if not is_sealed and sealed_home_of(self.folder) is not None:
+            self._replace(contents)  # The home was sealed meanwhile, and that may have missed these files.
 
     def put_large(self, id: str, digest: str, entry: bytes) -> bytes:
         """Store an entry durably, and return the reference to it."""
-        _replace(self._part(id, digest), entry)
-        self._sync([id])
+        self._replace({str(self._part(id, digest)): entry})
         return _REFERENCE + digest.encode()
 
     def entry(self, id: str, stored: bytes) -> bytes:
@@ -138,25 +178,18 @@ def is_reference(stored: bytes) -> bool:
     return stored.startswith(_REFERENCE)
 
 
-def _draft(path: Path) -> Path:
-    """Not that of `private_file`, whose name is random: only a list of the folder would find it after a crash."""
-    return path.with_name(f"{path.name}.tmp")
-
-
-def _replace(path: Path, data: bytes) -> None:
-    make_folder(path.parent)
-    cipher, draft = cipher_at(path), _draft(path)
-    with nullcontext() if cipher is None else held(path.parent):
-        try:
-            draft.unlink(missing_ok=True)
-            append_private(draft, data if cipher is None else cipher.seal(data))
-            draft.replace(path)
-        except OSError:
-            draft.unlink(missing_ok=True)
-            raise
+def _write_draft(path: str, data: bytes, *, sync: bool) -> None:
+    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
+    descriptor = os.open(path + _DRAFT, flags, 0o600)
+    try:
+        append_whole(descriptor, data)
+        if sync:
+            sync_file(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def _remove(path: Path) -> None:
     if path.parent.is_dir():
-        _draft(path).unlink(missing_ok=True)
+        path.with_name(path.name + _DRAFT).unlink(missing_ok=True)
         remove_file(path)

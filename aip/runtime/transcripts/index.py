@@ -23,7 +23,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...base.ids import name_in_plan, person_name, plain_type
-from ...base.system.private_file import append_private, cut_file, make_folder, sync_folder, write_private
+from ...base.system import sync_file
+from ...base.system.private_file import append_whole, cut_file, make_folder, sync_folder, write_private
+from ...base.system.shared_sync import shared_sync
 from . import lifetime
 from .step_log import Log
 from .transcript import Work
@@ -118,7 +120,7 @@ class TranscriptIndex:
             return []
 
     def _path(self, due_s: int, key: Key) -> Path:
-        return self._folder / str(due_s) / f"{_hash(key).hex()}.index"
+        return self._folder / _name(due_s, key)
 
     def add(self, logs: Iterable[Log], now: float) -> None:
         """Enter logs, durably. They come in the order of `filed_us`."""
@@ -127,19 +129,15 @@ class TranscriptIndex:
             row = _ROW.pack(*row_of(log.work, log.filed_us))
             for key in _keys(log, now):
                 rows[log.due_s, key].append(row)
+        for due_s in {due_s for due_s, _ in rows}:
+            make_folder(self._folder / str(due_s))
         grown = set()
-        for place, added in rows.items():
-            path = self._path(*place)
-            make_folder(path.parent)
-            size_bytes = path.stat().st_size if path.exists() else 0
-            if size_bytes % _ROW.size:  # A full disk or a power cut has torn the last row.
-                with path.open("r+b") as file:
-                    cut_file(file.fileno(), size_bytes - size_bytes % _ROW.size)
-            append_private(path, b"".join(added))
-            if size_bytes < _ROW.size:
-                grown.add(path.parent)
-        for folder in grown:
-            sync_folder(folder)
+        with shared_sync(self._folder, len(rows)) as is_shared:
+            for (due_s, key), added in rows.items():
+                if _append(f"{self._folder}/{_name(due_s, key)}", b"".join(added), sync=not is_shared):
+                    grown.add(due_s)
+            for due_s in () if is_shared else grown:
+                sync_folder(self._folder / str(due_s))
 
     def newest(self, key: Key, until_us: int) -> Iterator[Row]:
         """The rows of a key up to a time of filing, the newest first."""
@@ -188,6 +186,25 @@ class TranscriptIndex:
 
     def drop(self, due_s: int) -> None:
         shutil.rmtree(self._folder / str(due_s))
+
+
+def _name(due_s: int, key: Key) -> str:
+    return f"{due_s}/{_hash(key).hex()}.index"
+
+
+def _append(path: str, rows: bytes, *, sync: bool) -> bool:
+    """Add rows to an index file, and return whether they are its first."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+    try:
+        size_bytes = os.lseek(descriptor, 0, os.SEEK_END)
+        if size_bytes % _ROW.size:  # A full disk or a power cut has torn the last row.
+            cut_file(descriptor, size_bytes - size_bytes % _ROW.size)
+        append_whole(descriptor, rows)
+        if sync:
+            sync_file(descriptor)
+    finally:
+        os.close(descriptor)
+    return size_bytes < _ROW.size
 
 
 def _rows_before(descriptor: int, at_us: int) -> int:

@@ -128,6 +128,13 @@ class StepTable:
             return OpenRecord(work, 1, 0, now, now)
         return OpenRecord(work, known.attempt + 1, known.count, known.started_s, now)
 
+    def decide_start(self, work: Work, first: bytes, filed: Log | None, now: float) -> list[Record]:
+        """Open a work, and give it this entry if it has none."""
+        opened = self.decide_open(work, filed, now)
+        return (
+            [opened, EntryRecord(work.id, first, "running", now)] if first and not opened.count else [opened]
+        )
+
     def decide_append(
         self,
         id: str,
@@ -190,10 +197,11 @@ class MemorySteps:
     def __init__(self) -> None:
         self.table = StepTable()
 
-    async def open(self, work: Work) -> tuple[int, Sequence[bytes]]:
-        record = self.table.decide_open(work, None, 0.0)
-        self.table.apply(record)
-        return record.attempt, list(self.table.logs[work.id].entries)
+    async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
+        for record in self.table.decide_start(work, first, None, 0.0):
+            self.table.apply(record)
+        log = self.table.logs[work.id]
+        return log.attempt, list(log.entries)
 
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[None]:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()

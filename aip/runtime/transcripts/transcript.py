@@ -195,8 +195,11 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Steps(Protocol):
     """The entries of the transcripts of durable work (semantics W1)."""
 
-    async def open(self, work: Work) -> tuple[int, Sequence[bytes]]:
-        """Begin an attempt: its number, and the entries of those before it."""
+    async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
+        """Begin an attempt: its number, and the entries so far.
+
+        Work without entries may get `first` in the same request, and then has that one. Otherwise the caller appends it.
+        """
 
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
         """Done when the entry survives `kill -9`. Entries are written in the order of these calls. Fails with `Superseded`."""

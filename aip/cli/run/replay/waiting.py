@@ -63,7 +63,7 @@ class _StoredSteps:
         self.failure = ""  # A step has failed for this reason, so the records after it are not checked.
         self.watch = self._make  # The recorder calls this in place of making a step.
 
-    async def open(self, work: Work) -> tuple[int, Sequence[bytes]]:
+    async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
         return self._log.attempt + 1, self._log.entries
 
     def append(self, *_: Any) -> asyncio.Future[None]:

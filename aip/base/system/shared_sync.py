@@ -1,0 +1,57 @@
+"""Makes many small files durable with one sync of their file system, where that is as safe as an fsync of each.
+
+An fsync waits for the disk each time. syncfs(2) gives the same guarantee for all files at once, but it also waits for what
+other programs have written, so a few files are still synced one by one. It is used only where it reaches the disk and reports
+a failed write: on ext4, XFS and Btrfs, from Linux 5.17 on ("vfs: make sync_filesystem return errors from ->sync_fs").
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+
+from . import sync_file
+
+FILES_MIN = 16
+KERNEL_MIN = (5, 17)
+_FILE_SYSTEMS = frozenset({0xEF53, 0x58465342, 0x9123683E})  # ext4, XFS and Btrfs in statfs(2).
+_STATFS_LONGS = 32  # More than `struct statfs` has. Its first field is the type.
+
+
+@contextmanager
+def shared_sync(folder: Path, files: int) -> Iterator[bool]:
+    """A block that writes so many files below an existing folder.
+
+    Yields True if they and their names become durable at its end. Otherwise the block has to sync each itself.
+    """
+    if files < FILES_MIN or (libc := _libc()) is None:
+        yield False
+        return
+    # syncfs reports the errors since its descriptor was opened, so that comes before the writes.
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        found = (ctypes.c_ulong * _STATFS_LONGS)()
+        is_shared = libc.fstatfs(descriptor, found) == 0 and found[0] in _FILE_SYSTEMS
+        yield is_shared
+        if is_shared:
+            if libc.syncfs(descriptor) != 0:
+                code = ctypes.get_errno()
+                raise OSError(code, os.strerror(code), str(folder))
+            sync_file(
+                descriptor
+            )  # ext4 without a journal writes metadata after its flush of the drive's cache.
+    finally:
+        os.close(descriptor)
+
+
+@cache
+def _libc() -> ctypes.CDLL | None:
+    """The C library, on a system whose syncfs can be trusted."""
+    release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
+    return ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" and release >= KERNEL_MIN else None
