@@ -15,6 +15,7 @@ from aip.base.system.private_file import sync_folder
 from aip.errors import Corrupt, NotFound, UsageError
 from aip.governance.projects import Demand, Role
 from aip.orchestration.stored_runs import SPEC_FILE
+from aip.storage import stores
 from aip.storage.at_rest import read_file, write_file
 from aip.storage.settings import DEFAULT_LIMITS, Home
 
@@ -174,7 +175,7 @@ def read_spec(home: Home, run: str) -> RunSpec:
 def spec_version(home: Home, run: str) -> tuple[int, int]:
     """A value that changes whenever the specification is written, for those who keep a part of it."""
     try:
-        found = os.stat(f"{home.runs}/{run}/{SPEC_FILE}")
+        found = os.stat(f"{home.root}/{stores.RUNS.relative()}/{run}/{SPEC_FILE}")  # A `Path` is slower.
     except (OSError, ValueError):
         return 0, 0  # `read_spec` has the error.
     return found.st_ino, found.st_mtime_ns

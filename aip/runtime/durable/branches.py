@@ -276,7 +276,7 @@ class Branches:
             self._state.forget()
 
     def _own_frames(self, caller: FrameType | None) -> list[FrameType]:
-        return [one for one in frames_of(asyncio.current_task(), caller) if is_authors(one, self.package)]
+        return introspection.authors_frames(asyncio.current_task(), caller, self.package)
 
     def _asking_frames(self, caller: FrameType | None) -> list[FrameType]:
         """The author's frames that ask for a step. `aip/v2` needs only the innermost, for its messages."""

@@ -92,6 +92,16 @@ def _is_authors(module: str, file: str, package: str) -> bool:
     return top == package or not (top in sys.stdlib_module_names or "-packages/" in file)
 
 
+def authors_frames(task: asyncio.Task[Any] | None, frame: FrameType | None, package: str) -> list[FrameType]:
+    """Those of `frames_of` that are the author's. Each step walks some twenty frames, so this is one loop."""
+    found, last = [], getattr(task and task.get_coro(), "cr_frame", None)
+    while frame is not None and last is not None:
+        if _is_authors(frame.f_globals.get("__name__", ""), frame.f_code.co_filename, package):
+            found.append(frame)
+        frame = None if frame is last else frame.f_back
+    return found
+
+
 def frames_of(task: asyncio.Task[Any] | None, frame: FrameType | None) -> Iterator[FrameType]:
     """The callers of `frame` within the running task, from itself outward."""
     last = getattr(task and task.get_coro(), "cr_frame", None)
