@@ -71,7 +71,8 @@ WITHOUT_DASHBOARD = {
     "RAY_event_stats": "0",
 }
 ENDED_KEPT_MAX = 100  # Actors and workers that Ray's dashboard shows after their end.
-AGENT_LOG_BYTES_MAX = 128 * 2**10  # Of each of the three files of an agent's log.
+# Of each of the three files of an agent's log. Without a dashboard, Ray's agent logs the same traceback every second.
+AGENT_LOG_BYTES_MAX = 128 * 2**10
 LOG_TAIL_LINES = 30  # What a terminal shows at once.
 
 Progress = Callable[[str], None]
