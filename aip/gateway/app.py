@@ -145,7 +145,9 @@ def application(
         ],
         middleware=[
             Middleware(CrossOriginMiddleware, mounts=mounts, origins=chosen.origins),
-            Middleware(OverloadMiddleware, requests_max=requests_max, respond=respond),
+            Middleware(
+                OverloadMiddleware, requests_max=requests_max, respond=respond, owns_process=is_watched
+            ),
             *([signatures] if chosen.dids else []),
             Middleware(
                 AuthMiddleware,

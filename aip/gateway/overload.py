@@ -7,6 +7,7 @@ of their arrival, only `BEGUN_IN_ROUND` in a round, which keeps the rounds short
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import re
 from collections import deque
@@ -25,6 +26,8 @@ SPARE_CONNECTIONS = 1_000  # For urgent requests and refusals.
 OWN_FILES = 1_000  # Journals, the sockets of the platform's processes, and connections to vendors.
 RETRY_AFTER_S = 1.0
 BEGUN_IN_ROUND = 32  # Each takes up to a millisecond.
+# A full collection of garbage stops the replica for half a second among 10,000 streams, whose objects are all in use.
+CROWD_REQUESTS, CROWD_COLLECTIONS_RARER = 1_000, 10
 
 IS_URGENT = ContextVar("is_urgent", default=False)  # Of the present request.
 _URGENT = re.compile(
@@ -83,10 +86,17 @@ class RoundLimit:
 
 
 class OverloadMiddleware:
+    """With `owns_process`, full collections of garbage are rarer while `CROWD_REQUESTS` are in progress."""
+
     def __init__(
-        self, app: ASGIApp, requests_max: int, respond: Callable[[Scope, AIPError], Response]
+        self,
+        app: ASGIApp,
+        requests_max: int,
+        respond: Callable[[Scope, AIPError], Response],
+        owns_process: bool = False,
     ) -> None:
         self._app, self._requests_max, self._respond = app, requests_max, respond
+        self._thresholds = gc.get_threshold() if owns_process else None
         self._count = 0
         self._round_limit = RoundLimit()
 
@@ -102,9 +112,18 @@ class OverloadMiddleware:
             await self._respond(scope, unhandled(error))(scope, receive, send)
         else:
             self._count += 1
+            if self._count == CROWD_REQUESTS:
+                self._collect_rarer(CROWD_COLLECTIONS_RARER)
             IS_URGENT.set(False)  # A request may inherit the context of the one before it on its connection.
             try:
                 await self._round_limit.wait()
                 await self._app(scope, receive, send)
             finally:
+                if self._count == CROWD_REQUESTS:
+                    self._collect_rarer(1)
                 self._count -= 1
+
+    def _collect_rarer(self, times: int) -> None:
+        if self._thresholds is not None:
+            young, middle, full = self._thresholds
+            gc.set_threshold(young, middle, full * times)

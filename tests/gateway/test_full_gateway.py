@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 import time
 from contextlib import aclosing
@@ -98,6 +99,21 @@ async def test_an_urgent_request_overtakes_a_crowd_that_begins_in_its_order(crow
         await asyncio.sleep(0)
         assert len(begun) - before <= overload.BEGUN_IN_ROUND
     assert begun == paths[:-1]
+
+
+@pytest.mark.parametrize("owns_process", [True, False])
+async def test_a_replica_collects_all_garbage_more_rarely_only_while_a_crowd_lasts(monkeypatch, owns_process):
+    monkeypatch.setattr(overload, "CROWD_REQUESTS", 3)
+    usual, set_to, released = gc.get_threshold(), [], asyncio.Event()
+    monkeypatch.setattr(gc, "set_threshold", lambda *thresholds: set_to.append(thresholds))
+    limited = OverloadMiddleware(lambda *_: released.wait(), 10, None, owns_process)
+    crowd = asyncio.gather(*(limited({"type": "http", "path": "/v1/runs"}, None, None) for _ in range(5)))
+    await asyncio.sleep(0)
+    rarer = (*usual[:2], usual[2] * overload.CROWD_COLLECTIONS_RARER)
+    assert set_to == [rarer] * owns_process
+    released.set()
+    await crowd
+    assert set_to == [rarer, usual] * owns_process
 
 
 async def test_idle_connections_make_room_for_a_request(full, monkeypatch):
