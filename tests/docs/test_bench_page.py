@@ -31,6 +31,7 @@ def test_a_figure_stands_once_beside_all_its_references_and_without_its_goal():
         row("call", 12345.0, "peer", 24690.0),
         row("call", 99.0, "queue", 1.0),
         row("wake", None),
+        row("shell completion", 1.0),
     ]
     assert page("{{ rows b }}", rows, "").splitlines()[3:-2] == [
         "| call | 12,300 µs | queue: 100 µs | 120 |",
@@ -45,7 +46,7 @@ def test_a_run_that_lacks_a_benchmark_is_refused():
         page("{{ rows b c }}", [row("call", 1.0)], "")
 
 
-def test_a_section_that_was_not_measured_again_keeps_its_table_and_commit():
+def test_a_section_that_was_not_measured_again_keeps_its_table_and_date():
     template = "\n### One\n{{ rows b }}\n### Two\n{{ rows c }}\n"
     before = page(template, [row("call", 1.0), row("wake", 2.0) | {"bench": "c"}], "old")
     after = page(template, [row("call", 3.0)], "new", before)
