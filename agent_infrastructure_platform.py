@@ -1,4 +1,4 @@
-"""The public names of `aip`, under the module name that the architecture guide uses."""
+"""The public names of `aip`, under the name of the distribution."""
 
 from aip import Agent, AgentFailed, AIPError, Context, agent_of, capability
 from aip.client import Platform, connect

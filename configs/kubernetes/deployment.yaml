@@ -1,4 +1,4 @@
-# The architecture guide's deployment: three equal pods that are one platform, and answer at port 8000 (docs/operate/kubernetes.md).
+# Three equal pods that are one platform, and answer at port 8000 (docs/operate/kubernetes.md).
 #
 #   kubectl apply -f configs/kubernetes/deployment.yaml
 #
