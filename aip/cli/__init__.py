@@ -1,5 +1,5 @@
-"""The command line `aip`: what a person types, and what a script reads.
+"""The `aip` command line, for interactive use and for scripts.
 
-Begin with `main.py`, which lists the commands. Each has a module or a folder of its name. `framework` has what they share:
-the session with a platform, output formats and exit codes.
+Start with `main.py`, which lists the commands. Each command has a module or package of the same name. `framework` contains the
+shared parts: the session with a platform, output formats and exit codes.
 """

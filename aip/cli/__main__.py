@@ -1,4 +1,4 @@
-"""`python -m aip.cli`: the same command without an installed script."""
+"""Runs the `aip` command as `python -m aip.cli`, which needs no installed script."""
 
 from .main import main
 

@@ -1,4 +1,4 @@
-"""`aip agents list | find | show | call | erase | announce | withdraw` and `aip upgrade`."""
+"""The commands `aip agents list | find | show | call | erase | announce | withdraw` and `aip upgrade`."""
 
 from __future__ import annotations
 
@@ -67,9 +67,9 @@ AGENT_COLUMNS = (
 def list_agents(session: Session, address: RunAddress | None) -> None:
     """List the agents that are in memory."""
     with session.platform() as platform:
-        found = platform.agents(address.find(platform) if address else None)
+        rows = platform.agents(address.find(platform) if address else None)
     nothing = "no agent is in memory; the first message to an agent activates it"
-    show_rows(session, found, AGENT_COLUMNS, nothing=nothing)
+    show_rows(session, rows, AGENT_COLUMNS, nothing=nothing)
 
 
 def _factor(name: str) -> Column:
@@ -107,9 +107,9 @@ def find(session: Session, words: tuple[str, ...], capability: str, limit: int) 
     The score is words × reputation × liveness (docs/advanced/acp-anp.md).
     """
     with session.platform() as platform:
-        found = platform.find_agents(" ".join(words), capability, limit)
+        matches = platform.find_agents(" ".join(words), capability, limit)
     show_rows(
-        session, found, FOUND_COLUMNS, nothing="no agent fits; `aip reputation` lists all that are deployed"
+        session, matches, FOUND_COLUMNS, nothing="no agent fits; `aip reputation` lists all that are deployed"
     )
 
 
@@ -127,7 +127,7 @@ def find(session: Session, words: tuple[str, ...], capability: str, limit: int) 
 def announce(session: Session, card: Path, once: bool) -> None:
     """Announce an agent of another platform, and keep it alive until you press Ctrl-C.
 
-    FILE has its signed card, from `aip identity card ADDRESS -o json` on its own platform.
+    FILE contains the agent's signed card, which `aip identity card ADDRESS -o json` prints on the agent's own platform.
     """
     from ..identity.outside_agents import CARD_BYTES_MAX
     from ..identity.proof import read_document
@@ -136,11 +136,11 @@ def announce(session: Session, card: Path, once: bool) -> None:
         raise UsageError(f"there is no file {card}", hint="aip identity card ADDRESS -o json > FILE")
     document = read_document(card.read_bytes(), CARD_BYTES_MAX)
     with session.platform() as platform:
-        known = platform.announce(document)
-        show_value(session, known, lambda: session.say(f"{known['agent']} is announced"))
+        announcement = platform.announce(document)
+        show_value(session, announcement, lambda: session.say(f"{announcement['agent']} is announced"))
         while not once:
-            time.sleep(known["heartbeat_s"])
-            # The same card again is a heartbeat, also for a registry that lost it.
+            time.sleep(announcement["heartbeat_s"])
+            # Announcing the card again is the heartbeat, and also restores the card if the registry lost it.
             platform.announce(document)
 
 
@@ -165,9 +165,9 @@ def show(session: Session, address: str) -> None:
         show_value(session, card, lambda: session.write(text.pretty_json(card)))
         return
     with session.platform() as platform:
-        found = platform.agent(address)
-        known = type_of(platform, str(found.get("address", address)))
-    show_value(session, found, lambda: _show_agent(session, found, known))
+        agent = platform.agent(address)
+        agent_type = type_of(platform, str(agent.get("address", address)))
+    show_value(session, agent, lambda: _show_agent(session, agent, agent_type))
 
 
 def _show_agent(session: Session, agent: Mapping[str, Any], known: Mapping[str, Any]) -> None:
@@ -184,14 +184,14 @@ def _show_agent(session: Session, agent: Mapping[str, Any], known: Mapping[str, 
 
 
 def signature(name: str, capability: Mapping[str, Any]) -> str:
-    """`greet(name: string) -> string`, or only the name if the agent declares no schema."""
+    """Format a capability as `greet(name: string) -> string`, or as its name alone if it declares no schema."""
     if not capability:
         return name
-    takes = (capability.get("input") or {}).get("properties") or {}
-    gives = _type(capability.get("output") or {})
+    params = (capability.get("input") or {}).get("properties") or {}
+    returns = _type(capability.get("output") or {})
     doc = str(capability.get("doc") or "").partition("\n")[0]
-    shown = f"{name}({', '.join(f'{key}: {_type(schema)}' for key, schema in takes.items())}) -> {gives}"
-    return f"{shown}    {doc}" if doc else shown
+    line = f"{name}({', '.join(f'{key}: {_type(schema)}' for key, schema in params.items())}) -> {returns}"
+    return f"{line}    {doc}" if doc else line
 
 
 def _type(schema: Mapping[str, Any]) -> str:
@@ -241,21 +241,21 @@ def call(
         return answer(session, question, dict(answers))
 
     target, capability = split_target(target, capability)
-    given = collect_inputs(inputs)
+    raw_inputs = collect_inputs(inputs)
     manifest = manifest_of_class(session, target)
-    if manifest:  # Wrong arguments start no platform.
-        parse_arguments(given, input_schema(target, capability, manifest))
+    if manifest:  # Validate first, so that invalid arguments do not start a platform.
+        parse_arguments(raw_inputs, input_schema(target, capability, manifest))
     with session.started_platform() if manifest else session.platform() as platform:
         manifest = manifest or type_of(platform, target)
-        arguments = parse_arguments(given, input_schema(target, capability, manifest))
+        arguments = parse_arguments(raw_inputs, input_schema(target, capability, manifest))
         if manifest.get("capabilities", {}).get(capability, {}).get("kind") == "stream":
             parts = platform.stream(target, capability, arguments, timeout_s=timeout, on_question=on_question)
             with closing(parts):
                 _show_parts(session, parts)
             return
         answer = platform.call(target, capability, arguments, timeout_s=timeout, on_question=on_question)
-    shown = text.block if isinstance(answer, str) else text.pretty_json
-    show_value(session, answer, lambda: session.write(shown(answer)))
+    render = text.block if isinstance(answer, str) else text.pretty_json
+    show_value(session, answer, lambda: session.write(render(answer)))
 
 
 def _show_parts(session: Session, parts: Iterator[Any]) -> None:
@@ -279,7 +279,7 @@ def _show_parts(session: Session, parts: Iterator[Any]) -> None:
     "--project", metavar="NAME", default="default", help="Erase them in this project instead of your own."
 )
 def erase(session: Session, whom: str, project: str) -> None:
-    """Erase a person's conversations at the gateway: their agents, the messages to these, and their transcripts."""
+    """Erase a person's gateway conversations: their agents, the messages to those agents, and their transcripts."""
     from ..client.conversations import erase_conversations
     from ..governance.projects import ProjectStore
     from ..governance.projects.project import check_member
@@ -298,13 +298,19 @@ def erase(session: Session, whom: str, project: str) -> None:
 
 
 def manifest_of_class(session: Session, target: str) -> Mapping[str, Any]:
-    """The manifest of `module:Class[/key]` in the current folder; empty for an address, whose key may have a colon."""
+    """Return the manifest of `module:Class[/key]` in the current folder, or {} if the target is an agent's address.
+
+    The key in an address may contain a colon too.
+    """
     entry = target.partition("/")[0]
     return session.client.inspect_code(Path.cwd(), [entry])[entry] if ":" in entry else {}
 
 
 def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
-    """An agent's type, with `capabilities` as in a manifest: its newest version, or the one in the address. Empty if unknown."""
+    """Return an agent's type, with `capabilities` in manifest format, or {} if the type is unknown.
+
+    The version is the one in the address, or else the newest.
+    """
     from aip.actors.records.name_resolution import resolve
 
     types = platform.types(schemas=True)
@@ -312,26 +318,26 @@ def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
         kind = resolve(address, types).partition("/")[0]
     except NotFound:
         return {}
-    # A memory is deployed by its first message. An older gateway sends only the names of capabilities.
-    for known in types:
-        if known["type"] == kind:
-            schemas = known.get("schemas") or {name: {} for name in known["capabilities"]}
-            return {**known, "capabilities": schemas}
+    # A memory agent is deployed only by its first message. An older gateway sends capability names without schemas.
+    for entry in types:
+        if entry["type"] == kind:
+            schemas = entry.get("schemas") or {name: {} for name in entry["capabilities"]}
+            return {**entry, "capabilities": schemas}
     return {}
 
 
 def split_target(target: str, capability: str | None) -> tuple[str, str]:
     """Split `agents:Greeter.web.search` or `greeter/ada.greet` into target and capability, at the first dot after `:` or `/`.
 
-    Dots before that belong to the module, later ones to the capability. If the key of an agent has dots, the capability has to
-    be a word of its own.
+    Earlier dots belong to the module and later dots to the capability. If an agent's key contains dots, the capability must be
+    given as a separate argument.
     """
     if capability:
         return target, capability
     sign = ":" if ":" in target.partition("/")[0] else "/"
-    head, found, tail = target.partition(sign)
+    head, separator, tail = target.partition(sign)
     name, dot, capability = tail.partition(".")
-    if not found or not dot or not name or not capability:
+    if not separator or not dot or not name or not capability:
         raise UsageError(
             f"the capability is missing: {target!r}",
             hint="write TARGET.CAPABILITY, such as agents:Greeter.greet or greeter/ada.greet",
@@ -340,14 +346,14 @@ def split_target(target: str, capability: str | None) -> tuple[str, str]:
 
 
 def input_schema(target: str, capability: str, manifest: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The input schema of a capability; empty if the agent only lists names. Raises `UnknownCapability`."""
+    """Return a capability's input schema, or {} if the agent lists only names. Raises `UnknownCapability`."""
     capabilities = manifest.get("capabilities") or {}
     if capabilities and capability not in capabilities:
         raise UnknownCapability(
             f"{target} has no capability {capability!r}", hint=f"it has: {', '.join(sorted(capabilities))}"
         )
-    found = capabilities.get(capability) if isinstance(capabilities, Mapping) else None
-    return (found or {}).get("input") or {}
+    declared = capabilities.get(capability) if isinstance(capabilities, Mapping) else None
+    return (declared or {}).get("input") or {}
 
 
 UPGRADE_COLUMNS = (
@@ -360,7 +366,7 @@ UPGRADE_COLUMNS = (
 
 
 def _let_target_be_missing(ctx: click.Context, _: click.Parameter, source: str | None) -> str | None:
-    """With a release, no target means all its classes. Without one, click demands a target."""
+    """Make the target optional with `--from`, where omitting it selects all classes of the release."""
     if source is not None:
         ctx.default_map = {**(ctx.default_map or {}), "target": ""}
     return source
@@ -428,8 +434,8 @@ def upgrade(
 ) -> None:
     """Move agents to new code, with their state.
 
-    This applies to agents outside of runs, such as guestbook/lobby. FOLDER upgrades all its classes that have any; module:Class
-    is one class in the current folder. Runs keep their code.
+    This applies to agents outside of runs, such as guestbook/lobby. FOLDER upgrades every class in the folder that has such
+    agents; module:Class upgrades one class in the current folder. Runs keep their code.
     """
     if back and (share or watch or source):
         raise UsageError(
@@ -445,8 +451,8 @@ def upgrade(
         )
     if detach and not watch:
         raise UsageError("--detach needs --watch", hint="the command ends by itself")
-    given = {"share": share, "watch_s": watch, "back": back, "state": state, "project": project}
-    options: Any = {name: value for name, value in given.items() if value}
+    flags = {"share": share, "watch_s": watch, "back": back, "state": state, "project": project}
+    options: Any = {name: value for name, value in flags.items() if value}
     new_code, entry = _new_code(target, source)
     with session.local_platform() as platform:
         rows = [dict(row) for row in platform.upgrade(new_code, entry, drain=drain, **options)]
@@ -463,7 +469,7 @@ def upgrade(
 
 
 def _new_code(target: str, source: str | None) -> tuple[Path | str, str]:
-    """The folder or the URL of the new code, and `module:Class` if only that is meant."""
+    """Return the folder or URL of the new code, and `module:Class` if the target names a single class."""
     entry = target if ":" in target else ""
     if source is not None:
         from ..client.deployment.releases import url_of
@@ -484,7 +490,7 @@ def _version(kind: str) -> str:
 def _upgrade_note(row: Mapping[str, Any], back: bool) -> str:
     name = row["agent"]
     if "trial" in row:
-        return ""  # Its end was reported.
+        return ""  # The canary's outcome has already been printed.
     if row["kept"]:
         return f"{name}: {text.count(row['kept'], 'agent')} kept the state that the new version already had"
     if row["at_work"]:

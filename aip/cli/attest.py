@@ -1,4 +1,4 @@
-"""`aip attest show | verify`: evidence of confidential virtual machines (docs/operate/security.md)."""
+"""`aip attest show | verify`: checks the attestation evidence of confidential VMs (docs/operate/security.md)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def attest() -> None:
 @click.argument("path", metavar="[FILE]", type=PATH, required=False)
 @click.option("--save", type=PATH, metavar="FOLDER", help="Also store the evidence, for `aip attest verify`.")
 def show(session: Session, path: Path | None, save: Path | None) -> None:
-    """Print rules that allow this machine, from its own evidence or a stored one.
+    """Print attestation rules that allow this machine, based on its live evidence or on stored evidence.
 
     Nothing is verified. With -o json it prints the evidence's claims.
     """
@@ -52,10 +52,10 @@ def show(session: Session, path: Path | None, save: Path | None) -> None:
 
     from ..compute.attestation import evidence, rules
 
-    found = evidence.ask_kernel(os.urandom(evidence.DATA_BYTES)) if path is None else evidence.read(path)
-    claims = rules.claims_of(found)
+    report = evidence.ask_kernel(os.urandom(evidence.DATA_BYTES)) if path is None else evidence.read(path)
+    claims = rules.claims_of(report)
     if save is not None:
-        evidence.save(found, save)
+        evidence.save(report, save)
     allowed = yaml.safe_dump(rules.rules_for(claims), sort_keys=False, default_flow_style=False)
     show_value(session, asdict(claims), lambda: session.write(allowed.rstrip()))
     if claims.debug:
@@ -76,10 +76,10 @@ def show(session: Session, path: Path | None, save: Path | None) -> None:
 @click.option("--data", metavar="HEX", help="The data that the evidence must be bound to, at most 64 bytes.")
 @click.option("--at", type=TIME, help="The time at which the evidence must be valid (default: now).")
 def verify(session: Session, path: Path, rules_path: Path, data: str | None, at: float | None) -> None:
-    """Verify evidence, and print what it says as JSON. Exit code 8 if the rules do not allow it.
+    """Verify attestation evidence and print its claims as JSON. Exit code 8 if the rules do not allow it.
 
-    FILE is a folder that `aip attest show --save` has written, or the report or quote alone, as it is or as hexadecimal or Base64
-    text. Nothing is fetched.
+    FILE is a folder written by `aip attest show --save`, or just the report or quote, in binary, hexadecimal or Base64. Nothing
+    is fetched from the network.
     """
     from ..compute.attestation import evidence, rules
 

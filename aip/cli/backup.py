@@ -1,4 +1,4 @@
-"""`aip backup` and `aip restore`: the data directory as one file."""
+"""`aip backup` and `aip restore`: save the data directory to a single file, and restore it from that file."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ KEYS_SHOWN_MAX = 20
 @click.option("--without-data", is_flag=True, help="Leave the folders of agents in data/ out.")
 @click.option("--force", is_flag=True, help="Replace an existing file.")
 def backup(session: Session, file: str, without_keys: bool, without_data: bool, force: bool) -> None:
-    """Write the data directory to one file, while the platform runs or not.
+    """Write the data directory to a single file, whether or not the platform is running.
 
-    The file has the state of one instant, with all that was acknowledged before the command began. It includes private keys and
-    secrets, and only you can read it. FILE may be - for standard output. Exit code 8 if the file was written, but the audit log
-    does not verify.
+    The file is a point-in-time snapshot that contains everything acknowledged before the command began. It includes private
+    keys and secrets, and only you can read it. FILE may be - for standard output. Exit code 8 if the file was written, but the
+    audit log does not verify.
     """
     from ..operations.backup.create import back_up
     from ..storage.backup_status import note_backup
@@ -88,9 +88,9 @@ def restore(
 ) -> None:
     """Restore a backup into a new data directory.
 
-    The whole file is verified first, and a damaged one is refused with exit code 8. Existing data is never replaced. If the
-    platform was running, its unfinished work is held until you decide on it with `aip restored`. That of a stopped platform
-    goes on. FILE may be - for standard input.
+    The whole file is verified first, and a damaged file is refused with exit code 8. Existing data is never replaced. If the
+    platform was running when it was backed up, its unfinished work is held until you decide on it with `aip restored`. If it
+    was stopped, the work resumes. FILE may be - for standard input.
     """
     from ..operations.backup.restore import restore as restore_home
 
@@ -135,17 +135,21 @@ def _drill(session: Session, file: Path) -> None:
             "a drill needs a platform of its own, which a pod cannot start", hint="run it on another machine"
         )
     with _interrupted_by_sigterm(), _as_file(session, file) as path:
-        found = drill(path, person(), session.say)
+        result = drill(path, person(), session.say)
 
     def counted(counts: dict[str, int]) -> str:
         return ", ".join(f"{name} ({count})" for name, count in sorted(counts.items())) or "none"
 
-    facts = {"runs": counted(found.runs), "held work": counted(found.held), "schedules": str(found.schedules)}
-    more = {name: value for name, value in asdict(found).items() if name != "report"}
-    headline = f"{file} has started in {found.start_s:.0f} s, and its copy is removed"
-    _show(session, found.report, str(file), headline, facts, more)
-    _raise_audit_problems(found.report, "the copy has started, but its audit log does not verify")
-    if unreadable := found.runs.get("unreadable"):
+    facts = {
+        "runs": counted(result.runs),
+        "held work": counted(result.held),
+        "schedules": str(result.schedules),
+    }
+    more = {name: value for name, value in asdict(result).items() if name != "report"}
+    headline = f"{file} has started in {result.start_s:.0f} s, and its copy is removed"
+    _show(session, result.report, str(file), headline, facts, more)
+    _raise_audit_problems(result.report, "the copy has started, but its audit log does not verify")
+    if unreadable := result.runs.get("unreadable"):
         raise Corrupt(
             f"the copy has started, but {unreadable} of its runs are unreadable", hint="take a new backup"
         )
@@ -153,7 +157,10 @@ def _drill(session: Session, file: Path) -> None:
 
 @contextmanager
 def _as_file(session: Session, file: Path) -> Iterator[Path]:
-    """A restore reads its file twice. Standard input is kept beside the home, where a pod has its volume."""
+    """Yield the path of the backup file. Standard input is copied to a temporary file, since a restore reads it twice.
+
+    The copy is placed next to the data directory if possible, because a pod has its volume there.
+    """
     if str(file) != "-":
         yield file
         return
@@ -199,7 +206,7 @@ def _show(
 
 
 def _keys(paths: Sequence[str]) -> str:
-    """Keys of persons and councils are counted by their folder."""
+    """Format key paths for display. Keys of persons and councils are shown as a count per folder."""
     names = [path for path in paths if path.count("/") < 2]
     counts = Counter(path.rpartition("/")[0] for path in paths if path.count("/") >= 2)
     names = [*(f"{folder}/ ({count})" for folder, count in counts.items()), *names]

@@ -1,4 +1,4 @@
-"""`aip bank`: what projects owe each other (docs/advanced/economy.md)."""
+"""`aip bank`: manages the accounts that record payments between projects (docs/advanced/economy.md)."""
 
 from __future__ import annotations
 
@@ -126,15 +126,15 @@ def credit(session: Session, project: str, amount: int) -> None:
 @click.option("--since", type=TIME, default=0.0, help="The first day (default: all).")
 @click.option("--until", type=TIME, default=0.0, help="The last day.")
 def statement(session: Session, project: str, since: float, until: float) -> None:
-    """Show what a project has paid and received, by day, account and purpose. Days are those of UTC."""
+    """Show what a project has paid and received, by day (UTC), account and purpose."""
     with session.platform() as platform:
-        found = platform.statement(project, since, until)
+        report = platform.statement(project, since, until)
 
     def render() -> None:
-        show_rows(session, found["lines"], LINES, nothing="no payments")
-        _show_balance(session, found)
+        show_rows(session, report["lines"], LINES, nothing="no payments")
+        _show_balance(session, report)
 
-    show_value(session, found, render)
+    show_value(session, report, render)
 
 
 @bank.command(
@@ -152,7 +152,7 @@ def statement(session: Session, project: str, since: float, until: float) -> Non
     help="Resolve a settlement in doubt, after checking the payer's address on the chain.",
 )
 def doubts(session: Session, settlement: str, is_paid: bool | None) -> None:
-    """List payments of anonymous clients whose settlement the facilitator has not confirmed, and ask it again."""
+    """List anonymous clients' payments that the x402 facilitator has not confirmed as settled, and query it again."""
     if bool(settlement) != (is_paid is not None):
         raise UsageError("a settlement needs --paid or --unpaid", hint="aip bank doubts SETTLEMENT --paid")
     with session.local_platform() as platform:
@@ -164,12 +164,12 @@ def doubts(session: Session, settlement: str, is_paid: bool | None) -> None:
 
 @bank.command("check", examples="aip bank check")
 def check(session: Session) -> None:
-    """Read the books from the disk and add them up: all accounts together are 0."""
+    """Read the bank's records from disk, and check that all account balances add up to 0."""
     with session.local_platform() as platform:
-        found = platform.get(platform.bank.check())
-    if found["problems"]:
-        raise NotBalanced("; ".join(found["problems"]))
-    show_value(session, found, lambda: session.say(f"{found['accounts']} accounts add up to 0"))
+        result = platform.get(platform.bank.check())
+    if result["problems"]:
+        raise NotBalanced("; ".join(result["problems"]))
+    show_value(session, result, lambda: session.say(f"{result['accounts']} accounts add up to 0"))
 
 
 def _account(project: str) -> str:
@@ -178,15 +178,16 @@ def _account(project: str) -> str:
     from ..governance.projects import ProjectStore
 
     if project.startswith(SLOTS):
-        return project  # What runs have paid for slots on a kind of node.
+        # This is not a project, but the account into which runs pay for slots on one kind of node.
+        return project
     return account_of(ProjectStore(current_session().home).page().project(project).name)
 
 
 def _transfer(source: str, target: str, usd_micro: int, purpose: str, id: str) -> None:
     session = current_session()
     with session.started_local_platform() as platform:
-        made = platform.transfer(source, target, usd_micro, purpose, id)
-    _show_balance(session, made)
+        balance = platform.transfer(source, target, usd_micro, purpose, id)
+    _show_balance(session, balance)
 
 
 def _show_balance(session: Session, balance: Json) -> None:

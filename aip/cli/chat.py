@@ -1,7 +1,7 @@
-"""`aip chat`: a conversation with an agent in a terminal, or through a pipe (docs/guides/chat.md).
+"""`aip chat`: holds a conversation with an agent, in a terminal or through a pipe (docs/guides/chat.md).
 
-A turn is a durable message, so only Ctrl-C stops it: after a closed terminal `--continue` finds it again. An approval is decided
-on a terminal only, and never by a line of piped input or by keys that were typed before it was shown.
+A turn is a durable message, so only Ctrl-C stops it. It survives a closed terminal, and `--continue` reattaches to it.
+Approvals are decided only on a terminal, never by piped input or by keys typed before the request was shown.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ if TYPE_CHECKING:
     from ..client.chat import ChatAPI
 
 ENDED = frozenset({"done", "failed", "refused", "cancelled", "expired"})
-RECALLED = 3  # Ended turns that `--continue` shows again.
-READ_MAX = 30  # Turns that it reads: those, and all that can wait.
-INPUT_CHARS_MAX = 2**20  # Of one message from a pipe. The platform has its own limit.
-POLL_S = 1.0  # The prompt looks so often whether a turn in the background has gone on.
+RECALLED = 3  # The number of finished turns that `--continue` prints again.
+READ_MAX = 30  # The number of turns fetched: enough for the reprinted turns and all that can be pending.
+INPUT_CHARS_MAX = 2**20  # The size limit of one piped message. The platform has its own limit.
+POLL_S = 1.0  # How often the prompt checks whether a background turn has progressed.
 LEAVING = ("/exit", "/quit")
 AGENT_COLUMNS = (Column("AGENT", lambda row: row["agent"]), Column("ABOUT", lambda row: row["doc"]))
 
@@ -82,11 +82,12 @@ def chat(
     files: tuple[str, ...] = (),
     save_to: str = "",
 ) -> None:
-    """Chat with an agent, or list those that can chat.
+    """Chat with an agent, or list the agents that can chat.
 
-    Each line that you type or pipe in is a message. MESSAGE sends one and ends; as `-` it is all of stdin. Ctrl-C stops the
-    answer, and Ctrl-D leaves. Approvals and questions are asked in place; without a terminal the exit code is 4 then.
-    On a terminal, `/file PATH` attaches a file to the next message, and `/save [FOLDER]` saves those that tools have returned.
+    Each line that you type or pipe in is a message. With MESSAGE, the command sends that message and exits; `-` sends all of
+    stdin. Ctrl-C stops the answer, and Ctrl-D exits. Approvals and questions are prompted for inline; without a terminal they
+    cause exit code 4. On a terminal, `/file PATH` attaches a file to the next message, and `/save [FOLDER]` saves the files
+    that tools have returned.
     """
     if goes_on and conversation:
         raise UsageError("--continue and --conversation both name a conversation", hint="leave out one")
@@ -118,44 +119,44 @@ def chat(
 
 
 def last_conversation(api: ChatAPI, agent: str = "") -> str:
-    found = api.conversations(agent=agent, limit=1)
-    if not found:
+    latest = api.conversations(agent=agent, limit=1)
+    if not latest:
         with_agent = f" with {agent}" if agent else ""
         raise NotFound(
             f"you have no conversation{with_agent}", hint=f"begin one: aip chat {agent or 'AGENT'}"
         )
-    return str(found[0]["conversation"])
+    return str(latest[0]["conversation"])
 
 
 def _check_agent(api: ChatAPI, agent: str) -> None:
-    names = [one["agent"] for one in api.agents()]
+    names = [agent_row["agent"] for agent_row in api.agents()]
     if agent not in names:
         hint = f"choose from {', '.join(names[:20])}" if names else "start one: aip dev FOLDER"
         raise NotFound(f"there is no agent {agent[:80]!r} to chat with", hint=hint)
 
 
 def _messages(message: str | None) -> Iterator[str]:
-    """The one message that was given, or the lines of stdin that are not empty."""
+    """Yield the given message, or all of stdin for `-`, or each non-empty line of stdin for None."""
     if message is not None and message != "-":
         yield message
         return
     read = sys.stdin.readline if message is None else sys.stdin.read
     try:
-        while found := read(INPUT_CHARS_MAX + 1):
-            if len(found) > INPUT_CHARS_MAX:
+        while chunk := read(INPUT_CHARS_MAX + 1):
+            if len(chunk) > INPUT_CHARS_MAX:
                 raise UsageError(f"a message is too long: the limit is {INPUT_CHARS_MAX:,} characters")
-            if found.strip():
-                yield found.rstrip("\r\n")
+            if chunk.strip():
+                yield chunk.rstrip("\r\n")
     except UnicodeDecodeError as error:
         raise UsageError(f"the input is not valid text: {error}", hint="send UTF-8") from None
 
 
-class _News(Exception):
-    """A turn in the background has gone on while the prompt waited for a line."""
+class _BackgroundUpdate(Exception):
+    """Raised when a background turn progresses while the prompt is waiting for input."""
 
 
 class Talk:
-    """One conversation, for as long as the command runs."""
+    """Drives one conversation for the lifetime of the `aip chat` command."""
 
     def __init__(self, session: Session, api: ChatAPI, agent: str) -> None:
         self._session = session
@@ -164,10 +165,10 @@ class Talk:
         self._conversation = ""
         self._is_attended = can_ask(session)
         self._followed: list[str] = []
-        self._open: list[Json] = []  # Turns from before this command that have not ended.
+        self._open: list[Json] = []  # Unfinished turns from before this command started.
         self._is_conversing = False
         self._background: dict[str, Json] = {}  # Turns that await other approvers, each with its last event.
-        self.attached: list[str] = []  # Links for the next message.
+        self.attached: list[str] = []  # Links to the files attached to the next message.
 
     def attach(self, *paths: str) -> None:
         self.attached += map(self._api.upload, opened(paths))
@@ -179,7 +180,7 @@ class Talk:
         for link in dict.fromkeys(links):
             try:
                 self._session.say(f"saved {_saved(self._api.download(link), Path(folder).expanduser())}")
-            except NotFound as error:  # Any result may have a link in it.
+            except NotFound as error:  # Any tool result may contain a link, so the file need not exist.
                 self._session.say(text.line(error.message))
             except OSError as error:
                 raise UsageError(f"cannot save to {folder}: {error.strerror}") from None
@@ -187,19 +188,19 @@ class Talk:
             self._session.say("no tool has returned a file")
 
     def go_on(self, conversation: str, *, recalls: bool) -> None:
-        """Take up a conversation. With `recalls`, show its last turns to a person, and follow those that have not ended."""
-        found = self._api.conversation(conversation, last=READ_MAX)
-        if self._agent not in ("", found["agent"]):
+        """Resume a conversation. With `recalls`, reprint its last turns on a terminal, and follow any unfinished turns."""
+        history = self._api.conversation(conversation, last=READ_MAX)
+        if self._agent not in ("", history["agent"]):
             raise UsageError(
-                f"this conversation is with {found['agent']}, not with {self._agent}",
+                f"this conversation is with {history['agent']}, not with {self._agent}",
                 hint=f"aip chat --conversation {conversation}",
             )
-        self._agent, self._conversation = found["agent"], conversation
+        self._agent, self._conversation = history["agent"], conversation
         if recalls and self._is_attended:
-            for turn in [one for one in by_answer(found) if one["state"] in ENDED][-RECALLED:]:
+            for turn in [t for t in by_answer(history) if t["state"] in ENDED][-RECALLED:]:
                 show_turn(self._session, turn)
         if recalls:
-            self._open = [one for one in found["turns"] if one["state"] not in ENDED]
+            self._open = [turn for turn in history["turns"] if turn["state"] not in ENDED]
         while self._open and not self._is_attended:
             if (waiting := self._open.pop(0)).get("in_background"):
                 self._session.say(
@@ -209,9 +210,9 @@ class Talk:
                 self._follow(waiting["turn"])
 
     def converse(self) -> None:
-        """Ask what a person types, until Ctrl-D. An error ends the turn, and not the conversation."""
+        """Send each line that the user types, until Ctrl-D. An error ends the turn but not the conversation."""
         with suppress(ImportError):
-            import readline  # noqa: F401  # With it `input` edits lines, and has a history.
+            import readline  # noqa: F401  # Gives `input` line editing and history.
 
         self._session.say(f"{text.line(self._agent)}: Ctrl-C stops an answer, Ctrl-D leaves")
         self._is_conversing = True
@@ -225,25 +226,24 @@ class Talk:
                 ) is None or line.strip() in LEAVING:
                     return
                 elif line.startswith("/file "):
-                    self.attach(
-                        line[5:].strip().strip("'\"").replace("\\ ", " ")
-                    )  # As terminals write a dropped file.
+                    # Terminals quote or escape the path of a dropped file.
+                    self.attach(line[5:].strip().strip("'\"").replace("\\ ", " "))
                     self._session.say("  attached to your next message")
                 elif line.split()[:1] == ["/save"]:
                     self.save(line.strip()[5:].strip() or ".")
                 elif line.strip() or self.attached:
                     self.ask(line)
-            except (KeyboardInterrupt, click.Abort, _News):
-                continue  # The turn has been stopped, or another one is to be shown.
+            except (KeyboardInterrupt, click.Abort, _BackgroundUpdate):
+                continue  # The turn was stopped, or a background turn needs to be shown.
             except AIPError as error:
                 report_error(self._session, error)
 
     def _has_news(self) -> bool:
-        """Whether a turn in the background has gone on. It is then followed next."""
+        """Return whether a background turn has progressed, and if so queue that turn to be followed next."""
         try:
             turns = self._api.conversation(self._conversation, last=READ_MAX)["turns"]
         except AIPError as error:
-            if error.retryable:  # The platform restarts, and the next look asks again.
+            if error.retryable:  # The platform is restarting, so the next poll tries again.
                 return False
             self._background.clear()
             raise
@@ -256,7 +256,7 @@ class Talk:
         return bool(self._open)
 
     def ask(self, message: str) -> None:
-        """Send a message and follow its turn. Raises the turn's error, and `KeyboardInterrupt` once it is stopped."""
+        """Send a message and follow its turn. Raises the turn's error, or `KeyboardInterrupt` after stopping the turn."""
         key, message, self.attached = uuid.uuid4().hex, with_links(message, self.attached), []
 
         def send() -> str:
@@ -267,16 +267,17 @@ class Talk:
         try:
             turn = send()
         except KeyboardInterrupt:
-            self._stop(send(), TurnView(self._session))  # It may have arrived, and the key finds it.
+            # The message may have arrived; resending finds its turn.
+            self._stop(send(), TurnView(self._session))
             raise
         self._follow(turn)
 
     def leave(self) -> None:
         if self._session.format is Format.JSON and self._conversation:
             turns = self._api.conversation(self._conversation, last=len(self._followed) + READ_MAX)["turns"]
-            own = [one for one in turns if one["turn"] in self._followed]
+            followed = [turn for turn in turns if turn["turn"] in self._followed]
             write_json(
-                self._session, {"conversation": self._conversation, "agent": self._agent, "turns": own}
+                self._session, {"conversation": self._conversation, "agent": self._agent, "turns": followed}
             )
         elif self._is_attended and self._conversation:
             self._session.say(f"next  aip chat --conversation {self._conversation}")
@@ -287,13 +288,12 @@ class Talk:
         try:
             event = self._show(turn, view, self._background.pop(turn, {}).get("cursor", ""), ())
             while event["type"] == "interrupt":
-                if (
-                    len(several := event["interrupts"]) > 1
-                ):  # Nobody approves one without knowing of the others.
+                # List all requests first, so that the user sees them before approving any.
+                if len(several := event["interrupts"]) > 1:
                     view.note(f"  {len(several)} things wait:", "bold yellow")
-                    for one in several:
-                        view.note(f"    {_call_of(one) or text.line(one['question'])}", "yellow")
-                others = [one["id"] for one in event["interrupts"] if not self._attend(one, view)]
+                    for request in several:
+                        view.note(f"    {_call_of(request) or text.line(request['question'])}", "yellow")
+                others = [item["id"] for item in event["interrupts"] if not self._attend(item, view)]
                 if self._is_conversing and event.get("in_background") and len(others) == len(several):
                     view.note("  you can go on talking; the outcome appears here")
                     self._background[turn] = event
@@ -312,20 +312,20 @@ class Talk:
             raise error
 
     def _show(self, turn: str, view: TurnView, after: str, told: Collection[str]) -> Json:
-        """Print events up to the `end`, or to an `interrupt` that is news to a person. Returns that event."""
-        found = self._api.events(self._conversation, turn, after=after, wait=self._is_attended)
-        with closing(found) as events:
+        """Print a turn's events until `end`, or an `interrupt` that the user has not seen yet. Return that last event."""
+        stream = self._api.events(self._conversation, turn, after=after, wait=self._is_attended)
+        with closing(stream) as events:
             for event in events:
                 if self._session.format is Format.NDJSON:
                     write_json(self._session, {"conversation": self._conversation, "turn": turn, **event})
                 elif not self._session.machine:
                     view.show(event)
                 is_news = event["type"] == "interrupt" and any(
-                    one["id"] not in told for one in event["interrupts"]
+                    item["id"] not in told for item in event["interrupts"]
                 )
                 if event["type"] == "end" or (is_news and self._is_attended):
                     return event
-        raise AssertionError("the events of a turn have an end")
+        raise AssertionError("the turn's event stream closed without an `end` event")
 
     def _stop(self, turn: str, view: TurnView) -> None:
         self._api.stop(self._conversation, turn)
@@ -333,7 +333,7 @@ class Talk:
             view.note("  stopped")
 
     def _error_of(self, end: Json) -> AIPError | None:
-        """The error of a turn that has failed, or that waits where no person can be asked."""
+        """Return the error for a turn that failed or is waiting with no user to prompt; None if the turn succeeded."""
         from ..client.chat import error_of
 
         if end["state"] == "done":
@@ -352,11 +352,11 @@ class Talk:
             return InputNeeded(
                 f"the agent asks: {first['question']}", hint=f"{hint} --answer TEXT", **details
             )
-        who = ", ".join(first["approvers"])
-        return ApprovalNeeded(f"the turn waits for the approval of {who}", hint=hint, **details)
+        approvers = ", ".join(first["approvers"])
+        return ApprovalNeeded(f"the turn waits for the approval of {approvers}", hint=hint, **details)
 
     def _attend(self, interrupt: Json, view: TurnView) -> bool:
-        """Show an approval or a question, and take the person's answer. False if it is not theirs to give."""
+        """Show an approval request or question and submit the user's answer. Return False if someone else must answer."""
         from ..runtime.guard.question import LOGIN_FIELD
 
         view.note(f"  ? {text.line(interrupt['question'], text.BLOCK_CHARS_MAX)}", "bold yellow")
@@ -385,14 +385,15 @@ class Talk:
             NotFound,
             InvalidPayload,
             Denied,
-        ) as error:  # If it still waits, it is asked again.
-            if LOGIN_FIELD not in (interrupt["schema"] or {}):  # The login itself has answered.
+        ) as error:  # If the request is still pending, the user is prompted again.
+            # A login request was already answered by the login itself.
+            if LOGIN_FIELD not in (interrupt["schema"] or {}):
                 report_error(self._session, error)
         return True
 
 
 def _saved(file: File, folder: Path) -> Path:
-    """An agent has chosen the name, so no other file is replaced."""
+    """Save a file in `folder` and return its path. An agent chose the name, so never overwrite an existing file."""
     folder.mkdir(parents=True, exist_ok=True)
     path = first = folder / file.name
     for number in count(2):
@@ -405,7 +406,7 @@ def _saved(file: File, folder: Path) -> Path:
 
 
 def _choice(interrupt: Json) -> str:
-    """`y`, `n`, or `e` to edit the arguments."""
+    """Prompt for an approval decision, and return `y`, `n`, or `e` to edit the arguments."""
     words = ["y", "yes", "n", "no", *(["e", "edit"] if interrupt["arguments"] else [])]
     prompt = f"  {'e edits; ' if 'e' in words else ''}approve? [y/n]"
     return str(
@@ -415,7 +416,7 @@ def _choice(interrupt: Json) -> str:
 
 def _changes(typed: str) -> list[tuple[str, str]]:
     try:
-        return [KEY_VALUE.convert(one, None, None) for one in shlex.split(typed) or [typed]]
+        return [KEY_VALUE.convert(pair, None, None) for pair in shlex.split(typed) or [typed]]
     except ValueError as error:
         raise click.UsageError(str(error)) from None
 
@@ -426,14 +427,14 @@ def _call_of(interrupt: Json) -> str:
 
 
 def _typed(has_news: Callable[[], bool] | None) -> str | None:
-    """A line from the terminal. None: Ctrl-D or Ctrl-C. Raises `_News` if `has_news` is true first."""
+    """Read a line from the terminal; None on Ctrl-D or Ctrl-C. Raises `_BackgroundUpdate` if `has_news` fires first."""
     try:
-        if has_news:  # `input` cannot be interrupted, so the terminal itself edits this line.
+        if has_news:  # `input` cannot be interrupted, so poll stdin and leave line editing to the terminal.
             click.echo("you> ", nl=False, err=True)
             while not select.select([sys.stdin], [], [], POLL_S)[0]:
                 if has_news():
                     click.echo(err=True)
-                    raise _News
+                    raise _BackgroundUpdate
             return line.rstrip("\n") if (line := sys.stdin.readline()) else None
         if sys.stdout.isatty():
             return input("you> ")
@@ -449,5 +450,5 @@ def _typed(has_news: Callable[[], bool] | None) -> str | None:
 def _drop_typed_ahead() -> None:
     import termios
 
-    with suppress(termios.error, OSError):  # A terminal that cannot do it.
+    with suppress(termios.error, OSError):  # Some terminals cannot flush their input.
         termios.tcflush(sys.stdin, termios.TCIFLUSH)

@@ -1,4 +1,4 @@
-"""Turns of a conversation on a terminal: the answer on stdout as it is written, and everything else on stderr."""
+"""Prints chat turns on a terminal: the answer streams to stdout, and everything else goes to stderr."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from ..base.formats.amounts import dollars
 from .framework import text
 from .framework.session import Json, Session
 
-DETAIL_CHARS_MAX = 200  # Of a tool's arguments or result. An approval shows the arguments whole.
+# Limits the display of tool arguments and results. Approval requests show arguments in full.
+DETAIL_CHARS_MAX = 200
 
 
 class TurnView:
@@ -31,17 +32,17 @@ class TurnView:
                 arguments = text.line(text.compact_json(event["arguments"]), DETAIL_CHARS_MAX)
                 self.note(f"  > {text.line(event['name'])} {arguments}")
             case "tool_result":
-                self._cited += [one["title"] for one in event.get("citations", ())]
+                self._cited += [citation["title"] for citation in event.get("citations", ())]
                 self.note(f"  < {text.line(event['name'])}: {text.line(event['result'], DETAIL_CHARS_MAX)}")
                 if event.get("files"):
                     self.note("    a file: `/save` or --save-to FOLDER saves it")
             case "retry" | "doubt":
                 error = event["error"]
-                said = "; ".join(text.line(error[part]) for part in ("message", "hint") if error.get(part))
-                what = (
+                detail = "; ".join(text.line(error[part]) for part in ("message", "hint") if error.get(part))
+                status = (
                     "failed, and will be retried" if event["type"] == "retry" else "waiting for an operator"
                 )
-                self.note(f"  {what}: {said}")
+                self.note(f"  {status}: {detail}")
             case "interrupt" if "notice" in event:
                 self.note(f"  {text.line(event['notice'])}", "yellow")
             case "reset":
@@ -50,7 +51,7 @@ class TurnView:
                 self.note("  the answer begins again")
 
     def end(self, turn: Mapping[str, Any]) -> None:
-        """Print an answer that did not come as text, and the cost."""
+        """Finish a turn's output: print the answer if it was not streamed as text, then the sources and the cost."""
         answer, usage = turn["answer"], turn["usage"]
         if answer is not None and not self._has_text:
             self._write(answer if isinstance(answer, str) else text.pretty_json(answer))
@@ -63,7 +64,7 @@ class TurnView:
             self.note(f"  {cost(usage)}")
 
     def note(self, line: str, style: str = "dim") -> None:
-        """Print a line of `aip` itself, whose parts are safe already."""
+        """Print a status line to stderr. The caller must already have sanitized any untrusted text in the line."""
         from rich.text import Text
 
         self.end_line()
@@ -100,7 +101,7 @@ def show_prompt(session: Session, turn: Json) -> None:
 
 
 def show_turn(session: Session, turn: Json) -> None:
-    """Print a turn that was read whole."""
+    """Print a stored turn: its prompt, its events and its outcome."""
     show_prompt(session, turn)
     view = TurnView(session)
     for event in turn["events"]:

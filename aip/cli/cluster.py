@@ -26,7 +26,7 @@ FILE = click.Path(path_type=Path, dir_okay=False)
 
 
 class LaunchFailed(AIPError):
-    """`ray up` failed; its output is above the error."""
+    """`ray up` failed. Its output is printed above this error."""
 
     code = "cluster.not_launched"
     retryable = True
@@ -53,7 +53,7 @@ def cluster() -> None:
     """
 
 
-# The section and the key of an option in cluster.yaml. Other options are keys at its top.
+# Maps an option to its section and key in cluster.yaml. All other options are top-level keys.
 _NESTED = {
     "head_type": ("head", "type"),
     "worker_type": ("workers", "type"),
@@ -65,7 +65,7 @@ _NESTED = {
 
 
 def _spec_options(function: F) -> F:
-    """The argument `cluster.yaml`, and options that override its values."""
+    """Add the `cluster.yaml` argument to a command, and the options that override values in that file."""
     providers = click.Choice(["aws", "gcp", "local", "kuberay"])
     options = [
         click.argument("file", required=False, type=FILE),
@@ -172,10 +172,10 @@ def render(session: Session, file: Path | None, kind: str, to: Path | None, **op
 def check(session: Session, file: Path, definitions: tuple[Path, ...]) -> None:
     """Check a file against the schema of its launcher.
 
-    For `ray up` that is the schema of the installed Ray, for KubeRay those of your cluster and the rules of its operator. If the
-    operator has feature gates that are off by default, give its Deployment with --crd as well.
+    For `ray up`, the schema comes from the installed Ray. For KubeRay, the check uses your cluster's resource definitions and
+    the operator's rules. If the operator enables feature gates that are off by default, also pass its Deployment with --crd.
     """
-    _check(_text(file), str(file), [_text(one) for one in definitions])
+    _check(_text(file), str(file), [_text(crd) for crd in definitions])
     show_value(
         session, {"file": str(file), "problems": []}, lambda: session.say(f"{file} is valid for its launcher")
     )
@@ -201,8 +201,8 @@ def _check(text: str, name: str, definitions: list[str]) -> None:
 def launch(session: Session, file: Path | None, yes: bool, **options: Any) -> None:
     """Create the cluster's secrets, render and check the file, and run `ray up`.
 
-    For a running cluster this changes its size. If `max` is lower than the current number of workers, Ray ends nodes at once,
-    even busy ones.
+    On a running cluster this changes the size. If `max` is lower than the current number of workers, Ray terminates nodes
+    immediately, even busy nodes.
     """
     from ..operations.cluster import Provider
     from ..operations.cluster import render as rendered
@@ -277,10 +277,10 @@ def pod(
     settings: Path,
     await_restore: bool,
 ) -> None:
-    """Be one of three or more equal pods of Kubernetes that are one platform.
+    """Run as one of three or more identical Kubernetes pods that together form one platform.
 
-    This is the command of configs/kubernetes/deployment.yaml. The pod that holds the Lease is the head, and the others are its
-    nodes. It logs to stderr, and ends in good order on SIGTERM.
+    configs/kubernetes/deployment.yaml runs this command. The pod that holds the Lease is the head, and the other pods are its
+    nodes. The command logs to stderr, and shuts down gracefully on SIGTERM.
     """
     from ..operations.pod.supervisor import Pod, run
 
@@ -290,7 +290,7 @@ def pod(
 def make_secrets(session: Session, folder: Path, spec: ClusterSpec) -> None:
     """Create Ray's token and, for TLS, the certificate authority, unless they exist.
 
-    Only this user can read them: they give access to the cluster.
+    The files give access to the cluster, so only the current user can read them.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     token = folder / "token"
@@ -315,6 +315,6 @@ def ray_up(manifest: Path, folder: Path, *, yes: bool) -> int:
         "RAY_USAGE_STATS_ENABLED": "0",
         "RAY_UP_enable_autoscaler_v2": "1",
     }
-    return subprocess.run(  # noqa: S603  # our own interpreter and module
+    return subprocess.run(  # noqa: S603  # It runs our own interpreter and a fixed module.
         [*command, *(["-y"] if yes else [])], env=environment, stdout=sys.stderr.fileno(), check=False
     ).returncode

@@ -1,4 +1,4 @@
-"""`aip consensus`: the Raft group that keeps the replicas of a home (docs/advanced/replicas.md)."""
+"""`aip consensus`: manages the Raft group that replicates the data directory (docs/advanced/replicas.md)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from ..results.platform import ConsensusStatus
 
 LOOK_EVERY_S = 0.5
-NO_MAJORITY_LOOKS = 20  # A change of the leader takes one or two.
+NO_MAJORITY_LOOKS = 20  # Polls without a majority before the command fails. A leader change takes one or two.
 ONE_REPLICA = "this data directory has one replica, on the disk of its control node"
 MORE_REPLICAS = "for three: aip down; aip up --replicas 3"
 
@@ -51,7 +51,7 @@ MEMBERS = (
 def consensus() -> None:
     """Inspect and change the replicas of the data directory: status, members, transfer.
 
-    `aip up --replicas 3` starts one. Lost members are replaced automatically.
+    `aip up --replicas 3` starts a replicated platform. Lost members are replaced automatically.
     """
 
 
@@ -59,7 +59,7 @@ def consensus() -> None:
 def status(session: Session) -> None:
     """Show whether the replicas have a majority, each member, and the next change.
 
-    BEHIND counts entries of the log; DISK is the last fsync. Exit code 7 if durable work has to wait.
+    BEHIND is the member's lag in log entries; DISK is the duration of its last fsync. Exit code 7 if durable work has to wait.
     """
     if not session.home.is_replicated:
         alone = {
@@ -117,7 +117,7 @@ def members(session: Session, going: str | None) -> None:
 
 def _replace(session: Session, platform: Platform, member: str) -> ConsensusStatus:
     platform.get(platform.orchestrator.replace_member(member))
-    said, without_majority = "", 0
+    last_status, without_majority = "", 0
     while True:
         group = platform.get(platform.orchestrator.consensus())
         without_majority = 0 if group["holds"] else without_majority + 1
@@ -126,10 +126,10 @@ def _replace(session: Session, platform: Platform, member: str) -> ConsensusStat
         if group["holds"]:
             if all(row["member"] != member for row in group["members"]):
                 return group
-            if not group["next"]:  # A restarted orchestrator has forgotten it.
+            if not group["next"]:  # The orchestrator restarted and lost the request, so repeat it.
                 platform.get(platform.orchestrator.replace_member(member))
-            elif said != (said := group["problem"] or group["next"]):
-                session.say(said)
+            elif last_status != (last_status := group["problem"] or group["next"]):
+                session.say(last_status)
         time.sleep(LOOK_EVERY_S)
 
 
@@ -138,7 +138,7 @@ def _replace(session: Session, platform: Platform, member: str) -> ConsensusStat
 def transfer(session: Session, member: str) -> None:
     """Transfer leadership to a member, for example before the leader's machine is restarted.
 
-    Without a name it goes to the follower that is least behind.
+    Without a name, the follower with the smallest lag becomes the leader.
     """
     with _replicated(session) as platform:
         leader = platform.get(platform.orchestrator.transfer_lead(member))

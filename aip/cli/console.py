@@ -1,4 +1,4 @@
-"""`aip console`: opens the console in a browser, and serves it itself where no gateway is open."""
+"""`aip console`: opens the web console in a browser, and serves the console itself if no gateway is running."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .framework.command import Command
 from .framework.output import show_value
 from .framework.session import Session, person
 
-PORT = 8700  # That of `aip gateway up`, so that a gateway that is opened later serves the same addresses.
+PORT = 8700  # The same port as `aip gateway up`, so that URLs stay valid if a gateway is started later.
 SHUTDOWN_S = 1
 
 
@@ -45,8 +45,8 @@ def console(
 ) -> None:
     """Open the console in your browser: pending approvals, runs, errors and costs.
 
-    It uses an open gateway, or that of `aip dev`; without one it serves the page on this machine until Ctrl-C. The link signs
-    your browser in once, within a minute, for 12 hours or until `aip down`.
+    The command uses a running gateway, including the one of `aip dev`. Without a gateway it serves the page on this machine
+    until Ctrl-C. The link can be used once, within a minute, and signs your browser in for 12 hours or until `aip down`.
     """
     if chat and address is not None:
         raise UsageError("the console can open at a run or at a chat, not at both", hint="leave out one")
@@ -60,7 +60,7 @@ def console(
         _open(session, place.url, code, view, no_browser)
         return
     with session.started_platform():
-        pass  # The page joins the platform when somebody looks at it.
+        pass  # Only start the platform. The console connects to it when the page is opened.
     from ..storage.settings.dev_records import offered
 
     developing = next(offered(session.home, "gateway"), "") if port is None else ""
@@ -72,7 +72,7 @@ def console(
 
 
 def gateway_url(session: Session) -> str:
-    """The address of the open gateway as a browser on this machine reaches it; "" where none is open."""
+    """Return the URL at which a browser on this machine reaches the running gateway, or "" if none is running."""
     from aip.actors.serving import deployment as serving
 
     declared = serving.read(session.home)
@@ -80,7 +80,7 @@ def gateway_url(session: Session) -> str:
         return ""
     place = declared.places[0]
     if place.get("certificate"):
-        return declared.url  # The name in the certificate.
+        return declared.url  # With TLS, the URL must use the host name in the certificate.
     host = "127.0.0.1" if place["host"] == "0.0.0.0" else place["host"]  # noqa: S104 - compared only
     return f"http://{f'[{host}]' if ':' in host else host}:{place['port']}"
 
@@ -113,20 +113,20 @@ def local_code(session: Session) -> str:
 def _open(
     session: Session, url: str, code: str, view: RunAddress | str | None, no_browser: bool, more: str = ""
 ) -> None:
-    """Open the page of a run, or the chat with an agent. Without a browser, print the link with its code, good for a minute."""
+    """Open a run's page or an agent's chat. Without a browser, print a sign-in link that is valid for a minute."""
     if isinstance(view, str):
         query = f"?{urlencode({'chat': view})}"
     elif view is not None:
-        with session.runs() as known:
-            run = {"run": view.find(known), **({"task": view.task} if view.task else {})}
+        with session.runs() as runs:
+            run = {"run": view.find(runs), **({"task": view.task} if view.task else {})}
         query = f"?{urlencode(run)}"
     else:
         query = ""
     page = f"{url.rstrip('/')}/console{query}"
     link = f"{page}#code={code}"
     is_open = not no_browser and has_browsed(link)
-    shown = page if is_open else link
-    show_value(session, {"url": shown, "opened": is_open}, lambda: session.write(shown))
+    output = page if is_open else link
+    show_value(session, {"url": output, "opened": is_open}, lambda: session.write(output))
     if is_open:
         session.say(f"opened in your browser{more}")
     else:
@@ -137,7 +137,10 @@ def _open(
 
 
 def has_browsed(link: str) -> bool:
-    """Open a link in a browser, if there is one with a window. `webbrowser` also knows browsers for terminals."""
+    """Open a link in a graphical browser, and return whether that worked.
+
+    The display is checked first, because `webbrowser` would otherwise start a text-mode browser.
+    """
     has_screen = any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
     return (sys.platform == "darwin" or has_screen) and _browse(link)
 

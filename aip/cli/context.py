@@ -1,4 +1,4 @@
-"""`aip login` and `aip context`: platforms behind a gateway, each under a name."""
+"""`aip login` and `aip context`: manage named connections to remote platforms behind a gateway."""
 
 from __future__ import annotations
 
@@ -59,8 +59,8 @@ def login(
 ) -> None:
     """Log in to the platform behind a gateway, and use it from now on.
 
-    The key is checked, and stored with the URL in your configuration, which only you can read. Differences between the versions
-    on both sides are printed.
+    The key is checked, and stored with the URL in your configuration, which only you can read. Any version differences between
+    the platform and this machine are printed.
     """
     from ..client import Place, RemotePlatform
     from .framework import platforms
@@ -88,10 +88,10 @@ def login(
             f"{url} has the API {remote['api']}, and aip {VERSION} supports v1",
             hint=f"install the platform's version: {remote['aip']}",
         )
-    known = platforms.load()
-    known.places[name] = place
-    known.current = name
-    platforms.save(known)
+    contexts = platforms.load()
+    contexts.places[name] = place
+    contexts.current = name
+    platforms.save(contexts)
     differences = compare_versions(remote)
     line = f"{name}: {remote['person']}, {remote['role']} of the project {remote['project']}"
     result = {"context": name, **remote, "differs": differences}
@@ -101,7 +101,7 @@ def login(
 
 
 def compare_versions(remote: Json) -> list[str]:
-    """The differences between the versions of the platform and of this machine, with their consequences."""
+    """Describe each version difference between the remote platform and this machine, with its consequence."""
     local = {"aip": VERSION, "python": machine.python_version(), "ray": version("ray")}
     consequences = {
         "aip": "one of them may not know all keys of a plan",
@@ -111,7 +111,7 @@ def compare_versions(remote: Json) -> list[str]:
     return [
         f"{name} is {remote[name]} on the platform and {number} here: {consequences[name]}"
         for name, number in local.items()
-        if remote[name].split(".")[:2] != number.split(".")[:2]  # Major and minor: 3.11 of 3.11.7.
+        if remote[name].split(".")[:2] != number.split(".")[:2]  # Compare only the major and minor version.
     ]
 
 
@@ -126,7 +126,7 @@ def _read_key() -> str:
 
 
 def _key_for(session: Session, place: Place, credential: str) -> str:
-    """The key that a gateway gives an agent of this home for a credential."""
+    """Exchange the credential of an agent of the local platform for a gateway key."""
     from aip.actors.serving.issuer import issuer_of
 
     from ..client import RemotePlatform
@@ -178,11 +178,11 @@ def use(session: Session, name: str) -> None:
     """Use this platform from now on; local is the platform of this machine."""
     from .framework import platforms
 
-    known = platforms.load()
+    contexts = platforms.load()
     if name != platforms.LOCAL:
-        known.place(name)
-    known.current = name
-    platforms.save(known)
+        contexts.place(name)
+    contexts.current = name
+    platforms.save(contexts)
     show_value(session, {"context": name}, lambda: session.say(f"commands now use {name}"))
 
 
@@ -192,11 +192,11 @@ def remove(session: Session, name: str) -> None:
     """Remove a context and its key from this machine. The key stays valid: revoke it on the platform."""
     from .framework import platforms
 
-    known = platforms.load()
-    known.place(name)
-    del known.places[name]
-    if known.current == name:
-        known.current = platforms.LOCAL
-    platforms.save(known)
-    line = f"{name} is removed; commands now use {known.current}"
+    contexts = platforms.load()
+    contexts.place(name)
+    del contexts.places[name]
+    if contexts.current == name:
+        contexts.current = platforms.LOCAL
+    platforms.save(contexts)
+    line = f"{name} is removed; commands now use {contexts.current}"
     show_value(session, {"removed": name}, lambda: session.say(line))

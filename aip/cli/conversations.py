@@ -38,7 +38,7 @@ COLUMNS = (
 def conversations() -> None:
     """Manage your conversations of `aip chat`: list, show, rename, rm.
 
-    ID is one of the list, or `last`.
+    ID is a conversation id from `aip conversations list`, or `last`.
     """
 
 
@@ -58,8 +58,8 @@ def _find(api: ChatAPI, id: str) -> str:
 def list_(session: Session, agent: str, limit: int) -> None:
     """List your conversations, the latest first."""
     with session.platform() as platform:
-        found = platform.chat.conversations(agent=agent, limit=limit)
-    show_rows(session, found, COLUMNS, nothing="you have no conversations; `aip chat` lists the agents")
+        rows = platform.chat.conversations(agent=agent, limit=limit)
+    show_rows(session, rows, COLUMNS, nothing="you have no conversations; `aip chat` lists the agents")
 
 
 @conversations.command("show", examples="aip conversations show last")
@@ -67,13 +67,13 @@ def list_(session: Session, agent: str, limit: int) -> None:
 def show(session: Session, id: str) -> None:
     """Print a conversation, with its tool calls and its cost."""
     with session.platform() as platform:
-        found = platform.chat.conversation(_find(platform.chat, id))
+        conversation = platform.chat.conversation(_find(platform.chat, id))
 
     def render() -> None:
-        for turn in by_answer(found):
+        for turn in by_answer(conversation):
             show_turn(session, turn)
 
-    show_value(session, found, render)
+    show_value(session, conversation, render)
 
 
 @conversations.command("rename", examples='aip conversations rename last "My broken lamp"')
@@ -82,8 +82,8 @@ def show(session: Session, id: str) -> None:
 def rename(session: Session, id: str, title: str) -> None:
     """Give a conversation another title."""
     with session.platform() as platform:
-        found = platform.chat.rename(_find(platform.chat, id), title)
-    show_value(session, found, lambda: session.say(text.line(f"{found['conversation']}: {found['title']}")))
+        chat = platform.chat.rename(_find(platform.chat, id), title)
+    show_value(session, chat, lambda: session.say(text.line(f"{chat['conversation']}: {chat['title']}")))
 
 
 @conversations.command("rm", examples="aip conversations rm last")

@@ -1,4 +1,4 @@
-"""`aip council`: projects that decide gates together (docs/advanced/councils.md)."""
+"""`aip council`: manages councils, groups of projects that vote on gates together (docs/advanced/councils.md)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _voters(question: Row, *, approve: bool) -> str:
 
 COUNCILS = (
     Column("COUNCIL", lambda row: row["name"]),
-    Column("MEMBERS", lambda row: ", ".join(one["project"] for one in row["members"])),
+    Column("MEMBERS", lambda row: ", ".join(member["project"] for member in row["members"])),
     Column("NEEDED", lambda row: row["needed"], right=True),
 )
 REPLICAS = (
@@ -58,7 +58,8 @@ QUESTIONS = (
 def council() -> None:
     """Let projects that do not trust each other decide gates: make, list, show, vote, export, verify.
 
-    A plan asks a council with `approvers: ["council:NAME"]`. Each member has a replica with its own key; they agree by PBFT.
+    A plan requests a council's approval with `approvers: ["council:NAME"]`. Each member has a replica with its own key, and the
+    replicas reach consensus by PBFT.
     """
 
 
@@ -73,14 +74,14 @@ def make(session: Session, name: str, members: str, needed: int | None) -> None:
     from .audit.log import recorder
 
     page = ProjectStore(session.home).page()
-    projects = [page.project(one.strip()).name for one in members.split(",") if one.strip()]
+    projects = [page.project(member.strip()).name for member in members.split(",") if member.strip()]
 
     def record(new: Council) -> None:
         recorder(session)([("council.made", f"council:{name}", msgspec.to_builtins(new))])
 
-    made = CouncilStore(session.home).make(name, projects, needed, record)
-    said = f'made {name}: {made.needed} of {len(projects)} votes approve a gate with approvers: ["council:{name}"]'
-    show_value(session, msgspec.to_builtins(made), lambda: session.say(said))
+    created = CouncilStore(session.home).make(name, projects, needed, record)
+    line = f'made {name}: {created.needed} of {len(projects)} votes approve a gate with approvers: ["council:{name}"]'
+    show_value(session, msgspec.to_builtins(created), lambda: session.say(line))
 
 
 @council.command("list", examples="aip council list -o json")
@@ -100,18 +101,18 @@ def list_councils(session: Session) -> None:
 @click.argument("number", type=NUMBER, required=False)
 def show(session: Session, name: str, number: int | None) -> None:
     """Show the replicas and questions of a council, or one question in full with its votes."""
-    _council(session, name)  # An unknown name starts no platform.
+    _council(session, name)  # Check the name first, so that an unknown council does not start a platform.
     with session.started_platform() as platform:
-        found = platform.council(name)
+        state = platform.council(name)
 
     def render() -> None:
-        show_rows(session, found["replicas"], REPLICAS, nothing="")
+        show_rows(session, state["replicas"], REPLICAS, nothing="")
         session.write("")
-        show_rows(session, found["questions"], QUESTIONS, nothing="no questions")
+        show_rows(session, state["questions"], QUESTIONS, nothing="no questions")
 
     if number is None:
-        show_value(session, found, render)
-    elif question := next((one for one in found["questions"] if one["number"] == number), None):
+        show_value(session, state, render)
+    elif question := next((q for q in state["questions"] if q["number"] == number), None):
         _show_question(session, question)
     else:
         raise NotFound(f"{name} has no question {number}", hint=f"see `aip council show {name}`")
@@ -156,11 +157,11 @@ def vote(session: Session, name: str, number: int, deny: bool, comment: str, mem
 @click.argument("number", type=NUMBER, required=False)
 def export(session: Session, name: str, number: int | None) -> None:
     """Print the public keys of a council, or the signed decision of one question, for `aip council verify`."""
-    found = _council(session, name)
+    document = _council(session, name)
     if number is not None:
         with session.started_platform() as platform:
-            found = platform.council_decision(name, number)
-    show_value(session, found, lambda: session.write(text.pretty_json(found)))
+            document = platform.council_decision(name, number)
+    show_value(session, document, lambda: session.write(text.pretty_json(document)))
 
 
 @council.command("verify", examples="aip council verify decision.json --council trade.json")
@@ -176,19 +177,17 @@ def verify(session: Session, file: str, keys: str | None) -> None:
     from ..consensus.council.proofs import Decision, read_council, read_proof
 
     proof = read_proof(_read(file))
-    known = read_council(_read(keys) if keys else msgspec.json.encode(_council(session, proof.council)))
-    proof.verify(known)
+    council = read_council(_read(keys) if keys else msgspec.json.encode(_council(session, proof.council)))
+    proof.verify(council)
     if isinstance(proof, Decision):
         outcome = proof.outcome
         verb = "approved" if outcome.decision == "approve" else "denied"
-        said = (
-            f"{known.name} {verb} question {outcome.number}, signed by {', '.join(sorted(proof.signatures))}"
-        )
-        said += f"\n{_indented(outcome.question.text)}"
+        summary = f"{council.name} {verb} question {outcome.number}, signed by {', '.join(sorted(proof.signatures))}"
+        summary += f"\n{_indented(outcome.question.text)}"
     else:
-        said = f"{proof.member} signed two {proof.messages[0].kind} messages that contradict each other"
-    shown = {"verified": True, "council_id": known.id, **msgspec.to_builtins(proof)}
-    show_value(session, shown, lambda: session.write(f"verified: {said}"))
+        summary = f"{proof.member} signed two {proof.messages[0].kind} messages that contradict each other"
+    result = {"verified": True, "council_id": council.id, **msgspec.to_builtins(proof)}
+    show_value(session, result, lambda: session.write(f"verified: {summary}"))
 
 
 def _read(path: str) -> bytes:
@@ -209,18 +208,18 @@ def _councils(session: Session) -> Sequence[Json]:
             return platform.councils()
     from ..consensus.council.store import CouncilStore
 
-    return [msgspec.to_builtins(one) for one in CouncilStore(session.home).all()]
+    return [msgspec.to_builtins(council) for council in CouncilStore(session.home).all()]
 
 
 def _council(session: Session, name: str) -> Json:
-    for one in _councils(session):
-        if one["name"] == name:
-            return one
+    for council in _councils(session):
+        if council["name"] == name:
+            return council
     raise NotFound(f"there is no council {name[:80]!r}", hint="see `aip council list`")
 
 
 def _indented(question: str) -> str:
-    """The whole text of another project, set off so that none of its lines can pass for a vote."""
+    """Quote another project's question in full, with a prefix on each line so that no line can pass for a vote."""
     return "\n".join(f"  > {line}" for line in text.block(question, len(question) + 1).splitlines())
 
 
@@ -228,8 +227,8 @@ def _show_question(session: Session, question: Json) -> None:
     def render() -> None:
         session.write(text.line("question {number} of {project} ({run}/{task}): {state}".format(**question)))
         session.write(_indented(question["text"]))
-        for member, one in question["votes"].items():
-            said = f"{member} {'approves' if one['approve'] else 'denies'} ({one['by']}) {one['comment']}"
-            session.write(text.line(said.strip(), len(said)))
+        for member, ballot in question["votes"].items():
+            line = f"{member} {'approves' if ballot['approve'] else 'denies'} ({ballot['by']}) {ballot['comment']}"
+            session.write(text.line(line.strip(), len(line)))
 
     show_value(session, question, render)

@@ -1,7 +1,7 @@
-"""The checks of `aip doctor`: whether this machine can run a platform, and whether the running platform is in order.
+"""The checks of `aip doctor`: whether this machine can run a platform, and whether the running platform is healthy.
 
-`gather` reads facts about the machine and changes nothing. `examine` is pure, and makes one `Finding` per check from these facts.
-A check is `ok`, `warn` (a platform runs, but with a disadvantage) or `fail` (it does not run).
+`gather` reads facts about the machine and changes nothing. `examine` is pure, and derives one `Finding` per check from those
+facts. A check's status is `ok`, `warn` (a platform can run, with some drawback) or `fail` (a platform cannot run).
 """
 
 from __future__ import annotations
@@ -63,23 +63,23 @@ from ..storage import stores
 from ..storage.stores.table import readable
 from .doctor_backups import check_backups
 
-PYTHONS = ((3, 11), (3, 14))  # First and last, as in pyproject.toml.
-RAY_VERSION = "2.61"  # Pinned: ray_head.py knows this Ray's session folder and start hook.
-RAY_IMPORT_WARN_S = 1.2  # Every actor imports Ray once, which takes about 0.4 s on a machine of 2020.
+PYTHONS = ((3, 11), (3, 14))  # The oldest and newest supported versions, as in pyproject.toml.
+RAY_VERSION = "2.61"  # Pinned, because ray_head.py depends on this version's session folder and start hook.
+RAY_IMPORT_WARN_S = 1.2  # Every actor imports Ray once, which takes about 0.4 s on a machine from 2020.
 RAY_IMPORT_TIMEOUT_S = 60.0
 # This module compiles a grammar (1 s of CPU) in each process that imports jsonschema, as Ray does.
 SLOW_IMPORTS = ("rfc3987_syntax",)
 # An idle Ray takes 0.3 GiB, and each cell 50 MB. With less memory than this, Ray's memory monitor kills workers early.
 MEMORY_BYTES_MIN = 2 * 2**30
-# For journals and artifacts. The raylet accepts no work when the disk is 95 % full.
+# Journals and artifacts need disk space, and the raylet accepts no work when the disk is 95 % full.
 DISK_BYTES_MIN = 1 * 2**30
-FULL_WARN_DAYS = 30  # Time enough to get a larger disk.
-SHM_BYTES_MIN = 128 * 2**20  # For the object store, which is on disk otherwise. Containers often have 64 MiB.
-OPEN_FILES_MIN = 4_096  # Each worker needs three in the raylet and two in the control store.
-UNGOVERNED_DAYS = 7  # A weekly job shows, and a cured agent's warning ends.
+FULL_WARN_DAYS = 30  # Warn this many days before the disk is full, which leaves time to get a larger one.
+SHM_BYTES_MIN = 128 * 2**20  # With less, Ray's object store is on disk. Containers often have only 64 MiB.
+OPEN_FILES_MIN = 4_096  # Each worker needs three descriptors in the raylet and two in Ray's control store.
+UNGOVERNED_DAYS = 7  # Long enough to catch a weekly job, short enough that a fixed agent's warning expires.
 UNGOVERNED_SHOWN = 5
-PARTS_SHOWN = 8  # The stores that grow fastest.
-# Kinds of file systems that other machines can write to, as the kernel's table of mounts names them.
+PARTS_SHOWN = 8  # How many of the fastest-growing stores are listed.
+# File system types that other machines can write to, named as in the kernel's mount table.
 NETWORK_FILE_SYSTEMS = frozenset(
     {
         "9p", "afs", "ceph", "cifs", "gpfs", "lustre", "nfs", "nfs4", "smb3", "smbfs", "afpfs", "webdav",
@@ -126,46 +126,46 @@ class Facts:
     signers_lacking: str  # Why kill orders cannot be lowered; empty if they can.
     record_state: str  # absent | running | guest | stale | corrupt
     other_rays: int
-    difference: str  # Between the versions of the running platform and of this installation.
-    ray_open_files: int | None  # The limit for the processes of the running Ray.
+    difference: str  # How the running platform's versions differ from this installation's.
+    ray_open_files: int | None  # The open-file limit of the running Ray's processes.
     sandbox: HostFeatures
     podman: Podman | None
     podman_problem: str
-    opa: str  # The organisation's OPA server and its answer; empty without one.
+    opa: str  # The organisation's OPA server and its reply; empty if none is configured.
     opa_problem: str
-    headquarters: Mapping[str, Any] | None  # Of a site, as in `aip status`.
-    embedding: str  # The model that compares meanings in memories.
+    headquarters: Mapping[str, Any] | None  # An edge site's link to headquarters, as in `aip status`.
+    embedding: str  # The embedding model that memories use for semantic search.
     embedding_problem: str
-    sealed_under: str  # The name of the key that seals secrets on disk; empty if they lie open.
+    sealed_under: str  # The name of the key that encrypts secrets on disk; empty if they are unencrypted.
     at_rest_problem: str
     now_s: float
     installed_at_s: float
-    # By node of the platform, how far its clock is ahead of this one, if it is wrong.
+    # For each node with a wrong clock, the seconds by which it is ahead of this machine.
     clocks_off: Mapping[str, float]
-    home_file_system: str = ""  # Its kind, such as `ext4`.
-    parts: tuple[growth.Part, ...] = ()  # Of the home.
+    home_file_system: str = ""  # The file system type of the data directory, such as `ext4`.
+    parts: tuple[growth.Part, ...] = ()  # The size and growth of each store in the data directory.
     is_linux: bool = True
     budgets: tuple[BudgetStatus, ...] = ()
     ledger_problem: str = ""
-    ungoverned: tuple[
-        tuple[str, str, str], ...
-    ] = ()  # Agent, what and why of recent requests, the latest first.
+    # (agent, what, why) for each recent request that bypassed the guard, latest first.
+    ungoverned: tuple[tuple[str, str, str], ...] = ()
     audit_problem: str = ""
-    name_problems: tuple[tuple[str, str], ...] = ()  # Each with its hint.
+    name_problems: tuple[tuple[str, str], ...] = ()  # (problem, hint) pairs about people's names.
     has_unreplicated_data: bool = False
-    silent: tuple[tuple[str, float], ...] = ()  # Processes of the running platform, each with its seconds.
+    # Unresponsive platform processes, with their seconds of silence.
+    silent: tuple[tuple[str, float], ...] = ()
 
 
 def doctor(home: Home) -> list[Finding]:
     try:
         refuse_later_home(home)
-    except (FromLater, Corrupt) as error:  # The other checks would misread its files.
+    except (FromLater, Corrupt) as error:  # The other checks would misread this directory's files.
         return [Finding("home", Status.FAIL, error.message, error.hint)]
     return [*examine(gather(home)), _finding("backups", *check_backups(home, time.time()))]
 
 
 def examine(facts: Facts) -> list[Finding]:
-    """All checks, in the order in which problems should be solved."""
+    """Run all checks, in the order in which their problems should be fixed."""
     return [
         _python(facts),
         _ray(facts),
@@ -198,7 +198,7 @@ def examine(facts: Facts) -> list[Finding]:
 
 
 def _finding(check: str, text: str, is_ok: bool, hint: str, status: Status = Status.WARN) -> Finding:
-    """The finding of a check that has one text: ok, or else `status` with the hint."""
+    """Return a finding with the given text: `ok` if `is_ok`, otherwise `status` with the hint."""
     return Finding(check, Status.OK, text) if is_ok else Finding(check, status, text, hint)
 
 
@@ -250,7 +250,7 @@ def _sockets(facts: Facts) -> Finding:
 
 
 def _permissions(facts: Facts) -> Finding:
-    """The token lets its owner run code as this user, so that no other account may read it."""
+    """Check that no other account can read the token, which allows running code as this user."""
     for name, mode, path in (
         ("platform folder", facts.platform_mode, f"{facts.home}/platform"),
         ("token", facts.token_mode, f"{facts.home}/platform/token"),
@@ -377,10 +377,10 @@ def _unreplicated(facts: Facts) -> list[Finding]:
 def _budgets(facts: Facts) -> Finding:
     if facts.ledger_problem:
         return Finding("budgets", Status.WARN, "the ledger cannot be read", facts.ledger_problem)
-    low = [one for one in facts.budgets if one["state"] != "ok"]
+    low = [budget for budget in facts.budgets if budget["state"] != "ok"]
     if not low:
         return Finding("budgets", Status.OK, "none is spent or nearly spent")
-    worst = min(low, key=lambda one: (one["people"] is not None, one["state"] != "spent"))
+    worst = min(low, key=lambda row: (row["people"] is not None, row["state"] != "spent"))
     more = f" See `aip approve` for {len(low) - 1} more." if low[1:] else ""
     return Finding("budgets", Status.WARN, budget_warning(worst) + more, how_to_raise(worst["run"], worst))
 
@@ -391,19 +391,19 @@ def _ungoverned(facts: Facts) -> Finding:
     if not facts.ungoverned:
         text = f"no agent has reported a request past the guard for {UNGOVERNED_DAYS} days"
         return Finding("ungoverned", Status.OK, text)
-    shown, more = facts.ungoverned[:UNGOVERNED_SHOWN], len(facts.ungoverned) - UNGOVERNED_SHOWN
-    told = "; ".join(f"{agent} used {what} ({why})" for agent, what, why in shown)
+    listed, more = facts.ungoverned[:UNGOVERNED_SHOWN], len(facts.ungoverned) - UNGOVERNED_SHOWN
+    summary = "; ".join(f"{agent} used {what} ({why})" for agent, what, why in listed)
     if more > 0:
-        told += f"; see `aip audit query --kind {PASSED}` for {more} more"
-    cures = dict.fromkeys(cure(what, why) for _, what, why in shown)
+        summary += f"; see `aip audit query --kind {PASSED}` for {more} more"
+    cures = dict.fromkeys(cure(what, why) for _, what, why in listed)
     hint = f"{'; '.join(cures)}. `ungoverned: refuse` in a plan stops such requests"
     return Finding(
-        "ungoverned", Status.WARN, f"past the guard in the last {UNGOVERNED_DAYS} days: {told}", hint
+        "ungoverned", Status.WARN, f"past the guard in the last {UNGOVERNED_DAYS} days: {summary}", hint
     )
 
 
 def _at_rest(facts: Facts) -> Finding:
-    """Files that a thief of the disk can read."""
+    """Report which data is unencrypted, and so readable by anyone who steals the disk."""
     others = ", ".join(readable())
     if facts.at_rest_problem:
         hint = "provide the key, and run `aip keys seal` while no platform runs: see docs/operate/security.md"
@@ -423,7 +423,7 @@ def _at_rest(facts: Facts) -> Finding:
 
 
 def _clock(facts: Facts) -> Finding:
-    """Ids and deadlines need a correct clock, and other nodes follow this one (N8). A clock before the installation is wrong."""
+    """Check the clock, on which ids, deadlines and other nodes rely (N8). A time before AIP's installation is wrong."""
     if facts.now_s < facts.installed_at_s:
         days = (facts.installed_at_s - facts.now_s) / 86_400
         text = f"the clock is {days:.1f} days before AIP was installed"
@@ -449,22 +449,22 @@ def _sandbox(facts: Facts) -> Finding:
     if not facts.is_linux:
         hint = "plans with a `workspace`, `isolation: container` or an `image` are refused here: see docs/operate/install.md"
         return Finding("sandbox", Status.WARN, "sandboxes need Linux, and so do workspaces", hint)
-    means = facts.sandbox
-    has = ", ".join(mean.value for mean in sorted(means.has)) or "none"
-    if missing := means.missing(Demand()):
-        lacks = "; ".join(f"{mean.value} ({means.why.get(mean, 'not there')})" for mean in missing)
+    features = facts.sandbox
+    present = ", ".join(mean.value for mean in sorted(features.has)) or "none"
+    if missing := features.missing(Demand()):
+        absent = "; ".join(f"{mean.value} ({features.why.get(mean, 'not there')})" for mean in missing)
         hint = (
             "only plans with a `workspace` or with `isolation: container` are refused here; "
             "Ubuntu needs AIP's AppArmor profile, and Docker its seccomp profile: see docs/guides/sandbox.md"
         )
-        return Finding("sandbox", Status.WARN, f"missing: {lacks}; there: {has}", hint)
-    further = ", ".join(f"no {mean.value}" for mean in HostFeature if mean not in means.has | DEFAULT)
-    text = f"`isolation: container` and workspaces use {means.user}, {has}"
+        return Finding("sandbox", Status.WARN, f"missing: {absent}; there: {present}", hint)
+    further = ", ".join(f"no {mean.value}" for mean in HostFeature if mean not in features.has | DEFAULT)
+    text = f"`isolation: container` and workspaces use {features.user}, {present}"
     return Finding("sandbox", Status.OK, f"{text}; {further}, which is optional" if further else text)
 
 
 def _images(facts: Facts) -> Finding:
-    """Whether agents can have an `image`. Plans without images do not need podman."""
+    """Check whether podman can run agents that have an `image`. Plans without images do not need podman."""
     hint = "only plans with an `image` are refused here: see docs/guides/sandbox.md"
     if facts.podman_problem:
         return Finding("images", Status.WARN, f"podman does not work: {facts.podman_problem}", hint)
@@ -479,7 +479,7 @@ def _images(facts: Facts) -> Finding:
 
 
 def _opa(facts: Facts) -> Finding:
-    """Whether the organisation's OPA server answers. If it is configured, every effect of a connector needs its decision."""
+    """Check that the organisation's OPA server responds. If one is configured, every connector effect needs its decision."""
     if facts.opa_problem:
         hint = "effects through connectors are refused until it answers: see docs/guides/policies.md"
         return Finding("OPA server", Status.WARN, facts.opa_problem, hint)
@@ -488,7 +488,7 @@ def _opa(facts: Facts) -> Finding:
 
 
 def _headquarters(facts: Facts) -> Finding:
-    """Whether a site hears from its headquarters. Without that its effects end some day."""
+    """Check that an edge site is in contact with its headquarters. Without contact, its effects eventually stop."""
     site = facts.headquarters
     if site is None:
         return Finding("headquarters", Status.OK, "this platform is not an edge site")
@@ -502,7 +502,7 @@ def _headquarters(facts: Facts) -> Finding:
 
 
 def _embedding(facts: Facts) -> Finding:
-    """Whether memories find by meaning, too."""
+    """Check whether memories have an embedding model for semantic search."""
     if facts.embedding_problem:
         hint = "memories search without this model: see docs/guides/memory.md"
         return Finding("embedding", Status.WARN, facts.embedding_problem, hint)
@@ -510,7 +510,7 @@ def _embedding(facts: Facts) -> Finding:
 
 
 def size(count_bytes: int) -> str:
-    """A number of bytes as text, such as `3.5 GiB`."""
+    """Format a number of bytes, such as `3.5 GiB`."""
     value, units = float(count_bytes), ["B", "KiB", "MiB", "GiB"]
     while value >= 1024 and len(units) > 1:
         value /= 1024
@@ -579,17 +579,17 @@ def gather(home: Home) -> Facts:
 
 
 def ungoverned_of(home: Home, now_s: float) -> dict[str, Any]:
-    """The facts about requests that have passed the guard."""
-    path, found = log_path(home.audit), dict[tuple[str, str, str], float]()
+    """Read recent requests that bypassed the guard from the audit log, and return them as fields of `Facts`."""
+    path, last_at = log_path(home.audit), dict[tuple[str, str, str], float]()
     try:
         for line in lines_of_kinds(path, [PASSED]) if path.exists() else ():
             entry = json.loads(line) if PASSED.encode() in line and line.endswith(b"\n") else {}
             if entry.get("kind") == PASSED and entry["at"] >= now_s - UNGOVERNED_DAYS * 86_400:
                 agent = agent_name(entry["subject"])
-                found[agent, text_of(entry, "what"), text_of(entry, "why")] = entry["at"]
+                last_at[agent, text_of(entry, "what"), text_of(entry, "why")] = entry["at"]
     except (AIPError, OSError, ValueError) as error:
         return {"audit_problem": str(error)}
-    return {"ungoverned": tuple(sorted(found, key=found.__getitem__, reverse=True))}
+    return {"ungoverned": tuple(sorted(last_at, key=last_at.__getitem__, reverse=True))}
 
 
 def _name_problems(home: Home) -> tuple[tuple[str, str], ...]:
@@ -624,23 +624,27 @@ def _ledger_of(home: Home) -> dict[str, Any]:
 
 
 def _sealing(home: Home) -> tuple[str, str]:
-    """The name of the key that seals the home, and what is wrong with that."""
+    """Return the name of the key that encrypts the data directory, and any problem with the encryption."""
     try:
         sealing = sealing_of(home)
         if sealing is None:
             wanted = key_name(home)
             problem = f"aip.yaml has a key, {wanted}, but this data directory is not encrypted yet"
             return "", problem if wanted else ""
-        if sealing.key != NODES or launcher.find(home) is not None:  # Else it is absent on purpose.
+        # A `NODES` key is absent by design while no platform runs.
+        if sealing.key != NODES or launcher.find(home) is not None:
             seal_of(home, sealing)
-        bare = lying_open(home) + open_journals(home)
+        plaintext = lying_open(home) + open_journals(home)
     except SettingsInvalid:
-        return "", ""  # Reported by the check of the settings.
+        return "", ""  # The settings check reports this error.
     except (AIPError, OSError) as error:
         return "", str(error)
-    if bare:
-        more = f" and {len(bare) - 1} more" if len(bare) > 1 else ""
-        return sealing.key, f"this data directory is encrypted, but {bare[0]}{more} is unencrypted on disk"
+    if plaintext:
+        more = f" and {len(plaintext) - 1} more" if len(plaintext) > 1 else ""
+        return (
+            sealing.key,
+            f"this data directory is encrypted, but {plaintext[0]}{more} is unencrypted on disk",
+        )
     return sealing.key, ""
 
 
@@ -648,7 +652,7 @@ def _time_ray_import() -> tuple[float | None, str]:
     """Import Ray in a child process, as an actor does. The time includes the short start of the interpreter."""
     began_s = time.monotonic()
     try:
-        done = subprocess.run(  # our own interpreter
+        child = subprocess.run(
             [sys.executable, "-c", "import ray"],
             capture_output=True,
             text=True,
@@ -657,8 +661,8 @@ def _time_ray_import() -> tuple[float | None, str]:
         )
     except subprocess.TimeoutExpired:
         return None, f"not done after {RAY_IMPORT_TIMEOUT_S:g} s"
-    if done.returncode:
-        return None, (done.stderr.strip().splitlines() or [f"exit code {done.returncode}"])[-1]
+    if child.returncode:
+        return None, (child.stderr.strip().splitlines() or [f"exit code {child.returncode}"])[-1]
     return time.monotonic() - began_s, ""
 
 
@@ -677,7 +681,7 @@ def _temp_root() -> tuple[str | None, str]:
 
 
 def _settings_of(home: Home) -> tuple[str, str]:
-    """The error of aip.yaml, and why kill orders could not be lowered; both empty if there is no problem."""
+    """Return the error in aip.yaml and the reason why kill orders cannot be lowered. Each is empty if there is none."""
     try:
         check(home)
         return "", kill_settings.signers_lacking(home)
@@ -686,7 +690,7 @@ def _settings_of(home: Home) -> tuple[str, str]:
 
 
 def _platform(home: Home) -> tuple[PlatformRecord | None, str, int]:
-    """The record of the running platform, the state of the record, and the number of foreign raylets."""
+    """Return the running platform's record, the state of that record, and the number of raylets that are not AIP's."""
     record, state, ours = None, "absent", set[int]()
     try:
         record = read_record(home)
@@ -715,7 +719,7 @@ def _opa_server(home: Home) -> tuple[str, str]:
         revision = asyncio.run(central_opa.ask_opa_once(settings, home))
         return f"{settings.url} answers ({revision or 'without a revision'})", ""
     except SettingsInvalid:
-        return "", ""  # The check of the settings reports it.
+        return "", ""  # The settings check reports this error.
     except AIPError as error:
         return "", error.message
 
@@ -727,7 +731,7 @@ def _embedding_of(home: Home) -> tuple[str, str]:
         reranker.load(settings.reranker)
         return name, "" if name != memory_settings.NONE else "no embedding model is set"
     except SettingsInvalid:
-        return "", ""  # The check of the settings reports it.
+        return "", ""  # The settings check reports this error.
     except AIPError as error:
         return "", error.message
 
@@ -742,10 +746,10 @@ def _podman(place: str) -> tuple[Podman | None, str]:
 
 
 def file_system_of(path: Path) -> str:
-    """The kind of the file system that has this path, or will have it; empty if it is not known."""
+    """Return the type of the file system that holds this path, which need not exist yet; empty if unknown."""
     try:
-        # Of mounts at one place, the last hides the others.
-        kinds = {Path(one.mountpoint): one.fstype for one in psutil.disk_partitions(all=True)}
+        # If several mounts share a mount point, the last one hides the others.
+        kinds = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
     except OSError:
         return ""
     real = Path(os.path.realpath(path))
@@ -753,7 +757,7 @@ def file_system_of(path: Path) -> str:
 
 
 def _nearest(path: Path) -> Path:
-    """The path itself, or its nearest existing parent folder."""
+    """Return the path if it exists, or else its nearest existing parent."""
     return next(folder for folder in (path, *path.parents) if folder.exists())
 
 
@@ -763,7 +767,7 @@ def _home_problem(root: Path) -> str:
         return f"{nearest} is not a folder"
     if not os.access(nearest, os.W_OK | os.X_OK):
         return f"{nearest} cannot be written to"
-    # The root of a pod's volume belongs to root, and is the pod's by its group.
+    # A pod's volume is owned by root, and the pod has access through the group.
     owners = (os.getuid(), 0) if volume.IN_POD in os.environ else (os.getuid(),)
     if nearest == root and root.stat().st_uid not in owners:
         return f"{root} belongs to another user"

@@ -1,4 +1,4 @@
-"""The check `backups` of `aip doctor`: the age of the last backup, and whether the schedule works."""
+"""The `backups` check of `aip doctor`: reports the age of the last backup, and whether scheduled backups work."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def check_backups(home: Home, now_s: float) -> BackupCheck:
 
 
 def _has_work(home: Home) -> bool:
-    with suppress(OSError):  # The check `home` reports it.
+    with suppress(OSError):  # The `home` check reports an unreadable data directory.
         return stores.has_messages(home) or any(home.runs.glob("*"))
     return False
 

@@ -1,7 +1,7 @@
-"""`aip effects`: the connectors through which agents act outside the platform, and effects whose outcome is unknown.
+"""`aip effects`: inspects the connectors through which agents act on outside systems, and resolves effects in doubt.
 
-Connectors are read from the effect gateway. It starts with the first effect; until then they are read from effects.yaml, and
-the output says so.
+Connectors are read from the effect gateway, which starts with the first effect. Until then they are read from effects.yaml, and
+the output mentions this.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from ..storage.settings import Home
 
 AWAY = (NotSent, CellLost, PlatformUnavailable)
-REQUEST_BYTES_MAX = 8 * 2**20  # The gateway's limit.
+REQUEST_BYTES_MAX = 8 * 2**20  # The same limit as in the effect gateway.
 PATH = click.Path(path_type=Path, dir_okay=False)
 CONNECTOR_COLUMNS = (
     Column("CONNECTOR", lambda row: row["name"]),
@@ -74,8 +74,8 @@ def effects() -> None:
 )
 def list_connectors(session: Session) -> None:
     """List the connectors in force, what they allow, and how many effects are queued. Secrets are shown by name only."""
-    with connectors_in_force(session) as found:
-        kept = _kept(found)
+    with connectors_in_force(session) as in_force:
+        queued = _kept(in_force)
         rows = [
             {
                 "name": name,
@@ -83,12 +83,12 @@ def list_connectors(session: Session) -> None:
                 "reaches": allowed_by(config),
                 "kept": 0,
                 "away": "",
-                **kept.get(name, {}),
+                **queued.get(name, {}),
             }
-            for name, config in found.connectors.items()
+            for name, config in in_force.connectors.items()
         ]
         show_rows(session, rows, CONNECTOR_COLUMNS, nothing="no connector is configured")
-        if found.platform is None and not session.machine:
+        if in_force.platform is None and not session.machine:
             session.say(text.line(f"read from {file_of(session)}, since the effect gateway is not running"))
 
 
@@ -107,11 +107,11 @@ def describe(session: Session, connector: str, request: str) -> None:
     Only the connector's own limits are checked: not the policy, the plan's grants or the kill switch.
     """
     body = _read_request(request)
-    with connectors_in_force(session) as found:
-        if found.platform is not None:
-            description = found.platform.get(found.platform.effects.describe(connector, body))
+    with connectors_in_force(session) as in_force:
+        if in_force.platform is not None:
+            description = in_force.platform.get(in_force.platform.effects.describe(connector, body))
         else:
-            description = _describe(found.connectors, connector, body)
+            description = _describe(in_force.connectors, connector, body)
     result = {"connector": connector, "says": description}
     show_value(session, result, lambda: session.write(text.line(str(description))))
 
@@ -120,7 +120,7 @@ def describe(session: Session, connector: str, request: str) -> None:
 def reload(session: Session) -> None:
     """Reload effects.yaml. If it is invalid, nothing changes; running effects finish with the old settings."""
     with session.local_platform() as platform:
-        read_config(file_of(session))  # An invalid file needs no gateway to be refused.
+        read_config(file_of(session))  # Reject an invalid file without starting the effect gateway.
         names = platform.get(platform.effects.reload())
     line = f"in force: {', '.join(names) or 'no connector'}"
     show_value(session, {"connectors": names}, lambda: session.say(text.line(line)))
@@ -176,7 +176,8 @@ def list_in_doubt(session: Session) -> None:
         else:
             names = ("id", "agent", "effect", "key", "run", "at", "why")
             rows = [
-                {name: getattr(one, name) for name in names} for one in platform.get(platform.shard.doubts())
+                {name: getattr(doubt, name) for name in names}
+                for doubt in platform.get(platform.shard.doubts())
             ]
     show_rows(session, rows, IN_DOUBT_COLUMNS, nothing="the outcome of every effect is known")
 
@@ -200,7 +201,7 @@ def list_in_doubt(session: Session) -> None:
 def resolve(
     session: Session, id: str, happened: bool, not_happened: bool, result: str | None, comment: str
 ) -> None:
-    """Record the outcome of an effect in doubt, so that its work continues. This cannot be taken back.
+    """Record the outcome of an effect in doubt, so that the waiting work continues. This cannot be undone.
 
     ID is from `aip approve` or `aip effects in-doubt`. Check the outside system first.
     """
@@ -217,10 +218,14 @@ def resolve(
             f"invalid --result: {error}", hint="a text needs quotes: --result '\"paid\"'"
         ) from None
     with session.platform() as platform:
-        done = platform.resolve_effect(id, happened, value, comment=comment)
-    follows = f"{', '.join(done['continues'])} continues" if done["continues"] else "no work waits for it"
+        resolution = platform.resolve_effect(id, happened, value, comment=comment)
+    follows = (
+        f"{', '.join(resolution['continues'])} continues"
+        if resolution["continues"]
+        else "no work waits for it"
+    )
     line = f"{id} {'happened' if happened else 'did not happen'}; {follows}"
-    show_value(session, done, lambda: session.say(text.line(line)))
+    show_value(session, resolution, lambda: session.say(text.line(line)))
 
 
 # Connectors -----------------------------------------------------------------------------------------------------------
@@ -246,7 +251,7 @@ def read_config(path: Path) -> EffectsConfig:
 
 
 def configured_connectors(session: Session) -> Collection[str]:
-    """The names of connectors in the home's effects.yaml; none if it cannot be read, which `aip effects check` reports."""
+    """Return the connector names in effects.yaml, or () if the file is unreadable (`aip effects check` reports why)."""
     try:
         return tuple(read_config(file_of(session)).connectors)
     except AIPError:
@@ -254,7 +259,7 @@ def configured_connectors(session: Session) -> Collection[str]:
 
 
 class InForce(NamedTuple):
-    """The connectors in force, and the platform whose effect gateway returned them (None: they are from the file)."""
+    """The active connectors, and the platform whose effect gateway returned them (None if they came from the file)."""
 
     connectors: Mapping[str, Json]
     platform: Platform | None
@@ -265,11 +270,11 @@ def connectors_in_force(session: Session) -> Iterator[InForce]:
     with session.platform_if_any() as platform:
         if platform is not None:
             try:
-                found = platform.get(platform.effects.connectors.once())
+                connectors = platform.get(platform.effects.connectors.once())
             except AWAY:
                 pass  # The gateway has not started yet, and will read the file.
             else:
-                yield InForce(found, platform)
+                yield InForce(connectors, platform)
                 return
         path = file_of(session)
         config = read_config(path).model_dump(mode="json")["connectors"] if path.exists() else {}
@@ -277,24 +282,24 @@ def connectors_in_force(session: Session) -> Iterator[InForce]:
 
 
 def _kept(found: InForce) -> Mapping[str, Json]:
-    """The number of kept effects by connector, and why its receiver cannot be reached, if so."""
+    """Return the number of queued effects for each connector, and the reason if its receiver is unreachable."""
     if found.platform is None or not any(config.get("keep") for config in found.connectors.values()):
         return {}
     try:
         return found.platform.get(found.platform.broker.kept.once())
     except AWAY:
-        return {}  # The broker has not started yet, and keeps nothing.
+        return {}  # The broker has not started yet, so nothing is queued.
 
 
 def _describe(connectors: Mapping[str, Json], name: str, request: Any) -> str:
-    """The description that the gateway would return. Resolves no secrets."""
+    """Describe an effect as the effect gateway would, without resolving any secrets."""
     from ..governance.effects.configuration import make_connectors, parse_config
     from ..governance.effects.connector import one_line
     from ..governance.effects.vault import Vault
 
     if name not in connectors:
-        known = ", ".join(sorted(connectors)) or "none"
-        raise NotFound(f"there is no connector {name!r}", hint=f"effects.yaml has: {known}")
+        names = ", ".join(sorted(connectors)) or "none"
+        raise NotFound(f"there is no connector {name!r}", hint=f"effects.yaml has: {names}")
     config = parse_config({"connectors": {name: connectors[name]}})
     connector = make_connectors(config, Vault(str, lambda: 0.0))[name]
     return one_line(connector.describe(connector.check(request)))
@@ -312,7 +317,7 @@ def _read_request(request: str) -> Any:
 
 
 def allowed_by(config: Json) -> list[str]:
-    """The targets and limits that a connector's settings allow."""
+    """Return the targets that a connector's settings allow, as text for display."""
     match config["connector"]:
         case "http":
             return [f"{'/'.join(rule['methods'])} {rule['url']}" for rule in config["allow"]]
@@ -331,7 +336,7 @@ def allowed_by(config: Json) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """Something that a connector needs and this machine lacks. It is no error of the file, which may be for another machine."""
+    """Something that a connector needs and this machine lacks. Only a warning, as the file may be for another machine."""
 
     where: str
     message: str
@@ -366,7 +371,7 @@ def _missing_of(name: str, config: dict[str, Any], home: Home) -> Iterator[Missi
 
 
 def _references(value: Any) -> Iterator[str]:
-    """The references to secrets in a value."""
+    """Yield every secret reference in a nested value."""
     from ..governance.effects.vault import references
 
     match value:

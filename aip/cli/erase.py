@@ -1,4 +1,4 @@
-"""`aip erase`: erases a person everywhere, and says what stays (docs/operate/retention.md)."""
+"""`aip erase`: erases a person's data in all projects, and reports what remains (docs/operate/retention.md)."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ from .framework.session import Session, person
 def erase(
     session: Session, name: str, reason: str, mentions: bool, namesakes: bool, dry_run: bool, yes: bool
 ) -> None:
-    """Erase a person in all projects, and list what stays.
+    """Erase a person's data in all projects, and list what remains.
 
     This removes their conversations, messages, transcripts, memories, log lines and ended runs, and destroys their key for the
-    audit log. It cannot be undone, and is safe to repeat. It exits with 4 if something of theirs is kept, such as a run that has
-    not ended, or if a record of others names them, such as a webhook's event. Starts the platform if none is running.
+    audit log. It cannot be undone, and is safe to repeat. It exits with 4 if some of their data is kept, such as an unfinished
+    run, or if someone else's record names them, such as a webhook event. Starts the platform if none is running.
     """
     from ..client.erasure import NOT_REACHED, Erasure
     from ..client.namesakes import refusal
@@ -57,35 +57,35 @@ def erase(
     whom = check_member(f"user:{name.removeprefix('user:')}")
     with session.started_local_platform() as platform:
         erasure = Erasure(platform, whom, person())
-        meant = text.line(
+        scope = text.line(
             f"the data of {whom} in all projects, with {text.count(len(erasure.runs), 'ended run')}"
         )
         if mentions:
-            meant += ", and the records of others that name them"
+            scope += ", and the records of others that name them"
         if erasure.namesakes:
             shared = f"the transcripts, memories and audit content of {', '.join(erasure.namesakes)}"
-            meant += f", and {text.line(shared)}"
+            scope += f", and {text.line(shared)}"
             if not (namesakes or dry_run):
                 raise refusal(shared, whom)
         if dry_run:
             erasure.look_for_mentions(vault_of(session))
         else:
-            confirm(session, yes, f"Erase {meant}?")
+            confirm(session, yes, f"Erase {scope}?")
             erasure.perform(vault_of(session), reason, with_mentions=mentions)
     erased = dict(+erasure.erased)
 
     def render() -> None:
         counts = ", ".join(text.count(count, kind[:-1].replace("_", " ")) for kind, count in erased.items())
         if dry_run:
-            session.write("\n  ".join((f"would erase  {meant}", *erasure.runs)))
+            session.write("\n  ".join((f"would erase  {scope}", *erasure.runs)))
         else:
             nothing = "nothing" if erasure.kept else "nothing: no data was found under this name"
             session.write(f"erased       {counts or nothing}")
-        for one in erasure.kept:
-            session.write(f"kept         {text.line(one['what'])}\n  next       {text.line(one['remedy'])}")
+        for item in erasure.kept:
+            session.write(f"kept         {text.line(item['what'])}\n  next       {text.line(item['remedy'])}")
         session.write("not reached  " + "\n             ".join(NOT_REACHED))
 
-    found = {"runs": [*erasure.runs], "erased": erased, "kept": erasure.kept, "not_reached": [*NOT_REACHED]}
-    show_value(session, {"person": whom, "dry_run": dry_run, **found}, render)
+    result = {"runs": [*erasure.runs], "erased": erased, "kept": erasure.kept, "not_reached": [*NOT_REACHED]}
+    show_value(session, {"person": whom, "dry_run": dry_run, **result}, render)
     if erasure.kept and not dry_run:
         click.get_current_context().exit(ExitCode.DENIED_OR_HELD)

@@ -31,15 +31,15 @@ def event(
 ) -> None:
     """Deliver an event to work that waits for it.
 
-    One wait in ctx.wait_for_event gets it, also one that begins within the next seven days. The event's id is printed.
-    `aip approve --kind event` lists the open waits.
+    Exactly one call of ctx.wait_for_event receives the event, even if that call begins up to seven days later. The event's id
+    is printed. `aip approve --kind event` lists the pending waits.
     """
     if data is not None and inputs:
         raise UsageError("--data and -i exclude each other", hint="leave out --data or -i")
     try:
-        given = collect_inputs(inputs) or None if data is None else json.loads(data)
+        payload = collect_inputs(inputs) or None if data is None else json.loads(data)
     except (ValueError, RecursionError) as error:
         raise UsageError(f"--data is not JSON: {error}", hint="write a text in double quotes") from None
     with session.started_platform() as platform:
-        id = platform.send_event(name, given, idempotency_key=key)
+        id = platform.send_event(name, payload, idempotency_key=key)
     show_value(session, {"message": id}, lambda: session.write(id))

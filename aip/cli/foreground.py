@@ -1,15 +1,15 @@
 """`aip up --foreground`: one process that lives as long as the platform, for systemd, a container or a terminal.
 
     event                                        the platform                 exit code
-    SIGTERM, SIGINT, SIGHUP                      is drained and ended         0
-    `aip down`                                   has ended                    0
+    SIGTERM, SIGINT, SIGHUP                      is drained and stopped       0
+    `aip down`                                   has stopped                  0
     Ray's head, control store or raylet ends     its other processes end      7
-    the control store or raylet stays stopped    is ended without a drain     7
-    the orchestrator is silent for `SILENT_S`    is ended without a drain     7
-    the start or the gateway fails               is ended                     that of the error
+    the control store or raylet stays frozen     is stopped without a drain   7
+    the orchestrator is silent for `SILENT_S`    is stopped without a drain   7
+    the start or the gateway fails               is stopped                   that of the error
 
-The platform never stops from idleness. It outlives SIGKILL of this process, and the next one adopts it. Restarts are left to the
-process manager. Sources: sd_notify(3), pid_namespaces(7).
+The platform never stops for being idle. It survives a SIGKILL of this process, and the next `aip up --foreground` adopts it.
+Restarts are left to the process manager. Sources: sd_notify(3), pid_namespaces(7).
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ from .framework.session import Json, Session
 
 LOOK_EVERY_S = 0.25
 PING_EVERY_S = 2.0
-SILENT_S = 60.0  # Ray restarts an orchestrator in seconds, and on an overloaded machine in tens of them.
-DEAD_GRACE_S = 1.0  # Between SIGTERM and SIGKILL for the processes that a dead platform leaves.
+SILENT_S = 60.0  # Ray restarts an orchestrator in seconds, or in tens of seconds on an overloaded machine.
+DEAD_GRACE_S = 1.0  # The delay between SIGTERM and SIGKILL for the leftover processes of a dead platform.
 LOG_TAIL_LINES = 30
 VITAL = {"gcs_server": "Ray's control store", "raylet": "Ray's raylet"}
-# Audit entries about the platform's own health. They hold no messages and no users' data.
+# Matches audit entries about the platform's own health, which contain no messages or user data.
 _LOGGED = re.compile(
     rb'"kind": ?"(kill(\.lifted)?"|(process|supervisor|disk|node|platform|consensus|retention)\.'
     rb"|policy\.(activated|rolled_back|rejected|not_taken)|run\.rolled_back|audit\.(gap|not_signed|unwritable))"
@@ -72,20 +72,20 @@ def serve(
     on_ready: Callable[[Platform], None] = lambda _: None,
     check: Callable[[], None] = lambda: None,
 ) -> Stopped:
-    """Start the platform, and return when it has been ended on purpose. Raises `PlatformUnavailable` when it has died.
+    """Start the platform, and block until it is stopped on purpose. Raises `PlatformUnavailable` if it dies.
 
-    `gateway` replaces the recorded one. `check` is called at each look: its error ends the platform without a drain, and is
-    raised again. Only the main thread may call this, since it handles signals.
+    `gateway` replaces the stored gateway configuration. `check` is called on each poll; if it raises, the platform is stopped
+    without a drain and the error propagates. Only the main thread may call this function, since it handles signals.
     """
     home, say = session.home, logger(session)
-    manager = os.environ.pop("NOTIFY_SOCKET", "")  # The platform's processes must not inherit it.
+    manager = os.environ.pop("NOTIFY_SOCKET", "")  # The platform's processes must not inherit this variable.
     with _only_foreground(home), _Signals() as signals:
         with suppress(KeyboardInterrupt), closing(_start(home, options or LaunchOptions(), say)) as platform:
             events = _Events(home, say)
             _open(home, gateway, drain_s, say)
             signals.interrupts = False
             try:
-                with closing(_Watch(platform)) as watch:
+                with closing(_HealthMonitor(platform)) as watch:
                     say(f"ready: platform {platform.record.platform_id} at {platform.record.address}")
                     _notify(manager, "READY=1")
                     on_ready(platform)
@@ -109,10 +109,10 @@ def serve(
 
 
 def logger(session: Session) -> Callable[[str], None]:
-    """A function that writes a line with its time to stderr."""
+    """Return a function that writes a timestamped line to stderr."""
 
     def say(line: str) -> None:
-        with suppress(OSError):  # A closed terminal or a full disk must not end the platform.
+        with suppress(OSError):  # A closed terminal or a full disk must not stop the platform.
             session.say(f"{text.moment(session.clock())} {line}")
 
     return say
@@ -132,7 +132,7 @@ def _only_foreground(home: Home) -> Iterator[None]:
 
 
 def _start(home: Home, options: LaunchOptions, say: Callable[[str], None]) -> Platform:
-    """Start a platform that never stops from idleness, or adopt the running one if it is such."""
+    """Start a platform with no idle timeout, or adopt the running platform if it responds and has none."""
     if (running := find(home)) is not None:
         launcher.refuse_embedded(running)
         with closing(Platform(home, running)) as platform:
@@ -140,20 +140,20 @@ def _start(home: Home, options: LaunchOptions, say: Callable[[str], None]) -> Pl
         if can_stay:
             refuse_unmet(running, options, has_other_idle_stop=False)
             say("adopting the running platform")
-        else:  # A command such as `aip submit` was quicker than the process manager.
+        else:  # A command such as `aip submit` started a platform before the process manager did.
             say("restarting the running platform, which would stop when idle or does not answer")
             launcher.stop(home, on_progress=say, drain_s=DRAIN_S)
             running = None
     try:
         return connect(home, start=True, on_progress=say, options=options, idle_stop_s=0.0)
     except AIPError:
-        if running is None and find(home) is not None:  # Ray has started, and the actors have not.
+        if running is None and find(home) is not None:  # Ray started, but the platform's actors did not.
             launcher.stop(home, on_progress=say, drain_s=None)
         raise
 
 
 def _open(home: Home, gateway: Opening | None, drain_s: float, say: Callable[[str], None]) -> None:
-    """Open the gateway. A failure ends the platform, so that the process manager sees it."""
+    """Open the gateway. On failure, stop the platform so that the process manager notices."""
     try:
         if gateway is not None:
             open_gateway(home, gateway)
@@ -166,18 +166,21 @@ def _open(home: Home, gateway: Opening | None, drain_s: float, say: Callable[[st
 
 
 def _end_at_once(home: Home, record: PlatformRecord, say: Callable[[str], None]) -> None:
-    """End this platform, but not one that another command has started since."""
+    """Stop the given platform without a drain, unless another command has already started a newer one."""
     if (stored := read_record(home)) is not None and stored.platform_id == record.platform_id:
         for line in last_words(record):
             say(line)
         try:
             launcher.stop(home, DEAD_GRACE_S, say, drain_s=None)
-        except (AIPError, OSError) as error:  # The cause of the end is the error to report.
+        except (AIPError, OSError) as error:  # Only log this, so that it does not hide the original failure.
             say(f"the next start has to clean up: {error}")
 
 
 def last_words(record: PlatformRecord) -> Iterator[str]:
-    """The last errors of Ray's vital processes, whose logs are removed with the platform. A joined Ray has none here."""
+    """Yield the last error lines of Ray's vital processes, whose logs are deleted when the platform stops.
+
+    Yields nothing if the platform joined an existing Ray cluster.
+    """
     for name in VITAL:
         for path in Path(record.temp_dir).glob(f"r/session_2*/logs/{name}.err"):
             with suppress(OSError), path.open(errors="replace") as log:
@@ -185,16 +188,17 @@ def last_words(record: PlatformRecord) -> Iterator[str]:
 
 
 class _Signals:
-    """Notes the first signal that asks for the end. A later Ctrl-C interrupts the drain; a repeated SIGTERM does not."""
+    """Records the first shutdown signal. A later Ctrl-C interrupts the drain, but a repeated SIGTERM does not."""
 
     def __init__(self) -> None:
         self.received = ""
-        # Whether the first signal raises `KeyboardInterrupt`, as it does during the start.
+        # Whether the first signal raises `KeyboardInterrupt`. This is true only during startup.
         self.interrupts = True
 
     def __enter__(self) -> _Signals:
         numbers = [signal.SIGTERM, signal.SIGINT]
-        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # As under nohup(1).
+        # nohup(1) ignores SIGHUP, and that must stay so.
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
             numbers.append(signal.SIGHUP)
         self._former = {number: signal.signal(number, self._handle) for number in numbers}
         return self
@@ -210,17 +214,17 @@ class _Signals:
             raise KeyboardInterrupt
 
 
-class _Watch:
-    """Tells a living platform from one that was ended, and from one that has died."""
+class _HealthMonitor:
+    """Monitors a platform, and distinguishes whether it is alive, was stopped on purpose, or has died."""
 
     def __init__(self, platform: Platform) -> None:
         self._platform = platform
         self._vital = _vital_processes(platform.record)
         self._looked_at = time.monotonic()
-        self._silent_s = 0.0  # Of the orchestrator.
-        self._stopped_s = 0.0  # Of a vital process.
+        self._silent_s = 0.0  # How long the orchestrator has not answered.
+        self._stopped_s = 0.0  # How long a vital process has been suspended.
         self._closed = threading.Event()
-        # In a thread, since a frozen orchestrator keeps a request for minutes.
+        # Ping from a thread, since a request to a frozen orchestrator blocks for minutes.
         threading.Thread(target=self._ping, name="aip-ping", daemon=True).start()
 
     def close(self) -> None:
@@ -228,12 +232,12 @@ class _Watch:
 
     def _ping(self) -> None:
         while not self._closed.wait(PING_EVERY_S):
-            with suppress(CancelledError):  # The client was closed meanwhile.
+            with suppress(CancelledError):  # The client may be closed during a ping.
                 if self._platform.answers():
                     self._silent_s = 0.0
 
     def was_ended(self) -> bool:
-        """Whether a command has ended the platform. Raises `PlatformUnavailable` if it has died."""
+        """Return whether a command has stopped the platform. Raises `PlatformUnavailable` if the platform has died."""
         if not (fault := self._fault()):
             return False
         home = self._platform.home
@@ -252,10 +256,8 @@ class _Watch:
         if running is None or running.platform_id != self._platform.record.platform_id:
             return "Ray's head has ended"
         now = time.monotonic()
-        gap_s, self._looked_at = (
-            min(now - self._looked_at, GAP_S_MAX),
-            now,
-        )  # The machine may have been paused.
+        # The gap is capped, since the whole machine may have been paused.
+        gap_s, self._looked_at = min(now - self._looked_at, GAP_S_MAX), now
         stopped = [name for process, name in self._vital if _is_stopped(process)]
         self._stopped_s = self._stopped_s + gap_s if stopped else 0.0
         if self._stopped_s > (frozen_s := self._platform.record.in_force.frozen_s):
@@ -271,24 +273,24 @@ def _is_stopped(process: psutil.Process) -> bool:
 
 
 def _vital_processes(record: PlatformRecord) -> list[tuple[psutil.Process, str]]:
-    """The head's processes without which Ray cannot go on. A joined Ray may restart its own."""
-    found = []
+    """Return the head's processes that Ray cannot run without; none for a joined Ray, which may restart its own."""
+    vital = []
     for process in [] if record.is_guest else owned_processes(record):
         with suppress(psutil.Error):
             if process.ppid() == record.pid and process.name() in VITAL:
-                found.append((process, VITAL[process.name()]))
-    return found
+                vital.append((process, VITAL[process.name()]))
+    return vital
 
 
-class _OwnHealth(LogReader):
-    """Parses only the entries that are logged: most entries are of messages."""
+class _HealthReader(LogReader):
+    """A log reader that parses only health entries, to avoid parsing the many entries about messages."""
 
     def parse(self, line: bytes) -> dict[str, Any]:
         return super().parse(line) if _LOGGED.search(line) else {}
 
 
 class _Events:
-    """Logs the audit log's new entries about the platform's health."""
+    """Follows the audit log, and prints new entries about the platform's health."""
 
     def __init__(self, home: Home, say: Callable[[str], None]) -> None:
         self._path, self._say = log_path(home.audit), say
@@ -298,7 +300,7 @@ class _Events:
 
     def log_new(self) -> None:
         try:
-            self._log = self._log or _OwnHealth.from_end(self._path)
+            self._log = self._log or _HealthReader.from_end(self._path)
             for entry in filter(is_logged, self._log.new()):
                 detail = text.compact_json(entry.get("detail") or {})
                 self._say(text.line(f"{entry['kind']} {entry['subject']} {detail}"))
@@ -310,7 +312,7 @@ class _Events:
 
 
 def is_logged(entry: Json) -> bool:
-    """Whether an entry is of the platform's health. Each run starts and ends a process, which is no news."""
+    """Return whether an audit entry concerns platform health. Normal process starts and exits are routine, and skipped."""
     kind = entry.get("kind", "")
     if kind == "process.ended":
         return bool(entry["detail"].get("exit") == "abnormal")
@@ -318,14 +320,14 @@ def is_logged(entry: Json) -> bool:
 
 
 def _notify(address: str, state: str) -> None:
-    """Tell systemd, if it has started this process with `Type=notify`."""
+    """Send a state to systemd, if systemd started this process with `Type=notify`."""
     if address:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, suppress(OSError):
             manager.sendto(state.encode(), re.sub("^@", "\0", address))
 
 
 def _reap_orphans() -> None:
-    """The first process of a container inherits all orphans, whose zombies would use up its process ids."""
+    """Reap orphaned processes when running as PID 1 of a container, where zombies would use up the process ids."""
     if os.getpid() == 1:
         with suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:

@@ -1,4 +1,4 @@
-"""`aip gateway up | down | status`: opens the platform of this machine to others over HTTP."""
+"""`aip gateway up | down | status`: makes this machine's platform available over HTTP."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FILE = click.Path(dir_okay=False)
 def gateway() -> None:
     """Open this platform to others over HTTP: up, down, status, unbind.
 
-    Callers need a key (`aip project key`) or a token of an issuer in gateway.yaml.
+    Callers need a key (`aip project key`), or a token from an issuer listed in gateway.yaml.
     """
 
 
@@ -73,8 +73,8 @@ def up(
 ) -> None:
     """Open the gateway, or change its settings.
 
-    The platform must be running, and stays up as long as the gateway is open. The gateway returns with each later start of the
-    platform, until `aip gateway down`.
+    The platform must be running, and stays up as long as the gateway is open. The gateway reopens whenever the platform starts,
+    until you run `aip gateway down`.
     """
     from ..gateway.listen import Endpoint
     from ..gateway.opening import Opening, open_gateway
@@ -104,21 +104,21 @@ def _absolute(file: str | None) -> str:
 
 @gateway.command("down", examples="aip gateway down")
 def down(session: Session) -> None:
-    """Close the gateway after running requests have finished. The platform stays up, and later starts without it."""
+    """Close the gateway once running requests have finished. The platform stays up, and later starts without a gateway."""
     from ..gateway.opening import close_gateway
 
-    was = close_gateway(session.home)
-    line = "the gateway is closed" if was else "no gateway was open"
-    show_value(session, {"closed": was}, lambda: session.say(line))
+    was_open = close_gateway(session.home)
+    line = "the gateway is closed" if was_open else "no gateway was open"
+    show_value(session, {"closed": was_open}, lambda: session.say(line))
 
 
 @gateway.command("unbind", examples="aip gateway unbind user:ada@example.org")
 @click.argument("person")
 def unbind(session: Session, person: str) -> None:
-    """Free a person from their account at an issuer, such as after that account was created anew.
+    """Unlink a person from their account at a token issuer, for example after that account was recreated.
 
-    The next account that signs on with this name gets the person's roles and conversations. To give an address to somebody
-    else, revoke its roles and use `aip erase` instead.
+    The next account that signs in with this name gets the person's roles and conversations. To give an address to a different
+    person, revoke its roles and use `aip erase` instead.
     """
     from ..governance.projects.names import names_file
     from ..governance.projects.project_store import ProjectChange
@@ -143,13 +143,13 @@ def status(session: Session) -> None:
     declared = serving.read(session.home)
     if declared is None:
         raise PlatformUnavailable("the gateway is not open", hint="open it with `aip gateway up`")
-    found = serving.state(session.home)
-    result = {**asdict(declared), **found}
+    live = serving.state(session.home)
+    result = {**asdict(declared), **live}
 
     def render() -> None:
         for place in declared.places:
             session.write(f"{'https' if place['certificate'] else 'http'}://{place['host']}:{place['port']}")
-        replicas = ", ".join(f"{count} {state.lower()}" for state, count in found["replicas"].items())
-        session.write(f"{found['status'].lower()}: {replicas or 'no replica'} of {declared.replicas}")
+        replicas = ", ".join(f"{count} {state.lower()}" for state, count in live["replicas"].items())
+        session.write(f"{live['status'].lower()}: {replicas or 'no replica'} of {declared.replicas}")
 
     show_value(session, result, render)

@@ -1,4 +1,4 @@
-"""`aip gc`: applies the retention of aip.yaml now, or shows what it would remove."""
+"""`aip gc`: applies the retention settings in aip.yaml immediately, or shows what they would remove."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ RUNS_SHOWN_MAX = 10
 def gc(session: Session, dry_run: bool, older_than_s: float | None, yes: bool) -> None:
     """Remove old runs, conversations and code, and archive the audit log, as `retention` in aip.yaml says.
 
-    A running platform also does this by itself, once an hour. Data that is still needed stays. Starts the platform if none is
-    running. Exit code 1 if a kind of data could not be removed.
+    A running platform also does this automatically, once an hour. Data that is still needed is kept. Starts the platform if
+    none is running. Exit code 1 if some kind of data could not be removed.
     """
     from ..storage.settings.retention import load
 
-    load(session.home)  # An invalid file starts no platform.
+    load(session.home)  # Validate the settings first, so that an invalid file does not start a platform.
     if older_than_s is not None and not (dry_run or yes):
         if not can_ask(session):
             raise UsageError("a removal cannot be undone", hint="check it with --dry-run, then add --yes")

@@ -1,4 +1,4 @@
-"""`aip identity card | issue | verify | revoke | status`: cards and credentials that third parties can verify."""
+"""`aip identity card | issue | verify | revoke | status`: manages agent cards and credentials that others can verify."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from ..identity.credential import Issuers, Verified
 
 PATH = click.Path(path_type=Path, dir_okay=False)
-LIFE_S = 30 * 86_400.0  # Long enough to be of use, short enough to end if it is forgotten.
+# The default lifetime: long enough to be useful, short enough that a forgotten credential expires.
+LIFE_S = 30 * 86_400.0
 
 
 @click.group(
@@ -47,18 +48,18 @@ def identity() -> None:
 def card(session: Session, address: str) -> None:
     """Show the signed card of an agent."""
     with session.platform() as platform:
-        found = platform.card(address)
+        document = platform.card(address)
 
     def render() -> None:
         for name in ("id", "address", "description", "project", "owner"):
-            session.write(text.line(f"{name:<13}{found[name]}"))
-        session.write(text.line(f"{'capabilities':<13}{', '.join(sorted(found['capabilities']))}"))
-        for name, url in found["endpoints"].items():
+            session.write(text.line(f"{name:<13}{document[name]}"))
+        session.write(text.line(f"{'capabilities':<13}{', '.join(sorted(document['capabilities']))}"))
+        for name, url in document["endpoints"].items():
             session.write(text.line(f"{name:<13}{url}"))
-        for one in found["credentials"]:
-            session.write(text.line(f"{'credential':<13}{one['type'][-1]} until {one['validUntil']}"))
+        for vc in document["credentials"]:
+            session.write(text.line(f"{'credential':<13}{vc['type'][-1]} until {vc['validUntil']}"))
 
-    show_value(session, found, render)
+    show_value(session, document, render)
 
 
 @identity.command(
@@ -100,9 +101,9 @@ def issue(
     from ..identity.credential import MAY, Kind
 
     issuer = _issuer(session)
-    said = _claims(collect_inputs(claims), kind, may, MAY)
-    made = issuer.issue(address, Kind(kind), said, life_s, recorder(session))
-    _write(session, made, out)
+    statements = _claims(collect_inputs(claims), kind, may, MAY)
+    credential = issuer.issue(address, Kind(kind), statements, life_s, recorder(session))
+    _write(session, credential, out)
     if not issuer.list_url.startswith("http"):
         session.say("no gateway is open, so receivers also need the status list: aip identity status FILE")
 
@@ -115,7 +116,7 @@ def _claims(given: Mapping[str, Any], kind: str, may: tuple[str, ...], name: str
     if may and kind != "authorization":
         raise UsageError("--may is only valid for an authorization", hint="add --kind authorization")
     if may:
-        condition(CALL, may)  # Raises for an invalid capability.
+        condition(CALL, may)  # This raises if a capability is invalid.
     return {**given, **({name: list(may)} if may else {})}
 
 
@@ -145,21 +146,25 @@ def verify(session: Session, path: Path, trust: tuple[str, ...], status: Path | 
 
     document, now, issuers = read_file(path), session.clock(), _trusted(session, trust)
     if "owner" in document and "issuer" not in document:
-        shown = verify_card(document, issuers, now)
-        result: Json = {"issuer": shown.owner, "subject": shown.id, "says": {"address": shown.address}}
+        agent_card = verify_card(document, issuers, now)
+        result: Json = {
+            "issuer": agent_card.owner,
+            "subject": agent_card.id,
+            "says": {"address": agent_card.address},
+        }
     else:
-        found = credential.verify(
+        verified = credential.verify(
             document,
             issuers,
             now,
-            is_revoked=lambda one: _is_revoked(session, one, issuers, status),
+            is_revoked=lambda vc: _is_revoked(session, vc, issuers, status),
         )
         result = {
-            "issuer": found.issuer,
-            "subject": found.subject,
-            "types": list(found.types),
-            "says": dict(found.claims),
-            "expires_at_s": found.valid_until,
+            "issuer": verified.issuer,
+            "subject": verified.subject,
+            "types": list(verified.types),
+            "says": dict(verified.claims),
+            "expires_at_s": verified.valid_until,
         }
 
     def render() -> None:
@@ -199,7 +204,7 @@ def revoke(session: Session, path: Path, out: Path | None) -> None:
 def status_list(session: Session, path: Path, out: Path | None) -> None:
     """Write the status list of a credential of this platform, for receivers that cannot fetch it.
 
-    They pass it to `aip identity verify --status`. It does not expire, and shows no later revocation.
+    Receivers pass the list to `aip identity verify --status`. The list does not expire, and does not show later revocations.
     """
     _write(session, _issuer(session).status_list_of(read_file(path)), out)
 
@@ -211,7 +216,7 @@ def _issuer(session: Session) -> Issuer:
 
 
 def read_file(path: Path) -> dict[str, Any]:
-    """A signed document in a file."""
+    """Read a signed document from a file, without verifying it."""
     from ..identity.proof import DOCUMENT_BYTES_MAX, read_document
 
     try:
@@ -230,31 +235,31 @@ def _write(session: Session, document: Json, out: Path | None) -> None:
 
 
 def _trusted(session: Session, named: tuple[str, ...]) -> Issuers:
-    """The issuers that the person named, with their keys; without any, this platform."""
+    """Return the named issuers with their public keys, or this platform as the issuer if none is named."""
     from ..client.documents import fetch_document
     from ..identity.did import DID_KEY, DID_WEB, document_url, issuers_of, keys_of
 
-    found: dict[str, Any] = {}
-    for one in named:
-        if one.startswith(DID_KEY):
-            found[one] = keys_of(one)
-        elif one.startswith(DID_WEB):
-            document = fetch_document(document_url(one))
-            if document.get("id") != one:
-                raise UsageError(f"the document of {one} is about {str(document.get('id'))[:100]!r}")
-            found |= issuers_of(document)
+    issuers: dict[str, Any] = {}
+    for name in named:
+        if name.startswith(DID_KEY):
+            issuers[name] = keys_of(name)
+        elif name.startswith(DID_WEB):
+            document = fetch_document(document_url(name))
+            if document.get("id") != name:
+                raise UsageError(f"the document of {name} is about {str(document.get('id'))[:100]!r}")
+            issuers |= issuers_of(document)
         else:
-            found |= issuers_of(read_file(Path(one)))
-    if not found:
-        own = _own_issuer(session)
-        if own is None:
+            issuers |= issuers_of(read_file(Path(name)))
+    if not issuers:
+        local = _own_issuer(session)
+        if local is None:
             raise UsageError("no trusted issuer is given", hint="--trust did:key:z6Mk…")
-        found = dict(own.issuers)
-    return found
+        issuers = dict(local.issuers)
+    return issuers
 
 
 def _own_issuer(session: Session) -> Any:
-    """This home as an issuer; None if it never issued anything. Nothing is made by asking."""
+    """Return this platform's issuer, or None if it has never issued anything. Unlike `_issuer`, this creates no key."""
     from aip.actors.ipc.platform_keys import whole_issuer_files
     from aip.actors.keys.issuing import is_spread
 
@@ -262,14 +267,15 @@ def _own_issuer(session: Session) -> Any:
 
 
 def _is_revoked(session: Session, found: Verified, issuers: Issuers, path: Path | None) -> bool:
-    """Look in the issuer's status list: in the file, in this home if it is the issuer, or over HTTP."""
+    """Return whether a credential is revoked, using the given status file, this platform's own records, or HTTP."""
     from ..client.documents import fetch_document
     from ..identity.status import is_revoked
 
-    own = _own_issuer(session) if path is None and found.statuses else None
-    if own is not None and own.did == found.issuer:  # Without a signed list, which may need a platform.
-        revoked = set(map(str, own.revoked()))
-        return any(one.get("statusListIndex") in revoked for one in found.statuses)
+    local = _own_issuer(session) if path is None and found.statuses else None
+    # Skip the signed list, since signing may need a platform.
+    if local is not None and local.did == found.issuer:
+        revoked = set(map(str, local.revoked()))
+        return any(entry.get("statusListIndex") in revoked for entry in found.statuses)
     return is_revoked(
         found, issuers, session.clock(), fetch_document if path is None else lambda _: read_file(path)
     )

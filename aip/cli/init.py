@@ -14,10 +14,13 @@ from .framework.command import Command
 from .framework.session import Session
 
 FILES = ("plan.yaml", "agents.py", "test_agents.py")
-NEXT = {"hello": "submit", "assistant": "dev", "pipeline": "submit", "team": "dev"}  # By template.
-MODELS = ("anthropic:claude-sonnet-5-5", "openai:gpt-6-sol")  # The first whose key is set, else the first.
-MODEL_FORM = re.compile(r"[a-z]+:[\w./:@-]{0,200}\w", re.ASCII)  # Plain in YAML.
-NAME_CHARS_MAX = 30  # Leaves room for the agent's name in a type.
+# The command to suggest next, by template.
+NEXT = {"hello": "submit", "assistant": "dev", "pipeline": "submit", "team": "dev"}
+# The default is the first model whose key is set, or else the first.
+MODELS = ("anthropic:claude-sonnet-5-5", "openai:gpt-6-sol")
+# Allows only names that need no quoting in YAML.
+MODEL_FORM = re.compile(r"[a-z]+:[\w./:@-]{0,200}\w", re.ASCII)
+NAME_CHARS_MAX = 30  # Leaves room for the agent's name in a type name.
 
 
 def template(name: str, kind: str = "hello") -> str:
@@ -52,8 +55,8 @@ def template(name: str, kind: str = "hello") -> str:
 def init(session: Session, folder: Path, kind: str, model: str | None) -> None:
     """Write a small plan, its agent and a test.
 
-    The files plan.yaml, agents.py and test_agents.py work as they are, and the test needs no model. If one of them exists
-    already, nothing is written.
+    The files plan.yaml, agents.py and test_agents.py work as they are, and the test needs no model. If any of these files
+    already exists, nothing is written.
     """
     existing = [name for name in FILES if (folder / name).exists() or (folder / name).is_symlink()]
     if existing:
@@ -68,7 +71,7 @@ def init(session: Session, folder: Path, kind: str, model: str | None) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         for name in FILES:
             content = template(name, kind).replace("%NAME%", _plan_name(folder, kind))
-            # x: never overwrites a new file either.
+            # Mode "x" also protects a file that was created after the check above.
             with (folder / name).open("x", encoding="utf-8") as file:
                 file.write(content.replace("%MODEL%", model))
     except OSError as error:
@@ -82,7 +85,7 @@ def init(session: Session, folder: Path, kind: str, model: str | None) -> None:
 
 
 def _plan_name(folder: Path, kind: str) -> str:
-    """The folder's name, as far as a plan's name can have it."""
+    """Derive a valid plan name from the folder's name, or fall back to the template's name."""
     name = "-".join(re.findall(r"[a-z][a-z0-9]*", folder.resolve().name.lower()))[:NAME_CHARS_MAX].rstrip("-")
     return kind if name in ("", "null", "true", "false") else name
 
@@ -91,7 +94,7 @@ def _model(session: Session, given: str | None) -> str:
     from ..models.profiles.names import PROVIDERS, provider_in
 
     if given is None:
-        return next((one for one in MODELS if not _needed(session, one)), MODELS[0])
+        return next((model for model in MODELS if not _needed(session, model)), MODELS[0])
     if not MODEL_FORM.fullmatch(given) or not provider_in(given):
         raise UsageError(
             f"not a model's name: {given[:80]!r}",
@@ -101,7 +104,7 @@ def _model(session: Session, given: str | None) -> str:
 
 
 def _needed(session: Session, model: str) -> str:
-    """One line on what the model needs before it answers; "" if its key is set."""
+    """Return a one-line message about the key or server that the model needs, or "" if its key is set."""
     from .. import secret
     from ..models.profiles.names import PROVIDERS, how_to_get_a_model, how_to_serve
 

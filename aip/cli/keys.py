@@ -1,4 +1,4 @@
-"""`aip keys`: lists the keys of the home, has nodes hold them, recovers them, and seals files."""
+"""`aip keys`: lists the platform's keys, secret-shares them among nodes, recovers them, and encrypts files at rest."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ WITHOUT = click.option(
 
 
 class KeysGroup(CommandGroup):
-    """Takes `aip keys` without a command for `aip keys list`."""
+    """A command group that treats a bare `aip keys` as `aip keys list`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         is_bare = not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names)
@@ -74,15 +74,18 @@ def _write_holders(session: Session, rows: Sequence[Json], absent: str = "missin
         if "holders" in row:
             dealt = f"epoch {row['epoch']} since {text.moment(row['dealt_at_s'])}"
             session.write(f"{row['key']} key: {row['held_by']}, {dealt}")
-            for one in row["holders"]:
-                session.write(f"  {one['holder']}  {one['node'] or absent}")
+            for holder in row["holders"]:
+                session.write(f"  {holder['holder']}  {holder['node'] or absent}")
 
 
 @keys.command("spread", examples="aip keys spread\naip keys spread --holders 7")
 @HOLDERS
 @WITHOUT
 def spread(session: Session, holders: int | None, without: tuple[str, ...]) -> None:
-    """Secret-share the issuing key among four or more nodes, and erase it from the data directory. Its public key stays."""
+    """Secret-share the issuing key among four or more nodes, and erase it from the data directory.
+
+    The public key is unchanged.
+    """
     rows = _deal(session, "spread", holders, without)
     show_value(session, rows[0], lambda: _write_holders(session, rows))
 
@@ -91,7 +94,7 @@ def spread(session: Session, holders: int | None, without: tuple[str, ...]) -> N
 @HOLDERS
 @WITHOUT
 def refresh(session: Session, holders: int | None, without: tuple[str, ...]) -> None:
-    """Deal new shares of the keys that nodes hold, and replace missing holders. The keys stay."""
+    """Distribute new shares of the keys that nodes hold, and replace missing holders. The keys themselves are unchanged."""
     rows = _deal(session, "refresh", holders, without)
     show_value(session, rows, lambda: _write_holders(session, rows))
 
@@ -156,12 +159,12 @@ def recovery(session: Session, people: tuple[str, ...], need: int, out: Path, ye
     def record(made: Recovery) -> None:
         _record(session, "keys.recovery_dealt", made.id, {"need": need, "shares": len(people)})
 
-    made, paths = deal_shares(home, people, need, out, int(session.clock()), record)
-    session.say(text.line(f"a recovery takes {made}: give each their file, and keep no copy"))
+    dealt, paths = deal_shares(home, people, need, out, int(session.clock()), record)
+    session.say(text.line(f"a recovery takes {dealt}: give each their file, and keep no copy"))
     if home.shared_keys:
         session.say("keep the former shares until this, or `aip keys refresh`, has succeeded")
         _deal(session, "refresh")
-    result = {"recovery": made.id, "need": need, "files": [str(path) for path in paths]}
+    result = {"recovery": dealt.id, "need": need, "files": [str(path) for path in paths]}
     show_value(session, result, lambda: session.write("\n".join(map(text.line, paths))))
 
 
@@ -185,10 +188,10 @@ def recover(session: Session, paths: tuple[Path, ...], key: str | None, dry_run:
         lines = [f"these shares recover the {name} key" for name in names]
     else:
         with _stopped(session.home):
-            found = Recovered(session.home, shares, key)
-            names = found.names
+            recovered = Recovered(session.home, shares, key)
+            names = recovered.names
             session.say("the shares are valid: writing to the data directory")
-            found.restore(lambda: _record_recovery(session, shares[0].recovery, names))
+            recovered.restore(lambda: _record_recovery(session, shares[0].recovery, names))
         done = {
             "issuing": "the whole issuing key is in the data directory; `aip keys spread` splits it again",
             "home": "the data directory is decrypted; the next start encrypts it again if aip.yaml has `at_rest`",
@@ -200,7 +203,7 @@ def recover(session: Session, paths: tuple[Path, ...], key: str | None, dry_run:
 def _record_recovery(session: Session, recovery_id: str, names: list[str]) -> None:
     try:
         _record(session, "keys.recovered", recovery_id, {"keys": names})
-    except AIPError as error:  # A damaged log may be the reason for the recovery.
+    except AIPError as error:  # Do not fail, since a damaged log may be the reason for the recovery.
         session.say(text.line(f"the recovery is not in the audit log: {error.message}"))
 
 
@@ -216,7 +219,7 @@ def _record(session: Session, kind: str, subject: str, detail: Json) -> None:
 def seal(session: Session) -> None:
     """Encrypt secrets, the platform's keys, runs, artifacts, knowledge and journals, under the key of `at_rest` in aip.yaml.
 
-    Every start of the platform does the same. Memories and messages are journals.
+    The platform also does this at every start. Memories and messages are stored in journals, so they are included.
     """
     from aip.actors.launch.keys import seal as seal_secrets
 
@@ -229,7 +232,7 @@ def seal(session: Session) -> None:
         count = seal_secrets(home) + seal_rest(home) + convert_journals(home)
         documents, warnings = seal_all_documents(home)
         for warning in warnings:
-            session.say("\n".join(text.line(one, text.BLOCK_CHARS_MAX) for one in warning.splitlines()))
+            session.say("\n".join(text.line(row, text.BLOCK_CHARS_MAX) for row in warning.splitlines()))
         return count + len(documents)
 
     if not key_name(session.home):
@@ -244,7 +247,7 @@ def seal(session: Session) -> None:
 
 @keys.command("open", examples="aip keys open")
 def open_() -> None:
-    """Decrypt all that `aip keys seal` has encrypted. Remove `at_rest` from aip.yaml first."""
+    """Decrypt everything that `aip keys seal` encrypted. Remove `at_rest` from aip.yaml first."""
     from ..compute.knowledge import restore_documents
     from ..runtime.journal.disk import convert_journals
     from ..storage.at_rest.conversion import open_home
@@ -259,7 +262,7 @@ def open_() -> None:
 
 @contextmanager
 def _stopped(home: Home) -> Iterator[None]:
-    """Keep a platform from starting. Raises `UsageError` if one runs."""
+    """Hold the lock that prevents a platform from starting. Raises `UsageError` if a platform is already running."""
     from aip.actors.launch import launcher
     from aip.actors.records.platform import locked
 

@@ -1,8 +1,8 @@
-"""`aip`: the root of all commands, the place where errors become exit codes, and `aip version` and `aip completion`.
+"""The root `aip` command, which turns errors into exit codes, and the commands `aip version` and `aip completion`.
 
 Every exception that a command raises is handled here. An `AIPError` is printed and gets its exit code from the table in
-`exit_code`. Errors that click finds in the command line are printed in the same form. Any other exception is a defect of AIP,
-and is printed with its traceback.
+`exit_code`. Click's usage errors are printed in the same form. Any other exception is a bug in AIP, and is printed with its
+traceback.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ def version(session: Session) -> None:
     from .. import __version__
 
     python = ".".join(map(str, sys.version_info[:3]))
-    found = {"aip": __version__, "python": python, **{part: metadata.version(part) for part in COMPONENTS}}
+    versions = {"aip": __version__, "python": python, **{part: metadata.version(part) for part in COMPONENTS}}
 
     def render() -> None:
-        session.write(f"aip {found['aip']}")
-        session.write("  ".join(f"{part} {number}" for part, number in list(found.items())[1:]))
+        session.write(f"aip {versions['aip']}")
+        session.write("  ".join(f"{part} {number}" for part, number in list(versions.items())[1:]))
 
-    show_value(session, found, render)
+    show_value(session, versions, render)
 
 
 def _show_version(ctx: click.Context, _: click.Parameter, value: bool) -> None:
@@ -80,7 +80,7 @@ SECTIONS = {
         "init": Listed("init:init", "Write a small plan, its agent and a test."),
         "dev": Listed("dev:dev", "Serve the plan of a folder, and reload it whenever you save a file."),
         "submit": Listed("submit:submit", "Run a plan and follow it."),
-        "chat": Listed("chat:chat", "Chat with an agent, or list those that can chat."),
+        "chat": Listed("chat:chat", "Chat with an agent, or list the agents that can chat."),
         "run": Listed(
             "run:run",
             "Inspect and remove runs: list, show, events, files, documents, trace, diff, replay, rm.",
@@ -88,7 +88,7 @@ SECTIONS = {
         "logs": Listed("run.show:logs", "Print the logs of a run's agents."),
         "transcript": Listed(
             "transcript:transcript",
-            "Read what agents asked of their models and tools: list, show, test, replay.",
+            "Read agents' recorded model and tool calls: list, show, test, replay.",
         ),
         "approve": Listed("run.approve:approve", "List your pending approvals, or approve or deny one."),
         "event": Listed("event:event", "Deliver an event to work that waits for it."),
@@ -141,14 +141,15 @@ SECTIONS = {
         "metrics": Listed("platform:metrics", "Print the platform's metrics in Prometheus' text format."),
         "doctor": Listed("platform:doctor", "Check whether this machine can run a platform."),
         "backup": Listed(
-            "backup:backup", "Write the data directory to one file, while the platform runs or not."
+            "backup:backup",
+            "Write the data directory to a single file, whether or not the platform is running.",
         ),
         "restore": Listed("backup:restore", "Restore a backup into a new data directory."),
         "restored": Listed(
             "restored:restored",
             "Decide on the work that is held after a restore: list, settle, release, resolve, cancel.",
         ),
-        "erase": Listed("erase:erase", "Erase a person in all projects, and list what stays."),
+        "erase": Listed("erase:erase", "Erase a person's data in all projects, and list what remains."),
         "gc": Listed(
             "gc:gc",
             "Remove old runs, conversations and code, and archive the audit log, as `retention` in aip.yaml says.",
@@ -243,7 +244,7 @@ class Aip(Root):
         extra["standalone_mode"] = False
         try:
             result = super().main(args, *rest, **extra)
-            # Click returns the argument of `ctx.exit`, or what the command returned, which is None for ours.
+            # Click returns the argument of `ctx.exit`, or else the command's return value, which is None for all AIP commands.
             sys.exit(result if isinstance(result, int) else ExitCode.OK)
         except click.Abort:
             session.say("interrupted")
@@ -263,13 +264,13 @@ class Aip(Root):
 
 
 def find_format(args: Sequence[str]) -> Format | None:
-    """The format in a command line that is not parsed yet, so that an error in it is printed in that format."""
-    found = None
+    """Find the output format in the raw arguments, so that even a parsing error is printed in that format."""
+    fmt = None
     for word, following in zip_longest(args, args[1:], fillvalue=""):
-        if word == "--":  # The rest belongs to another program.
+        if word == "--":  # The remaining arguments belong to another program.
             break
         if word == "--json":
-            found = Format.JSON
+            fmt = Format.JSON
         for option in ("-o", "--output"):
             value = ""
             if word == option:
@@ -277,19 +278,19 @@ def find_format(args: Sequence[str]) -> Format | None:
             elif word.startswith(option):
                 value = word.removeprefix(option).lstrip("=")
             if value in FORMATS:
-                found = Format(value)
-    return found
+                fmt = Format(value)
+    return fmt
 
 
 def prepare_streams(*, machine: bool) -> None:
-    """Print `?` for characters that a terminal cannot encode, instead of failing. JSON is always UTF-8 (RFC 8259, 8.1)."""
+    """Make stdout and stderr print `?` for unencodable characters instead of failing. JSON is always UTF-8 (RFC 8259, 8.1)."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding="utf-8" if machine else None, errors="replace")
 
 
 def _usage_error(error: click.ClickException) -> UsageError:
-    """Click's error, with a hint to the help of the command."""
+    """Convert a click error to a `UsageError` whose hint points to the command's help."""
     ctx = getattr(error, "ctx", None)
     path = ctx.command_path if ctx else "aip"
     return UsageError(error.format_message(), hint=f"see `{path} --help`")

@@ -1,6 +1,6 @@
-"""`aip mcp`: agents for clients of the Model Context Protocol.
+"""`aip mcp`: serves agents to Model Context Protocol clients, guards MCP servers, and manages logins to them.
 
-The protocol's SDK is imported by the commands that speak it, since no other command needs it.
+The MCP SDK is imported inside the commands that use it, since no other command needs it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ DEFAULT = "serve"
 
 
 class ServingGroup(CommandGroup):
-    """A group that is a command as well: words that name none of its commands are for `serve`."""
+    """A command group that runs `serve` when the arguments name none of its subcommands."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         asks_for_help = bool(args) and args[0] in ctx.help_option_names
@@ -81,8 +81,8 @@ def serve(session: Session, agents: tuple[str, ...], folder: Path | None, wait_s
 
     from ..client.local_agents import LocalAgents
 
-    found = LocalAgents(session.home, folder and folder.expanduser().absolute(), agents)
-    asyncio.run(_serve(found, wait_s))
+    local_agents = LocalAgents(session.home, folder and folder.expanduser().absolute(), agents)
+    asyncio.run(_serve(local_agents, wait_s))
 
 
 async def _serve(agents: LocalAgents, wait_s: float | None) -> None:
@@ -145,11 +145,11 @@ async def _log_in(
 
     from ..protocols.mcp.login import awaiting_redirect, log_in
 
-    logging.getLogger("mcp").setLevel(logging.CRITICAL)  # The error says why it failed.
+    logging.getLogger("mcp").setLevel(logging.CRITICAL)  # The raised error already explains a failure.
 
     async def open_page(page: str) -> None:
         session.say(f"log in at this page, on this machine:\n{page}")
-        await asyncio.to_thread(webbrowser.open, page)  # Some wait until the person has closed them.
+        await asyncio.to_thread(webbrowser.open, page)  # Some browsers block until the user closes them.
 
     async with awaiting_redirect(port) as (redirect_to, redirected):
         await log_in(
@@ -175,7 +175,7 @@ async def _log_in(
 @click.argument("name", metavar="[PERSON]", default="")
 @click.option("--revoke", metavar="ID", help="Revoke this login first.")
 def logins(session: Session, name: str, revoke: str | None) -> None:
-    """List a person's logins at servers with `login: personal`; by default yours."""
+    """List a person's logins at MCP servers that have `login: personal`. Without PERSON, list your own."""
     import asyncio
 
     from ..governance.projects.names import names_file
@@ -185,19 +185,19 @@ def logins(session: Session, name: str, revoke: str | None) -> None:
     whom = (
         names_file(session.home).current().spelled(f"user:{name.removeprefix('user:')}") if name else person()
     )
-    found = {one.id: one for one in logins_of(session.home, whom)}
-    if revoke is not None and revoke not in found:
+    by_id = {login.id: login for login in logins_of(session.home, whom)}
+    if revoke is not None and revoke not in by_id:
         raise NotFound(f"{whom} has no login {revoke!r}", hint="leave out --revoke to list them")
-    if revoke and not asyncio.run(found.pop(revoke).revoke(recorder(session))):
+    if revoke and not asyncio.run(by_id.pop(revoke).revoke(recorder(session))):
         session.say("the login is deleted here, but its server did not confirm its end: revoke it there too")
     columns = [Column(key.upper(), itemgetter(key)) for key in ("id", "project", "name", "url", "scope")]
     columns.append(Column("STATE", lambda row: "needed" if row["needed"] else "logged in"))
-    show_rows(session, [one.row() for one in found.values()], columns, nothing=f"{whom} has no logins")
+    show_rows(session, [login.row() for login in by_id.values()], columns, nothing=f"{whom} has no logins")
 
 
 @mcp.command(
     "guard",
-    context_settings={"allow_interspersed_args": False},  # Options behind COMMAND belong to it.
+    context_settings={"allow_interspersed_args": False},  # Options after COMMAND belong to that server.
     examples="""
     aip mcp guard -- npx -y some-files-server /home/ada
     aip mcp guard --name files --budget tool_calls=100 -- python -m files_server
@@ -212,12 +212,12 @@ def logins(session: Session, name: str, revoke: str | None) -> None:
 )
 @click.argument("command", metavar="-- COMMAND...", nargs=-1, required=True, type=click.UNPROCESSED)
 def guard(name: str | None, budget: tuple[tuple[str, int], ...], command: tuple[str, ...]) -> None:
-    """Start an MCP server for the client that starts this command, and guard it.
+    """Run an MCP server behind AIP's guard, for the MCP client that starts this command.
 
-    Write it before the server's own command in the client's configuration. The client sees the same tools, resources and
-    prompts. Each call passes policy, budget, kill switch and audit log first.
+    In the client's configuration, put `aip mcp guard --` before the server's own command. The client sees the same tools,
+    resources and prompts. Each call first passes the policy, budget, kill switch and audit log.
     """
-    import uvloop  # Half the processor time of asyncio's own loop, on a way of many short steps.
+    import uvloop  # uvloop needs half the CPU time of asyncio's loop for the relay's many short steps.
 
     from ..protocols.mcp.server_name import NAME, server_name
 
@@ -239,7 +239,7 @@ async def _guard(session: Session, name: str, budget: Mapping[str, int], command
     await relay.start()
 
     def make_server() -> GuardedServer:
-        # Half a second of imports, while the server starts and the client has its first answers.
+        # This import takes half a second, so it overlaps with the server's startup and its first replies to the client.
         from aip.actors.serving.guarded_server import GuardedServer
 
         return GuardedServer(session.home, name, budget, relay.exchange)

@@ -1,4 +1,4 @@
-"""`aip memory`: what agents remember. Each command is a call of the agent `memory/NAME` (docs/guides/memory.md)."""
+"""`aip memory`: reads and edits agents' memories by calling the agent `memory/NAME` (docs/guides/memory.md)."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from .framework.session import Json, Session, current_session
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-PAGE = 1_000  # Items of one request, as many as an answer has.
-ANY = "any"  # Each memory can list the others.
+PAGE = 1_000  # The items requested per call, which is the most that one answer can hold.
+ANY = "any"  # A placeholder name: any memory agent can list all the others.
 
 
 @contextmanager
 def _memory(name: str, key: str = "") -> Iterator[Callable[..., Any]]:
-    """A function that calls capabilities of a memory. Arguments that were not given are left out."""
+    """Yield a function that calls a memory's capabilities, leaving out empty arguments."""
     address = f"memory/{key or key_of(name)}"
     with current_session().started_platform() as platform:
 
         def call(capability: str, **arguments: Any) -> Any:
-            given = {key: value for key, value in arguments.items() if value not in (None, "", ())}
-            return platform.call(address, capability, given)
+            payload = {key: value for key, value in arguments.items() if value not in (None, "", ())}
+            return platform.call(address, capability, payload)
 
         yield call
 
@@ -149,8 +149,8 @@ def add(
             pinned=pinned,
             replaces=list(replaces) or None,
         )
-    shown = current_session()
-    show_value(shown, {"memory": name, "ids": ids}, lambda: shown.write("\n".join(map(str, ids))))
+    cli = current_session()
+    show_value(cli, {"memory": name, "ids": ids}, lambda: cli.write("\n".join(map(str, ids))))
 
 
 @memory.command(
@@ -174,7 +174,7 @@ def add(
     help="Show why each item was found: its words, meaning, conversation, speaker, relations, time, reranker.",
 )
 def search(name: str, question: str, explain: bool, **filters: Any) -> None:
-    """Find items by a question. A question mark after the score marks a weak match."""
+    """Search a memory with a question. A `?` after the score marks a weak match."""
     with _memory(name) as call:
         rows = call("recall", query=question, **filters)
     show_rows(current_session(), rows, EXPLAINED if explain else HITS, nothing="nothing found")
@@ -183,7 +183,7 @@ def search(name: str, question: str, explain: bool, **filters: Any) -> None:
 
 
 def _suggest_model(session: Session, question: str) -> None:
-    """Name the multilingual model after a question in a language that the default model does not know."""
+    """Suggest the multilingual embedding model if the question is in a language that the default model does not cover."""
     if session.machine or session.is_remote:  # The settings of a remote platform are unknown here.
         return
     from ..memory.terms import is_foreign
@@ -208,13 +208,13 @@ def _suggest_model(session: Session, question: str) -> None:
 def show(session: Session, name: str, id: int | None) -> None:
     """Show the size of a memory, or one item with its source."""
     with _memory(name) as call:
-        found: Json = call("about") if id is None else call("item", id=id)
-    width = max(map(len, found))
+        fields: Json = call("about") if id is None else call("item", id=id)
+    width = max(map(len, fields))
     lines = [
         f"{key:<{width}}  {value if isinstance(value, str) else text.compact_json(value)}"
-        for key, value in found.items()
+        for key, value in fields.items()
     ]
-    show_value(session, found, lambda: session.write("\n".join(map(text.line, lines))))
+    show_value(session, fields, lambda: session.write("\n".join(map(text.line, lines))))
 
 
 @memory.command(
@@ -230,7 +230,7 @@ def show(session: Session, name: str, id: int | None) -> None:
 @SINCE
 @UNTIL
 def history(name: str, **filters: str | None) -> None:
-    """List items in the order in which they came, with those that were corrected."""
+    """List a memory's items in the order in which they were added, including items that were later corrected."""
     with _memory(name) as call:
         show_rows(current_session(), list(_pages(call, "history", **filters)), ITEMS, nothing="nothing there")
 
@@ -271,8 +271,8 @@ def import_file(
 ) -> None:
     """Remember the rows of a JSON Lines or CSV file, or of standard input with -.
 
-    A row has a text, and may have person, session, at, and the other fields of an export. A file with an invalid row changes
-    nothing. Importing a file again adds only what is missing.
+    Each row needs `text`, and may have `person`, `session`, `at` and the other fields of an export. A file with an invalid row
+    changes nothing. Importing a file again adds only what is missing.
     """
     from ..memory.importing import Options
     from ..orchestration.schedules import zone
@@ -286,11 +286,11 @@ def import_file(
         zone=zone(timezone),
     )
     session, changes = current_session(), None
-    found = files.read_file(session, file, encoding, options)
+    parsed = files.read_file(session, file, encoding, options)
     if not dry_run:
         with _memory(name) as call:
-            changes = files.store(session, found, call)
-    files.report(session, name, found, changes)
+            changes = files.store(session, parsed, call)
+    files.report(session, name, parsed, changes)
 
 
 @memory.command(
@@ -352,19 +352,19 @@ def forget(session: Session, name: str, ids: tuple[int, ...]) -> None:
 @click.argument("person")
 @click.option("--dry-run", is_flag=True, help="Only print what would be erased.")
 def erase(session: Session, person: str, dry_run: bool) -> None:
-    """Forget a person in all memories of the project, and remove that from disk.
+    """Erase a person from all memories of the project, including the data on disk.
 
-    This erases their own memory, and items elsewhere that are from them, are about them, or clearly contain their id. Doubtful
-    mentions, such as a number that is their id too, are listed and stay.
+    This erases the person's own memory, and items in other memories that are from them, are about them, or clearly contain
+    their id. Doubtful mentions, such as a number that happens to equal their id, are listed and kept.
     """
     if not person.strip():
         raise UsageError("the person is empty", hint="give their id, such as ada@example.org")
     with _memory(ANY) as call:
         memories = call("memories")
     reports: dict[str, Json] = {}
-    for one in memories:
-        with _memory(one["name"], one["key"]) as call:
-            reports[one["name"]] = call("erase", person=person, dry_run=dry_run, report=True)
+    for entry in memories:
+        with _memory(entry["name"], entry["key"]) as call:
+            reports[entry["name"]] = call("erase", person=person, dry_run=dry_run, report=True)
 
     def counts(kind: str) -> dict[str, int]:
         return {name: report[kind] for name, report in reports.items() if report[kind]}

@@ -1,4 +1,4 @@
-"""The work of `aip memory import` and `export`: files, progress and the report."""
+"""File handling, progress bars and reports for `aip memory import` and `aip memory export`."""
 
 from __future__ import annotations
 
@@ -37,21 +37,21 @@ def read_file(session: Session, file: Path, encoding: str, options: importing.Op
         with click.open_file(file, "rb") as opened:
             content = text_of(importing.bounded(opened, encoding, options), encoding)
         with progress_bar(session, "checking") as show:
-            found = importing.read(content, options, session.clock(), show)
+            parsed = importing.read(content, options, session.clock(), show)
     except OSError as error:
         raise UsageError(f"cannot read {file}: {error.strerror}", hint="check its name") from None
     except InvalidPayload as error:
         name = "the input" if file == Path("-") else file
         raise InvalidPayload(f"{name} was not imported: {error.message}", hint=error.hint) from None
-    if renamed := [f"{field}={name}" for field, name in found.columns.items() if field != name.lower()]:
+    if renamed := [f"{field}={name}" for field, name in parsed.columns.items() if field != name.lower()]:
         session.say(text.line(f"columns: {', '.join(renamed)}"))
-    if found.ignored:
-        session.say(text.line(f"warning: ignored columns (see --column): {', '.join(found.ignored)}"))
-    return found
+    if parsed.ignored:
+        session.say(text.line(f"warning: ignored columns (see --column): {', '.join(parsed.ignored)}"))
+    return parsed
 
 
 def store(session: Session, found: importing.Import, call: Callable[..., Any]) -> dict[str, int]:
-    """Send a checked file. Returns what the memory gained and lost meanwhile."""
+    """Send a validated import to the memory. Return how many entries were added, and how many forgotten to make room."""
     before, done, total = call("about"), 0, found.steps
     try:
         with progress_bar(session, "importing") as show:
@@ -68,7 +68,7 @@ def store(session: Session, found: importing.Import, call: Callable[..., Any]) -
 
 
 def report(session: Session, name: str, found: importing.Import, changes: Json | None) -> None:
-    """Print the result of an import. A dry run has no `changes`."""
+    """Print the result of an import. `changes` is None for a dry run."""
     items, relations = len(found.items), len(found.relations)
     value = {
         "memory": name,
@@ -89,7 +89,7 @@ def report(session: Session, name: str, found: importing.Import, changes: Json |
 
 
 def write_rows(session: Session, rows: Iterable[Json], total: int, format: str, file: Path | None) -> int:
-    """Write items and relations, and return their number."""
+    """Write a memory's items and relations to a file or stdout, and return how many were written."""
     done = 0
 
     def counted() -> Iterator[Json]:

@@ -1,4 +1,4 @@
-"""`aip messages`: messages that AIP has promised to deliver (docs/guides/messages.md)."""
+"""`aip messages`: sends and manages durable messages, which are stored until they are handled (docs/guides/messages.md)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ STATES = (
 
 def _agent(row: Row) -> str:
     kind, _, key = str(row["recipient"]).partition("/")
-    capability = f".{row['capability']}" if row["capability"] else ""  # Queues and topics have none.
+    capability = f".{row['capability']}" if row["capability"] else ""  # Queues and topics have no capability.
     cleans = f" (clean-up of {row['clean_up_of']})" if "clean_up_of" in row else ""
     return f"{kind.partition('@')[0]}/{key}{capability}{cleans}"
 
@@ -115,36 +115,41 @@ def send(
     """
     if words is not None and inputs:
         raise UsageError("TEXT and -i exclude each other", hint="leave out TEXT or -i")
-    given = collect_inputs(inputs)
+    raw_inputs = collect_inputs(inputs)
     with session.started_platform() as platform:
         if not capability:
             _warn_of_capability_in_key(session, platform, target)
-        content = words if words is not None else _arguments(session, platform, target, capability, given)
+        content = (
+            words if words is not None else _arguments(session, platform, target, capability, raw_inputs)
+        )
         id = platform.send(target, content, capability, idempotency_key=key)
     show_value(session, {"message": id}, lambda: session.write(id))
 
 
 def _warn_of_capability_in_key(session: Session, platform: PlatformAPI, target: str) -> None:
-    """`aip agents call` reads `greeter/ada.greet` as a capability of `greeter/ada`. Here it is another agent."""
+    """Warn if the target ends in a capability's name, as in `greeter/ada.greet`.
+
+    `aip agents call` reads that suffix as a capability, but here it is part of the key and so names a different agent.
+    """
     from .agents import manifest_of_class, type_of
 
     agent, _, last = target.rpartition(".")
     if "/" not in agent or is_channel(target):
         return
     if last in (manifest_of_class(session, agent) or type_of(platform, agent)).get("capabilities", {}):
-        cure = f"for the capability, write `{agent} --capability {last}`"
-        session.say(text.line(f"warning: `.{last}` counts as a part of the agent's key; {cure}"))
+        remedy = f"for the capability, write `{agent} --capability {last}`"
+        session.say(text.line(f"warning: `.{last}` counts as a part of the agent's key; {remedy}"))
 
 
 def _arguments(session: Session, platform: PlatformAPI, target: str, capability: str, given: Json) -> Json:
-    """Typed arguments as `aip agents call` reads them. Without a schema, as for a queue, they stay texts."""
+    """Parse `-i` values as `aip agents call` does. Without a schema, as for a queue, they remain strings."""
     from .agents import manifest_of_class, type_of
 
     if not given or is_channel(target):
         return given
-    known = (manifest_of_class(session, target) or type_of(platform, target)).get("capabilities", {})
-    name = capability or (next(iter(known)) if len(known) == 1 else "ask")
-    schema = known.get(name, {}).get("input")
+    declared = (manifest_of_class(session, target) or type_of(platform, target)).get("capabilities", {})
+    name = capability or (next(iter(declared)) if len(declared) == 1 else "ask")
+    schema = declared.get(name, {}).get("input")
     return parse_arguments(given, schema) if schema else given
 
 
@@ -157,7 +162,7 @@ def _arguments(session: Session, platform: PlatformAPI, target: str, capability:
 )
 @click.option("--state", type=click.Choice(STATES), help="Only messages in this state.")
 def list_messages(session: Session, state: str | None) -> None:
-    """List messages, newest first. `aip messages failed` has those that need a person."""
+    """List messages, newest first. `aip messages failed` lists the messages that need attention."""
     with session.platform() as platform:
         rows = platform.messages(state or "")
     show_rows(session, rows, COLUMNS, nothing="no messages")
@@ -174,22 +179,22 @@ def list_messages(session: Session, state: str | None) -> None:
 def show(session: Session, message: str) -> None:
     """Show a message with its arguments, and the agent's answer, question or error."""
     with session.platform() as platform:
-        shown = platform.message(message)
-    show_value(session, shown, lambda: session.write("\n".join(_lines(shown))))
+        record = platform.message(message)
+    show_value(session, record, lambda: session.write("\n".join(_lines(record))))
 
 
 @messages.command("cancel", examples="aip messages cancel m-01jd3q8k2m5n7p9r0s")
 @click.argument("message")
 def cancel(session: Session, message: str) -> None:
-    """Cancel a message, and the work of the agent that has it.
+    """Cancel a message, and any work that an agent is doing on it.
 
-    Durable work that has begun then runs its `finally` blocks, as a further message: its clean-up. `aip messages show` has the
-    state of that. Cancelling a clean-up gives it up.
+    Durable work that has already started then runs its `finally` blocks in a separate clean-up message, whose state `aip
+    messages show` prints. Cancelling a clean-up message abandons the clean-up.
     """
     with session.platform() as platform:
-        shown = platform.cancel_message(message)
-    more = f"; its clean-up is {shown['clean_up']['message']}" if "clean_up" in shown else ""
-    show_value(session, shown, lambda: session.say(f"{message} is cancelled{more}"))
+        record = platform.cancel_message(message)
+    more = f"; its clean-up is {record['clean_up']['message']}" if "clean_up" in record else ""
+    show_value(session, record, lambda: session.say(f"{message} is cancelled{more}"))
 
 
 def _selecting(command: Callable[..., None]) -> Callable[..., None]:
@@ -264,25 +269,26 @@ def failed(session: Session, **chosen: Any) -> None:
 @click.option("--all", "of_all", is_flag=True, help="All dead letters.")
 @click.option("--fresh", is_flag=True, help="Start one MESSAGE as new work, which repeats its effects.")
 def retry(session: Session, message: str | None, of_all: bool, fresh: bool, **chosen: Any) -> None:
-    """Resend a message that ended without an answer and print the new one's id, or resend all of a cause or period.
+    """Resend a message that ended without an answer and print the new id, or resend all that match a cause or period.
 
-    Durable work goes on from its records. Stalled messages are tried at once. It fails if a dead letter could not be resent.
+    Durable work resumes from its recorded steps. Stalled messages are retried immediately. The command fails if a dead letter
+    could not be resent.
     """
     _check_named(message, of_all, chosen)
     if fresh and not message:
         raise UsageError("--fresh repeats effects, so it takes one MESSAGE", hint="leave out --fresh")
     with session.platform() as platform:
         if message:
-            shown = platform.retry_message(message, fresh=fresh)
-            show_value(session, shown, lambda: session.write(shown["message"]))
+            record = platform.retry_message(message, fresh=fresh)
+            show_value(session, record, lambda: session.write(record["message"]))
             return
-        done = platform.retry_messages(**chosen)
-    told = f"{done['retried']:,} retried" + (f", {done['woken']:,} woken" if done["woken"] else "")
-    if done["left"]:
+        counts = platform.retry_messages(**chosen)
+    summary = f"{counts['retried']:,} retried" + (f", {counts['woken']:,} woken" if counts["woken"] else "")
+    if counts["left"]:
         raise AIPError(
-            f"{told}, {done['left']:,} left: {done['problem']}", hint="repeat this command", **done
+            f"{summary}, {counts['left']:,} left: {counts['problem']}", hint="repeat this command", **counts
         )
-    show_value(session, done, lambda: session.say(told))
+    show_value(session, counts, lambda: session.say(summary))
 
 
 @messages.command(
@@ -296,7 +302,7 @@ def retry(session: Session, message: str | None, of_all: bool, fresh: bool, **ch
 @_selecting
 @click.option("--all", "of_all", is_flag=True, help="All dead letters.")
 def dismiss(session: Session, message: str | None, of_all: bool, **chosen: Any) -> None:
-    """Give dead letters up. They leave the lists and the alert, and a redelivery no longer revives them."""
+    """Dismiss dead letters. They no longer appear in lists or alerts, and a redelivery does not revive them."""
     _check_named(message, of_all, chosen)
     with session.platform() as platform:
         count = platform.dismiss_messages(message or "", **chosen)
@@ -337,8 +343,8 @@ def take(session: Session, queue: str, count: int, lease: float) -> None:
 def settle(session: Session, message: str, lease: str, error: str) -> None:
     """Acknowledge a message that you took from a queue."""
     with session.platform() as platform:
-        shown = platform.settle_message(message, lease, error)
-    show_value(session, shown, lambda: session.say(f"{message} is {shown['state']}"))
+        record = platform.settle_message(message, lease, error)
+    show_value(session, record, lambda: session.say(f"{message} is {record['state']}"))
 
 
 @messages.command(
@@ -357,8 +363,8 @@ def settle(session: Session, message: str, lease: str, error: str) -> None:
 def subscribe(session: Session, topic: str, to: str, capability: str) -> None:
     """Subscribe an agent, a queue or a URL to a topic."""
     with session.platform() as platform:
-        made = platform.subscribe(topic, to, capability)
-    show_value(session, made, lambda: session.say(f"{to} gets what is sent to {topic}"))
+        subscription = platform.subscribe(topic, to, capability)
+    show_value(session, subscription, lambda: session.say(f"{to} gets what is sent to {topic}"))
 
 
 @messages.command("unsubscribe", examples="aip messages unsubscribe topic/news queue/orders")
@@ -380,7 +386,7 @@ def unsubscribe(session: Session, topic: str, to: str) -> None:
 )
 @click.argument("topic", required=False)
 def subscriptions(session: Session, topic: str | None) -> None:
-    """List the subscribers of a topic, or of all."""
+    """List the subscribers of one topic, or of all topics."""
     with session.platform() as platform:
         rows = platform.subscriptions(topic or "")
     show_rows(session, rows, SUBSCRIPTIONS, nothing="no subscriptions")
@@ -396,28 +402,29 @@ def subscriptions(session: Session, topic: str | None) -> None:
 @click.argument("message")
 @click.argument("answer", required=False)
 def answer(session: Session, message: str, answer: str | None) -> None:
-    """Answer the question of a message's agent, with text or JSON. Without ANSWER the terminal asks."""
+    """Answer the question that a message's agent asked, with text or JSON. Without ANSWER you are prompted."""
     from ..protocols.questions import questions_in
     from .framework.question import can_ask, fill_in, typed_answer
 
     with session.platform() as platform:
-        known: Json = platform.message(message)
-        asked = questions_in(known)
-        if not asked:
+        record: Json = platform.message(message)
+        questions = questions_in(record)
+        if not questions:
             raise UsageError(
                 f"message {message} has no open question", hint=f"see aip messages show {message}"
             )
         if answer is None and not can_ask(session):
             raise UsageError(
-                f"message {message} asks: {asked[0]['text']}", hint="add the answer after the message's id"
+                f"message {message} asks: {questions[0]['text']}",
+                hint="add the answer after the message's id",
             )
-        given = {}
-        for question in asked[:1] if answer is not None else asked:
+        answers = {}
+        for question in questions[:1] if answer is not None else questions:
             session.say(question["text"])
             schema = question.get("schema", {})
-            given[question["id"]] = fill_in(schema) if answer is None else typed_answer(answer, schema)
-        shown = platform.answer_message(message, given)
-    show_value(session, shown, lambda: session.say(f"{message} continues"))
+            answers[question["id"]] = fill_in(schema) if answer is None else typed_answer(answer, schema)
+        updated = platform.answer_message(message, answers)
+    show_value(session, updated, lambda: session.say(f"{message} continues"))
 
 
 def _lines(shown: Json) -> Iterator[str]:
@@ -432,18 +439,18 @@ def _lines(shown: Json) -> Iterator[str]:
         ("expires" if held else "next", text.moment(shown["due_at"])),
         ("arguments", shown["arguments"]),
         ("answer", shown["answer"]),
-        *(("left out", one) for one in shown.get("left_out", ())),
+        *(("left out", gap) for gap in shown.get("left_out", ())),
         ("waits" if shown["state"] in ("held", "scheduled") else "error", error.get("message")),
     ]
     if clean_up := shown.get("clean_up"):
         why = f" [{clean_up['code']}]" if clean_up["code"] else ""
         more = "" if clean_up["state"] == "done" else f"{why}: aip messages show {clean_up['message']}"
         fields.append(("clean-up", f"{clean_up['state']}{more}"))
-    for one in shown.get("waits") or filter(None, [held]):
-        if one.get("kind") == "doubt":
-            fields.append(("resolve", how_to_resolve(one["approval"])))
-        elif one["approval"]:
-            fields.append(("decide", f"aip approve {shown['message']}/{one['approval']}"))
+    for wait in shown.get("waits") or filter(None, [held]):
+        if wait.get("kind") == "doubt":
+            fields.append(("resolve", how_to_resolve(wait["approval"])))
+        elif wait["approval"]:
+            fields.append(("decide", f"aip approve {shown['message']}/{wait['approval']}"))
     width = max(len(title) for title, _ in fields)
     yield from (
         f"{title:<{width}}  {text.line(str(value))}" for title, value in fields if value not in (None, "", 0)

@@ -1,9 +1,10 @@
 """The remote end of `aip submit --address`: a Ray job on the head of a cluster, started as `python -m aip.cli.on_head`.
 
-The name of this module is part of the protocol between two installations of AIP, so it stays.
+Do not rename this module: its name is part of the protocol between two installations of AIP.
 
-The job's folder has `submission.json` and, in `plan/`, the folder of the plan. This module submits the plan to the platform
-there, and starts one on the cluster's Ray if there is none. SIGTERM cancels the run, which is then followed to its end.
+The job's folder contains `submission.json`, and the plan's folder as `plan/`. This module submits the plan to the cluster's
+platform, and starts a platform on the cluster's Ray if none is running. SIGTERM cancels the run, which is then followed to its
+end.
 
 Progress is printed as records. Ray mixes them with other output of the job, so each record is a line that begins with the
 control character RS (RFC 7464, JSON text sequences): `{"say": …}`, `{"run": …}`, `{"view": …}`, `{"file": …}`, `{"end": …}`,
@@ -59,7 +60,7 @@ def encode_record(record: Json) -> str:
 
 
 def read_records(chunks: Iterable[str]) -> Iterator[Json | str]:
-    """The records in a job's output, and the other lines as text. Chunks may end anywhere."""
+    """Yield the records in a job's output, and its other lines as text. Chunks may be split anywhere."""
     rest = ""
     for chunk in chunks:
         *lines, rest = (rest + chunk).split("\n")
@@ -72,7 +73,7 @@ def _parse_line(line: str) -> Json | str:
     if line.startswith(RS):
         try:
             record = json.loads(line[1:])
-        except ValueError:  # The process was killed while it wrote.
+        except ValueError:  # The process was killed in the middle of a record.
             return line[1:]
         if isinstance(record, dict):
             return record
@@ -83,7 +84,7 @@ def _parse_line(line: str) -> Json | str:
 
 
 class _JobSession(Session):
-    """A session whose messages are sent as records."""
+    """A session that sends its stderr messages to the client as `say` records."""
 
     def say(self, words: str | Text) -> None:
         send({"say": words if isinstance(words, str) else words.plain})
@@ -99,7 +100,7 @@ def send_error(error: AIPError) -> None:
 
 
 def compare_versions(theirs: dict[str, str], ours: dict[str, str]) -> list[str]:
-    """Notes about harmless differences between the client's and the cluster's versions. Raises `OtherVersion` if AIP's differ."""
+    """Return notes on harmless version differences between client and cluster. Raises `OtherVersion` if AIP's differ."""
     if theirs["AIP"] != ours["AIP"]:
         raise OtherVersion(
             f"the cluster has AIP {ours['AIP']} and you have {theirs['AIP']}",
@@ -113,7 +114,7 @@ def compare_versions(theirs: dict[str, str], ours: dict[str, str]) -> list[str]:
 
 
 def follow(platform: PlatformAPI, run_id: str, with_files: bool) -> None:
-    """Send the run's changes every second, and at its end its files and the logs of failed tasks."""
+    """Send the run's changes every second, then its output files and the logs of its failed tasks."""
     from .run.follow import FAILED_TASKS_SHOWN_MAX, TAIL_LINES
 
     patches = ViewPatches()
@@ -125,7 +126,7 @@ def follow(platform: PlatformAPI, run_id: str, with_files: bool) -> None:
         if read(view).at_rest:
             break
     last = platform.run(run_id)
-    send({"view": last})  # All tasks: a reader that was interrupted may have missed a patch.
+    send({"view": last})  # Send the full view, since an interrupted reader may have missed a patch.
     for name, content in platform.files(run_id).items() if with_files else ():
         for at in range(0, len(content) or 1, FILE_PART_CHARS):
             send({"file": [name, at, content[at : at + FILE_PART_CHARS]]})
@@ -155,7 +156,7 @@ def submit(session: Session, submission: dict[str, Any]) -> None:
             follow(platform, run_id, submission["files"])
         except KeyboardInterrupt:
             if submission.get("update"):
-                raise  # The service may have run before.
+                raise  # Do not cancel a service that may have been running before this update.
             platform.cancel(run_id, "Ctrl-C")
             follow(platform, run_id, submission["files"])
 

@@ -1,4 +1,4 @@
-"""`aip up | down | status | metrics | doctor`: the platform of this machine."""
+"""`aip up | down | status | metrics | doctor`: starts, stops and inspects the platform on this machine."""
 
 from __future__ import annotations
 
@@ -114,8 +114,9 @@ def up(
 ) -> None:
     """Start the platform, unless it is running.
 
-    It keeps running after this command, and ends itself when it has been idle for a while. `aip down` ends it earlier.
-    With --foreground it lives as long as this command, and never ends from idleness. A gateway that was open opens again.
+    The platform keeps running after this command exits, and stops by itself when it has been idle for a while, or on `aip
+    down`. With --foreground it runs as long as this command does, and has no idle timeout. A gateway that was open before is
+    reopened.
     """
     from aip.actors.launch.ray_head import LaunchOptions
     from aip.actors.records.running import find
@@ -192,16 +193,16 @@ def _opening(session: Session, address: str) -> Opening:
     from ..gateway.opening import Opening
     from .gateway import warn_of_plain_http
 
-    found = re.fullmatch(r"(?:\[([^]]+)\]|([^:\[\]]+)):([0-9]{1,5})", address)
-    if found is None or not 0 < int(found[3]) < 2**16:
+    match = re.fullmatch(r"(?:\[([^]]+)\]|([^:\[\]]+)):([0-9]{1,5})", address)
+    if match is None or not 0 < int(match[3]) < 2**16:
         raise click.UsageError(f"--gateway takes HOST:PORT, such as 127.0.0.1:8700, not {address!r}")
-    endpoint = Endpoint(found[1] or found[2], int(found[3]))
+    endpoint = Endpoint(match[1] or match[2], int(match[3]))
     warn_of_plain_http(session, endpoint)
     return Opening(endpoint)
 
 
 class NotEnded(AIPError):
-    """Parts of the platform still exist after `aip down`."""
+    """Some of the platform's processes or files still exist after `aip down`."""
 
     code = "platform.not_ended"
     retryable = True
@@ -219,7 +220,7 @@ class NotEnded(AIPError):
 def down(drain: float | None) -> None:
     """End the platform and all its processes.
 
-    First agents finish their work in progress and run their `on_stop`; new calls are refused meanwhile. Ctrl-C skips that.
+    Agents first finish their work in progress and run their `on_stop`, while new calls are refused. Ctrl-C skips this wait.
 
     Other Ray clusters are not touched, including one that the platform joined with `aip up --address`. Records of runs are
     kept, and unfinished runs continue when the platform starts again.
@@ -259,7 +260,7 @@ def _report_end(session: Session, stopped: Stopped) -> None:
 
 
 def _end_consoles(session: Session) -> None:
-    """Revoke the keys with which browsers opened the console."""
+    """Revoke the keys of all browser sessions of the console."""
     from ..governance.projects import ProjectStore
     from ..governance.projects.sign_in import end_all, is_open
 
@@ -286,8 +287,8 @@ def status(session: Session) -> None:
     code 7 if no platform is running.
     """
     with session.platform() as platform:
-        found = platform.status()
-    show_value(session, found, lambda: show_status(session, found))
+        report = platform.status()
+    show_value(session, report, lambda: show_status(session, report))
 
 
 def show_status(session: Session, status: Json) -> None:
@@ -337,7 +338,7 @@ def show_status(session: Session, status: Json) -> None:
 
 
 def headquarters_line(site: Json) -> str:
-    """The line of a site to its headquarters, and until when effects go on without it."""
+    """Describe an edge site's connection to its headquarters, and how long effects continue without contact."""
     if not site["problem"]:
         return f"of {site['of']}, heard {text.duration(site['silent_s'])} ago"
     left = f"effects end in {text.duration(site['left_s'])}" if site["left_s"] else "effects have ended"
@@ -353,7 +354,7 @@ PROCESS_COLUMNS = (
 
 
 def tree_lines(node: Mapping[str, Any], indent: str = "") -> Iterator[str]:
-    """The supervision tree, with children indented below their supervisor."""
+    """Yield the supervision tree as lines, with children indented below their supervisor."""
     if not node:
         return
     restarts = int(node.get("restarts") or 0)
@@ -366,7 +367,7 @@ def tree_lines(node: Mapping[str, Any], indent: str = "") -> Iterator[str]:
 
 
 def show_nodes(session: Session, nodes: Mapping[str, Mapping[str, Any]]) -> None:
-    """Print a table of nodes, unless there is only one and it responds."""
+    """Print a table of nodes, unless there is just a single, responsive node."""
     if len(nodes) > 1 or any(row["state"] != "answers" for row in nodes.values()):
         session.write("")
         show_rows(session, [{"node": name, **row} for name, row in nodes.items()], NODE_COLUMNS, nothing="")
@@ -408,14 +409,14 @@ NODE_COLUMNS = (
 def metrics(session: Session, targets: bool) -> None:
     """Print the platform's metrics in Prometheus' text format.
 
-    These are the series that Ray exports too. With -o json each series is a row. Exit code 7 if no platform is running.
+    Ray exports the same series. With -o json each series is a row. Exit code 7 if no platform is running.
     """
     from ..telemetry.metrics import prometheus_text
 
     with session.local_platform() as platform:
         if targets:
-            found = [{"targets": [address], "labels": {}} for address in platform.exporters().values()]
-            session.write(text.pretty_json(found))
+            groups = [{"targets": [address], "labels": {}} for address in platform.exporters().values()]
+            session.write(text.pretty_json(groups))
             return
         nodes = platform.metrics()
     if session.machine:
@@ -430,7 +431,7 @@ def metric_rows(nodes: Mapping[str, Sequence[Measure]]) -> Iterator[Json]:
 
     for node, measures in nodes.items():
         for name, value, label in measures:
-            if metric_of(name) is not None:  # None: a metric of a node with a newer AIP.
+            if metric_of(name) is not None:  # Skip unknown metrics, which a node with a newer AIP may send.
                 labels = {label_of(name): label} if label_of(name) else {}
                 yield {"name": name, "node": node, "labels": labels, "value": value}
 
@@ -439,7 +440,7 @@ def metric_rows(nodes: Mapping[str, Sequence[Measure]]) -> Iterator[Json]:
 def doctor(session: Session) -> None:
     """Check whether this machine can run a platform.
 
-    Prints a hint for each problem. Exit code 1 if one of them prevents a platform from running.
+    Prints a hint for each problem. Exit code 1 if a problem prevents a platform from running.
     """
     from aip.cli.doctor import doctor as examine
 

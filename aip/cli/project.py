@@ -1,4 +1,4 @@
-"""`aip project`: the projects (tenants) of this platform, with their quotas, members and keys."""
+"""`aip project`: manages this platform's projects (tenants), with their quotas, members and keys."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .framework.session import Json, Session, person
 if TYPE_CHECKING:
     from ..governance.projects import Project, ProjectStore
 
-KEY_LIFE_S = 90 * 86_400.0  # Forgotten keys expire.
+KEY_LIFE_S = 90 * 86_400.0  # The default lifetime of a key, so that forgotten keys expire.
 ALL_USERS = "limit the sum of all users with `limits.budget.per_day` in the plan of each offered service"
 
 
@@ -51,7 +51,7 @@ COLUMNS = (
 
 
 def limits_line(quota: Json) -> str:
-    """The limits of a quota, written as for `aip project quota`."""
+    """Format a quota's limits in the syntax of `aip project quota`."""
     limits = [
         f"{_typed(what)}={_figure(what, most)}".replace(",", "")
         for what, most in quota.items()
@@ -61,7 +61,7 @@ def limits_line(quota: Json) -> str:
 
 
 def _figure(what: str, value: int) -> str:
-    """A number for a person. Money is stored in micro-dollars and shown in dollars."""
+    """Format a quota value for display. Money is stored in micro-dollars and shown in dollars."""
     return text.amount("usd_micro", value) if what == "usd_a_day" else f"{value:,}"
 
 
@@ -81,8 +81,8 @@ def _typed(what: str) -> str:
 def create(session: Session, name: str, weight: int) -> None:
     """Create a project. It has no members and no keys yet."""
     with _store(session).changed(recorder(session)) as page:
-        made = page.put(msgspec.structs.replace(page.create(name, session.clock()), weight=weight))
-    show_value(session, _plain(made), lambda: session.say(f"next  aip project key {name} --role operator"))
+        created = page.put(msgspec.structs.replace(page.create(name, session.clock()), weight=weight))
+    show_value(session, _plain(created), lambda: session.say(f"next  aip project key {name} --role operator"))
 
 
 @project.command("list", examples="aip project list -o json")
@@ -91,9 +91,13 @@ def list_projects(session: Session) -> None:
     page = _store(session).page()
     now = session.clock()
     rows = [
-        _plain(found)
-        | {"keys": sum(key.project == found.name and key.state(now) == "good" for key in page.keys.values())}
-        for found in page.all()
+        _plain(project)
+        | {
+            "keys": sum(
+                key.project == project.name and key.state(now) == "good" for key in page.keys.values()
+            )
+        }
+        for project in page.all()
     ]
     show_rows(session, rows, COLUMNS, nothing="")
 
@@ -105,8 +109,8 @@ def show(session: Session, name: str) -> None:
     from aip.actors.records.stored_ledger import stored_ledger
 
     page, accounts = _store(session).page(), stored_ledger(session.home)
-    found = page.project(name)
-    use = _use(session, found.tenant)
+    project = page.project(name)
+    use = _use(session, project.tenant)
     keys: list[Json] = [
         {
             "id": key.id,
@@ -125,13 +129,13 @@ def show(session: Session, name: str) -> None:
         for key in page.keys.values()
         if key.project == name
     ]
-    result = _plain(found) | {"use": use, "keys": keys}
+    result = _plain(project) | {"use": use, "keys": keys}
 
     def write(line: str) -> None:
         session.write(text.line(line))
 
     def render() -> None:
-        session.write(f"project  {name}, weight {found.weight}")
+        session.write(f"project  {name}, weight {project.weight}")
         for what, used in result["use"].items():
             most = result["quota"][what]
             of = "" if most is None else f" of {_figure(what, most)}"
@@ -140,11 +144,11 @@ def show(session: Session, name: str) -> None:
             write(f"member   {member}  {role}")
         for use in result["uses"]:
             write(f"may use  {use}")
-        for sold, one in result["offers"].items():
-            price = text.amount("usd_micro", one["usd_micro"])
-            whom = ", also to anonymous clients" if one["anyone"] else ""
-            stake = f", with a stake of {text.amount('usd_micro', one['stake'])}" if one["stake"] else ""
-            write(f"sells    {sold}  {one['agent']}.{one['capability']}  {price} a call{stake}{whom}")
+        for sold, offer in result["offers"].items():
+            price = text.amount("usd_micro", offer["usd_micro"])
+            whom = ", also to anonymous clients" if offer["anyone"] else ""
+            stake = f", with a stake of {text.amount('usd_micro', offer['stake'])}" if offer["stake"] else ""
+            write(f"sells    {sold}  {offer['agent']}.{offer['capability']}  {price} a call{stake}{whom}")
         for key in keys:
             used = "  in a browser" if key["console"] else "  deploys trusted code" * key["deploys"]
             used += "  names its users" * ("names_users" in key) + " and approvers" * (
@@ -158,7 +162,7 @@ def show(session: Session, name: str) -> None:
 
 
 def _use(session: Session, tenant: str) -> Json:
-    """The use that counts against the quota. Without a running platform it is read from files, since no agent is in memory."""
+    """Return a tenant's usage against its quota: from the running platform, or else from stored files."""
     from ..client.deployment.project_use import stored_by, use_of
 
     with session.platform_if_any() as platform:
@@ -192,7 +196,7 @@ def quota(
 ) -> None:
     """Limit what a project can use: agents, slots, usd (a day), stored_bytes.
 
-    The limits apply to new runs, and to calls at once.
+    The limits apply to new runs, and to calls immediately.
     """
     from ..governance.projects import Quota
 
@@ -204,16 +208,16 @@ def quota(
             f"there is no quota of {', '.join(sorted(unknown))}", hint="agents, slots, usd or stored_bytes"
         )
     with _store(session).changed(recorder(session)) as page:
-        found = page.project(name)
-        limits = msgspec.structs.replace(found.quota, **changes)
-        made = page.put(msgspec.structs.replace(found, quota=limits, weight=weight or found.weight))
-    result = _plain(made)
-    line = f"{name}: {limits_line(result['quota'])}, weight {made.weight}"
+        project = page.project(name)
+        limits = msgspec.structs.replace(project.quota, **changes)
+        updated = page.put(msgspec.structs.replace(project, quota=limits, weight=weight or project.weight))
+    result = _plain(updated)
+    line = f"{name}: {limits_line(result['quota'])}, weight {updated.weight}"
     show_value(session, result, lambda: session.write(line))
 
 
 def _unit(name: str) -> str:
-    """The name of a limit. The option's type has converted `usd` to `usd_micro`."""
+    """Map a command-line unit to its `Quota` field. `AMOUNT` has already converted `usd` to `usd_micro`."""
     return "usd_a_day" if name in ("usd", "usd_micro") else name
 
 
@@ -235,10 +239,10 @@ def _unit(name: str) -> str:
 def grant(session: Session, name: str, what: str, role: str | None, take_back: bool) -> None:
     """Make a person a member of a project, offer an agent to its end users, or let its plans use a resource.
 
-    WHAT is user:NAME with a ROLE (user, approver, viewer, operator, admin), for people who log in with a token;
-    chat:SERVICE.AGENT, an agent with which the role user may chat; rehearse:PLAN, whose turns of all people a deploy key may
-    rehearse without reading them; or secret:NAME, cloud:NAME, connector:NAME, origin:URL, agent:module:Name,
-    image:NAME@sha256:DIGEST or workspace.
+    WHAT is one of: user:NAME with a ROLE (user, approver, viewer, operator, admin), for people who log in with a token;
+    chat:SERVICE.AGENT, an agent that people with the role user may chat with; rehearse:PLAN, which lets a deploy key rehearse
+    everyone's turns of that plan without reading them; or a resource: secret:NAME, cloud:NAME, connector:NAME, origin:URL,
+    agent:module:Name, image:NAME@sha256:DIGEST or workspace.
     """
     from ..base.principals import is_same
     from ..governance.projects import Role
@@ -251,19 +255,21 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
             hint="aip project grant acme user:ada viewer",
         )
     with _store(session).changed(recorder(session)) as page:
-        found = page.project(name)
+        project = page.project(name)
         if is_person:
-            members = {who: has for who, has in found.members.items() if not is_same(who, check_member(what))}
+            members = {
+                who: has for who, has in project.members.items() if not is_same(who, check_member(what))
+            }
             if not take_back:
                 members[what] = Role.named(role or "")
-            made = msgspec.structs.replace(found, members=members)
+            updated = msgspec.structs.replace(project, members=members)
         else:
             use = check_use(what)
-            uses = tuple(thing for thing in found.uses if thing != use)
-            made = msgspec.structs.replace(found, uses=uses if take_back else (*uses, use))
-        page.put(made)
+            uses = tuple(thing for thing in project.uses if thing != use)
+            updated = msgspec.structs.replace(project, uses=uses if take_back else (*uses, use))
+        page.put(updated)
     done = "is revoked" if take_back else "is granted"
-    show_value(session, _plain(made), lambda: session.say(text.line(f"{what} {done}: {name}")))
+    show_value(session, _plain(updated), lambda: session.say(text.line(f"{what} {done}: {name}")))
 
 
 @project.command(
@@ -373,8 +379,8 @@ def key(
             hint="write --role user --for user:APPLICATION",
         )
     if may:
-        condition(CALL, may)  # Raises for an invalid capability.
-    record, shown = mint(
+        condition(CALL, may)  # This raises if a capability is invalid.
+    record, api_key = mint(
         name,
         Role.named(role),
         whom,
@@ -391,8 +397,8 @@ def key(
             )
         )
         uses = page.project(name).uses
-    result = {"id": record.id, "key": shown, "project": name, "role": role, "person": whom}
-    show_value(session, result, lambda: session.write(shown))
+    result = {"id": record.id, "key": api_key, "project": name, "role": role, "person": whom}
+    show_value(session, result, lambda: session.write(api_key))
     then = (
         "use it as the API key, with the base URL URL/proxy/openai/v1 or URL/proxy/anthropic"
         if limits
@@ -421,10 +427,10 @@ def _known(scopes: tuple[str, ...]) -> tuple[str, ...]:
 
 def _revoke(session: Session, name: str, key_id: str) -> None:
     with _store(session).changed(recorder(session)) as page:
-        known = page.keys.get(key_id)
-        if known is None or known.project != name:
+        record = page.keys.get(key_id)
+        if record is None or record.project != name:
             raise NotFound(f"{name} has no key {key_id!r}", hint=f"see `aip project show {name}`")
-        page.keys[key_id] = msgspec.structs.replace(known, revoked_at=known.revoked_at or session.clock())
+        page.keys[key_id] = msgspec.structs.replace(record, revoked_at=record.revoked_at or session.clock())
     show_value(session, {"id": key_id, "state": "revoked"}, lambda: session.say(f"{key_id} is revoked"))
 
 
@@ -485,19 +491,19 @@ def offer(
             hint="raise --stake, or --price",
         )
     with _store(session).changed(recorder(session)) as page:
-        found = page.project(project)
-        offers = {key: one for key, one in found.offers.items() if key != check_name(name)}
+        seller = page.project(project)
+        offers = {key: other for key, other in seller.offers.items() if key != check_name(name)}
         if not withdraw:
-            projects = () if anyone else tuple(page.project(one).name for one in buyers)
+            projects = () if anyone else tuple(page.project(buyer).name for buyer in buyers)
             offers[name] = Offer(agent, capability, price, projects, anyone, stake, within or 0.0)
-        elif name not in found.offers:
+        elif name not in seller.offers:
             raise NotFound(f"{project} has no offer {name!r}", hint=f"see `aip project show {project}`")
-        made = page.put(msgspec.structs.replace(found, offers=offers))
-    if stake:  # Until it is there, the offer is closed.
+        updated = page.put(msgspec.structs.replace(seller, offers=offers))
+    if stake:  # The offer stays closed until its stake is deposited.
         with session.started_local_platform() as platform:
             platform.get(platform.bank.stake(f"{project}/{name}", stake, person()))
-    said = "is no longer sold" if withdraw else f"costs {text.amount('usd_micro', price)} a call"
-    show_value(session, _plain(made)["offers"], lambda: session.say(f"{project}/{name} {said}"))
+    outcome = "is no longer sold" if withdraw else f"costs {text.amount('usd_micro', price)} a call"
+    show_value(session, _plain(updated)["offers"], lambda: session.say(f"{project}/{name} {outcome}"))
     if anyone and load(session.home).payments is None:
         session.say(
             "anonymous clients can buy it when gateway.yaml has `payments` (docs/advanced/economy.md)"

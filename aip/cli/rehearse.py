@@ -1,4 +1,7 @@
-"""`aip rehearse`: tries a folder on recorded turns, and prints what changes. Also the gate of `aip submit --rehearsal`."""
+"""`aip rehearse`: reruns recorded turns with a changed plan folder, and prints the differences.
+
+`Gate` also implements the check behind `aip submit --rehearsal`.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +42,8 @@ if TYPE_CHECKING:
     from ..results.rehearsal_report import RehearsalReport
 
 Pairs = tuple[tuple[str, str], ...]
-POLL_S, POLLS_MAX = 0.2, 300  # For the turns that were under way at a pause.
-LINES_MAX = 10  # Of each kind of change, and of skipped turns; `-o json` has all.
+POLL_S, POLLS_MAX = 0.2, 300  # These bound the wait for turns that were still running at a pause.
+LINES_MAX = 10  # The most lines printed per kind of change or for skipped turns; `-o json` has all.
 
 
 @click.command(
@@ -87,8 +90,8 @@ def rehearse(
 ) -> None:
     """Try a changed prompt, model or rule on recorded turns, without effects.
 
-    PATH is a service's plan, or its folder. The model is live, tools answer from the record, and your code runs in a sandbox.
-    Ctrl-C pauses the rehearsal.
+    PATH is a service's plan, or its folder. The model is called for real, tools return their recorded results, and your code
+    runs in a sandbox. Ctrl-C pauses the rehearsal.
     """
     from ..orchestration.parse import resolve_inputs
     from .dev import plan_file
@@ -110,7 +113,7 @@ def rehearse(
     with session.started_platform() as platform:
         if earlier:
             run = _find(platform, earlier)
-            # A turn that the old budget has refused would pause the run again, if it ended after the resume.
+            # Wait for running turns: one that the old budget refused would pause the run again if it ended after the resume.
             for _ in range(POLLS_MAX):
                 view = read(platform.run(run))
                 if show or view.state != "paused" or view.at_rest:
@@ -150,7 +153,7 @@ def _find(platform: PlatformAPI, typed: RunAddress) -> str:
 
 
 class Gate:
-    """Thresholds and scorers as typed. Their mistakes are raised at once, before a rehearsal costs anything."""
+    """The thresholds and scorers that a rehearsal must pass. They are validated up front, before any money is spent."""
 
     def __init__(self, at_most: Pairs, at_least: Pairs, scorers: tuple[str, ...]) -> None:
         self._at_most, self._at_least, self._scorers = (
@@ -160,7 +163,7 @@ class Gate:
         )
         if len([*self._at_most, *self._at_least, *self._scorers]) < len([*at_most, *at_least, *scorers]):
             raise UsageError("a threshold or a scorer's name is given twice", hint="give each once")
-        for name in {one.partition(".")[0] for one in self._at_least} - self._scorers.keys():
+        for name in {metric.partition(".")[0] for metric in self._at_least} - self._scorers.keys():
             raise UsageError(f"--min {name} has no scorer", hint=f"add --scorer FILE.py:{name}")
         if not (untried := self._at_most.pop("untried", "0")).isdecimal():
             raise UsageError(f"{untried!r} is not a maximum of untried", hint="write it like untried=1")
@@ -169,9 +172,9 @@ class Gate:
 
     def judge(self, platform: PlatformAPI, run: str, is_checked: bool = True) -> dict[str, Any]:
         view, cases = platform.run(run), platform.rehearsal_cases(run)
-        found = report(cases, self._scorers)
-        unlimited = dict.fromkeys(("skipped", *found["changes"]), "100%")
-        reasons = violations(found, self._at_most if is_checked else unlimited, self._at_least)
+        summary = report(cases, self._scorers)
+        unlimited = dict.fromkeys(("skipped", *summary["changes"]), "100%")
+        reasons = violations(summary, self._at_most if is_checked else unlimited, self._at_least)
         if view["state"] != "succeeded":
             reasons.insert(0, f"the rehearsal has not finished ({view['state']})")
         if len(untried := view["rehearsal"]["untried"]) > self._untried_max and is_checked:
@@ -184,15 +187,15 @@ class Gate:
             "state": view["state"],
             "rules_only": view["rehearsal"]["rules_only"],
         }
-        return {**about, "is_checked": is_checked, "violations": reasons, "report": found, "cases": cases}
+        return {**about, "is_checked": is_checked, "violations": reasons, "report": summary, "cases": cases}
 
     def admit(self, session: Session, platform: PlatformAPI, typed: RunAddress, plan: Path) -> None:
-        """End the command, unless the rehearsal passes and tried exactly this plan and folder."""
+        """Exit the command with a failure, unless the rehearsal passed and used exactly this plan and folder."""
         from ..compute.bundle import digest_of, files_of
 
         run, folder = _find(platform, typed), plan.resolve().parent
         result, tried = self.judge(platform, run), platform.run(run)["rehearsal"]
-        # After the scorers, which may take minutes.
+        # Hash the files only after the scorers have run, since they may take minutes.
         here = digest_of(folder, files_of(folder)), hashlib.sha256(plan.read_bytes()).hexdigest()
         if here != (tried["code"], tried["plan"]):
             result["violations"].append(f"{plan} or a file beside it differs from what was rehearsed")
@@ -213,22 +216,22 @@ def _scorer(typed: str) -> tuple[str, Any]:
         if not Path(file).is_file():
             raise FileNotFoundError(file or typed)
         sys.path.append(str(Path(file).absolute().parent))
-        found = runpy.run_path(file)[name]
-        found = found() if isinstance(found, type) else found
-        if not callable(getattr(found, "evaluate", found)):
+        scorer = runpy.run_path(file)[name]
+        scorer = scorer() if isinstance(scorer, type) else scorer
+        if not callable(getattr(scorer, "evaluate", scorer)):
             raise TypeError(f"{name} is neither a function nor an evaluator")
-    except (Exception, SystemExit) as error:  # The user's code.
+    except (Exception, SystemExit) as error:  # The user's code may raise anything, or exit.
         raise UsageError(
             f"cannot load the scorer {typed}: {error!r}", hint="write --scorer FILE.py:NAME"
         ) from error
-    return name, found
+    return name, scorer
 
 
 def _headline(result: dict[str, Any]) -> str:
     how = (
         " with the model's recorded answers: prompt and model were not tried" if result["rules_only"] else ""
     )
-    if hidden := sum("differences" in one for one in result["cases"]):
+    if hidden := sum("differences" in case for case in result["cases"]):
         how += f"; {hidden:,} of other people are counted without their content"
     return (
         f"{result['report']['compared']:,} of {text.count(result['report']['cases'], 'turn')} rehearsed{how}"
@@ -236,11 +239,13 @@ def _headline(result: dict[str, Any]) -> str:
 
 
 def _render(result: dict[str, Any]) -> str:
-    verdict = [f"not passed: {one}" for one in result["violations"]] or ["passed"] * result["is_checked"]
-    untried = (f"  not tried: {one}" for one in result["untried"])
+    verdict = [f"not passed: {reason}" for reason in result["violations"]] or ["passed"] * result[
+        "is_checked"
+    ]
+    untried = (f"  not tried: {change}" for change in result["untried"])
     lines = [_headline(result), *untried, *_lines(result["report"]), "", *verdict]
     return "\n".join(
-        text.block(one, text.LINE_CHARS_MAX).replace("\n", " ").rstrip() for one in lines
+        text.block(line, text.LINE_CHARS_MAX).replace("\n", " ").rstrip() for line in lines
     ).rstrip()
 
 
@@ -260,9 +265,9 @@ def _lines(found: RehearsalReport) -> Iterator[str]:
     )
     for kind, change in found["changes"].items():
         if kind == "answers":
-            for name, unit, shown in ("cost", "usd_micro", dollars), ("tokens", "tokens", "{:,}".format):
+            for name, unit, fmt in ("cost", "usd_micro", dollars), ("tokens", "tokens", "{:,}".format):
                 old, new, sample, control = found["usage"][unit].values()
-                yield row(name, f"{shown(old)} -> {shown(new)} ({growth(old, new)})", growth(sample, control))
+                yield row(name, f"{fmt(old)} -> {fmt(new)} ({growth(old, new)})", growth(sample, control))
         turns, beyond = len(change["transcripts"]), change["beyond_noise"]
         changed = text.count(turns, "turn") + (f", {beyond:,} beyond the noise" if beyond < turns else "")
         if turns or kind != "blocked":
@@ -271,7 +276,7 @@ def _lines(found: RehearsalReport) -> Iterator[str]:
         if turns and kind == "blocked":
             yield f"  next  {BLOCKED_HINT}"
     for name, means in found["scores"].items():
-        each = [f"{means[one]:.2f}" if one in means else "none" for one in found["usage"]["tokens"]]
-        yield row(name, " -> ".join(each[:2]), " -> ".join(each[2:]))
+        scores = [f"{means[side]:.2f}" if side in means else "none" for side in found["usage"]["tokens"]]
+        yield row(name, " -> ".join(scores[:2]), " -> ".join(scores[2:]))
     yield from (f"{name:<11} failed at {error}" for name, error in found["scorer_errors"].items())
     yield from ("", "Each turn is beside its record in `aip console`, and in -o json.")

@@ -1,4 +1,4 @@
-"""`aip release key | make | publish | root`: signs releases of code, and writes them for a web server."""
+"""`aip release key | make | publish | root`: signs code releases, and writes a repository that a web server can serve."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from ..client.deployment.releases.repository import Repository
 
-SOON_S = 30 * 86_400.0  # Time to find those who sign.
+SOON_S = 30 * 86_400.0  # Warn this long before expiry, to leave time to collect signatures.
 FILE = click.Path(path_type=Path, dir_okay=False)
 FOLDER = click.Path(path_type=Path, file_okay=False)
 
@@ -105,12 +105,12 @@ def key(session: Session, path: Path, passphrase: bool) -> None:
 def make(code: Path, folder: Path, key_path: Path, expires: float | None, replace: bool) -> None:
     """Sign the code of the folder CODE as the next release of the repository FOLDER.
 
-    In a new repository your key becomes the only signer; `aip release root` adds others. Then each signer repeats the command,
-    and signs only if their code is the same.
+    In a new repository your key becomes the only signer; `aip release root` adds others. Each signer then repeats the command,
+    which signs only if their copy of the code is identical.
     """
-    with _repository(folder, new=True) as found:
-        found.make(code, _signer(key_path), **_valid(expires), replace=replace)
-        _show(found)
+    with _repository(folder, new=True) as repo:
+        repo.make(code, _signer(key_path), **_valid(expires), replace=replace)
+        _show(repo)
 
 
 @release.command(
@@ -126,19 +126,19 @@ def make(code: Path, folder: Path, key_path: Path, expires: float | None, replac
 def publish(session: Session, folder: Path, key_path: Path, expires: float | None) -> None:
     """Publish drafts that have enough signatures, and renew the published release.
 
-    Let a web server serve FOLDER, and repeat this before it expires, with or without a new release.
+    Serve FOLDER with a web server, and repeat this command before the release expires, even if there is no new release.
     """
-    with _repository(folder) as found:
-        waits = found.publish(_signer(key_path), **_valid(expires))
-        _show(found)
-        parts = found.parts()
+    with _repository(folder) as repo:
+        waits = repo.publish(_signer(key_path), **_valid(expires))
+        _show(repo)
+        parts = repo.parts()
     if waits:
         session.say(text.line(f"a draft waits: {waits}"))
-    for one in parts:
-        if one["part"] != "timestamp" and one["expires_at_s"] < session.clock() + SOON_S:
-            until = text.moment(one["expires_at_s"])
+    for part in parts:
+        if part["part"] != "timestamp" and part["expires_at_s"] < session.clock() + SOON_S:
+            until = text.moment(part["expires_at_s"])
             session.say(
-                f"{one['part']} {one['version']} expires on {until}: platforms then refuse it. Sign it again"
+                f"{part['part']} {part['version']} expires on {until}: platforms then refuse it. Sign it again"
             )
     if parts[-1]["version"] == 1 and not session.machine:
         session.say(
@@ -196,10 +196,11 @@ def root(
 ) -> None:
     """Show or change the signers of a repository.
 
-    A change is a draft until enough of the old and the new signers have signed it. Look at it, then sign it with `--key` alone.
+    A change remains a draft until enough of both the old and the new signers have signed it. Review the draft, then sign it by
+    passing only `--key`.
     """
     changes = bool(signers or threshold or root_signers or publishers or expires)
-    with _repository(folder, new=changes) as found:
+    with _repository(folder, new=changes) as repo:
         from ..client.deployment.releases.keys import public_key
         from ..client.deployment.releases.repository import Keys
 
@@ -209,8 +210,8 @@ def root(
         )
         if changes or key_path:
             signer = _signer(key_path) if key_path else None
-            found.sign_root(signer, change if changes else None, **_valid(expires), replace=replace)
-        _show(found)
+            repo.sign_root(signer, change if changes else None, **_valid(expires), replace=replace)
+        _show(repo)
 
 
 @contextmanager
@@ -220,8 +221,8 @@ def _repository(folder: Path, *, new: bool = False) -> Iterator[Repository]:
     require_tuf()
     from ..client.deployment.releases.repository import repository
 
-    with repository(folder, datetime.fromtimestamp(current_session().clock(), UTC), new=new) as found:
-        yield found
+    with repository(folder, datetime.fromtimestamp(current_session().clock(), UTC), new=new) as repo:
+        yield repo
 
 
 def _signer(path: Path) -> Signer:

@@ -1,4 +1,4 @@
-"""`aip reputation`: how well agents have worked, and the runs that count against one (docs/advanced/reputation.md)."""
+"""`aip reputation`: shows agents' reputation scores, and the runs that lowered them (docs/advanced/reputation.md)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LIST = "list"
 
 
 class ReputationGroup(CommandGroup):
-    """Runs `list` without the name of a command."""
+    """A command group that runs `list` if no subcommand is given."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names):
@@ -38,7 +38,7 @@ def reputation() -> None:
 
 
 def _name(agent: str) -> str:
-    """The agent without the digest of its code."""
+    """Return an agent's address without the digest of its code version."""
     _, slash, key = agent.partition("/")
     return f"{base_type(agent)}{slash}{key}"
 
@@ -50,7 +50,7 @@ def _score(title: str, form: str, unrated: str = "-", *, right: bool = False) ->
 
 
 def _weakest(row: Row) -> str:
-    """The factor whose score is the agent's."""
+    """Return the name of the weakest factor, which determines the agent's overall score."""
     return next((name for name, score in row["factors"].items() if score == row["score"]), "")
 
 
@@ -82,10 +82,10 @@ AGAINST = (
     """,
 )
 def list_reputations(session: Session) -> None:
-    """List the agents by capability, those with the best score first."""
+    """List the agents by capability, highest score first."""
     with session.platform() as platform:
-        known = platform.reputations()
-    rows: list[Row] = [{"capability": name, **row} for row in known for name in row["capabilities"]]
+        agents = platform.reputations()
+    rows: list[Row] = [{"capability": name, **row} for row in agents for name in row["capabilities"]]
     rows.sort(key=lambda row: (row["capability"], -(row["score"] or {"mean": 0.5})["mean"], row["agent"]))
     show_rows(
         session, rows, BY_CAPABILITY, nothing="no agents are deployed; run a plan: aip submit plan.yaml"
@@ -101,13 +101,13 @@ def list_reputations(session: Session) -> None:
 )
 @click.argument("name", metavar="NAME")
 def show(session: Session, name: str) -> None:
-    """Show an agent's factors, and the runs that count against it.
+    """Show the factors of an agent's reputation, and the runs that count against it.
 
-    NAME is a type of agents (greeter), whose agents in runs share a reputation, or a standing agent (greeter/ada).
+    NAME is an agent type (greeter), whose agents in runs share one reputation, or an agent outside of runs (greeter/ada).
     """
     with session.platform() as platform:
-        found = platform.reputation(name)
-    show_value(session, found, lambda: _show(session, found))
+        report = platform.reputation(name)
+    show_value(session, report, lambda: _show(session, report))
 
 
 def _show(session: Session, found: Row) -> None:
@@ -120,7 +120,7 @@ def _show(session: Session, found: Row) -> None:
 
 @reputation.command("rebuild", examples="aip reputation rebuild")
 def rebuild(session: Session) -> None:
-    """Read the reputation of all agents again from the journals of ended runs."""
+    """Rebuild the reputation of all agents from the journals of finished runs."""
     with session.local_platform() as platform:
         count = platform.rebuild_reputations()
     show_value(session, {"runs": count}, lambda: session.say(f"read {text.count(count, 'run')}"))

@@ -1,4 +1,4 @@
-"""`aip restored`: the work that is held after a restore, and the decisions on it."""
+"""`aip restored`: lists the unfinished work that is held after a restore, and releases, resolves or cancels it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def restored() -> None:
     """,
 )
 def list_held(session: Session) -> None:
-    """List the runs, messages, timers and firings that are held, with what each would do."""
+    """List the held runs, messages, timers and schedule firings, with what each would do."""
     with session.platform() as platform:
         rows = platform.approvals(all=True, kinds=[RESTORED])
     if session.format is not Format.TABLE or not rows:
@@ -67,7 +67,7 @@ def _lines(row: Json) -> Iterator[str]:
 
 
 def _decision(action: str, summary: str) -> None:
-    """Add the command for one action."""
+    """Register the subcommand `aip restored ACTION`."""
 
     @restored.command(
         action,
@@ -115,11 +115,11 @@ _decision("cancel", "Cancel restored work. Its clean-ups and compensations run, 
 )
 @click.option("--dry-run", is_flag=True, help="Only print what would become of the held work.")
 def settle(session: Session, log: Path, complete: bool, dry_run: bool) -> None:
-    """Decide on the held work by the original's newer audit log.
+    """Decide on the held work using the original platform's newer audit log.
 
-    LOG is the old data directory, a copy of its folder audit/, or an export. It is verified first. Its kill orders, revoked keys,
-    erasures and spending count again, and its effects are not repeated. Starts the platform if none is running. Exit code 4
-    if work stays held.
+    LOG is the old data directory, a copy of its folder audit/, or an export. The log is verified first. Its kill orders, key
+    revocations, erasures and spending are applied again, and its effects are not repeated. Starts the platform if none is
+    running. Exit code 4 if some work stays held.
     """
     from ..operations.backup.settle import Settler
     from .audit.log import recorder

@@ -18,7 +18,7 @@ from .submit import show_run_id
 
 
 def _next(row: Row) -> str:
-    return next((str(one["at"]) for one in row["next"]), "")
+    return next((str(firing["at"]) for firing in row["next"]), "")
 
 
 COLUMNS = (
@@ -45,7 +45,7 @@ COLUMNS = (
 def schedule() -> None:
     """Submit plans on a schedule: create, list, show, pause, resume, run, rm.
 
-    The platform stays up while a schedule is active. --catch-up decides about times that pass while it is down.
+    The platform stays up while a schedule is active. --catch-up determines what happens to times missed while it was down.
     """
 
 
@@ -94,8 +94,8 @@ def create(
 ) -> None:
     """Check a plan, pack its current code, and submit it on a schedule.
 
-    If the plan has an input `scheduled_at` (a string), it gets the planned time. Later changes of the plan or its code need a new
-    schedule.
+    If the plan has a string input `scheduled_at`, it receives the scheduled time. Later changes to the plan or its code need a
+    new schedule.
     """
     from ..orchestration import schedules
 
@@ -114,8 +114,8 @@ def create(
         )
     )
     with session.started_local_platform(lambda: check_file(plan, session.client)) as platform:
-        made = platform.create_schedule(plan.absolute(), collect_inputs(inputs), declared, by=person())
-    _show(session, made)
+        created = platform.create_schedule(plan.absolute(), collect_inputs(inputs), declared, by=person())
+    _show(session, created)
 
 
 @schedule.command(
@@ -127,7 +127,7 @@ def create(
 )
 def list_schedules(session: Session) -> None:
     """List schedules, with their next time and the number of earlier runs."""
-    with session.local_platform() as platform:  # A remote one has this method too.
+    with session.local_platform() as platform:  # A remote platform has `schedules` too.
         rows = platform.schedules()
     nothing = 'no schedules; create one: aip schedule create plan.yaml --cron "0 9 * * *"'
     show_rows(session, rows, COLUMNS, nothing=nothing)
@@ -150,30 +150,30 @@ def show(session: Session, name: str) -> None:
 @schedule.command("pause", examples="aip schedule pause report")
 @click.argument("name")
 def pause(session: Session, name: str) -> None:
-    """Pause a schedule: no new runs start until `resume`. Running ones continue."""
+    """Pause a schedule, so that it starts no new runs until `resume`. Runs in progress continue."""
     with session.local_platform() as platform:
-        made = platform.pause_schedule(name)
-    show_value(session, made, lambda: session.say(f"{name} is paused; next  aip schedule resume {name}"))
+        row = platform.pause_schedule(name)
+    show_value(session, row, lambda: session.say(f"{name} is paused; next  aip schedule resume {name}"))
 
 
 @schedule.command("resume", examples="aip schedule resume report")
 @click.argument("name")
 def resume(session: Session, name: str) -> None:
-    """Resume a schedule with its next time. Times that passed during the pause are not made up for."""
+    """Resume a schedule at its next time. Times missed during the pause are not caught up."""
     with session.local_platform() as platform:
-        made = platform.resume_schedule(name)
+        row = platform.resume_schedule(name)
     show_value(
-        session, made, lambda: session.say(f"{name} is resumed; its next run is {_next(made) or 'never'}")
+        session, row, lambda: session.say(f"{name} is resumed; its next run is {_next(row) or 'never'}")
     )
 
 
 @schedule.command("rm", examples="aip schedule rm report")
 @click.argument("name")
 def remove(session: Session, name: str) -> None:
-    """Remove a schedule. Its runs are kept, and running ones continue."""
+    """Remove a schedule. Its past runs are kept, and runs in progress continue."""
     with session.local_platform() as platform:
-        made = platform.remove_schedule(name)
-    show_value(session, made, lambda: session.say(f"{name} is removed"))
+        row = platform.remove_schedule(name)
+    show_value(session, row, lambda: session.say(f"{name} is removed"))
 
 
 @schedule.command(
@@ -185,7 +185,7 @@ def remove(session: Session, name: str) -> None:
 )
 @click.argument("name")
 def run(session: Session, name: str) -> None:
-    """Start a run of a schedule now, in addition to its times, and print its id; of a trigger, that of its message."""
+    """Start an extra run of a schedule immediately, and print the run's id. For a trigger, print the message's id."""
     with session.local_platform() as platform:
         show_run_id(session, platform.run_schedule(name))
 
@@ -195,7 +195,7 @@ def _show(session: Session, made: Json) -> None:
 
 
 def lines(made: Json) -> Iterator[str]:
-    """The lines that describe a schedule: its rules, its next times and its earlier runs."""
+    """Yield lines that describe a schedule: its rules, its next times and its earlier runs."""
     rules = [f"overlap {made['overlap']}", f"catch-up {made['catch_up']}"]
     rules += [f"jitter {text.duration(made['jitter_s'])}"] if made["jitter_s"] else []
     fields: list[tuple[str, Any]] = [
@@ -204,7 +204,7 @@ def lines(made: Json) -> Iterator[str]:
         ("rules", ", ".join(rules)),
         ("starts", text.moment(made["starts_at_s"])),
         ("ends", text.moment(made["ends_at_s"])),
-        *(("next" if number == 0 else "", one["at"]) for number, one in enumerate(made["next"])),
+        *(("next" if number == 0 else "", firing["at"]) for number, firing in enumerate(made["next"])),
         ("waiting", ", ".join(made["waiting"])),
         ("running", ", ".join(made["running"])),
         ("last run", made["last_run"]),

@@ -1,4 +1,7 @@
-"""`aip secret`: stores keys that plans refer to by name. Values are never arguments, since those stay in the shell's history."""
+"""`aip secret`: stores the secrets that plans refer to by name.
+
+Values are never passed as arguments, since those would stay in the shell's history.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,7 @@ def secret() -> None:
 @click.argument("name")
 @click.option("--keyring", is_flag=True, help="Store it in the system's keyring instead of a file.")
 def set_secret(session: Session, name: str, keyring: bool) -> None:
-    """Store a value, which is read from stdin or asked for. A gateway needs a deploy key."""
+    """Store a secret, read from stdin or from a prompt. Through a gateway this needs a deploy key."""
     secrets.check_name(name)
     value = read_value(name)
     if place := session.place[1]:
@@ -77,7 +80,7 @@ def set_secret(session: Session, name: str, keyring: bool) -> None:
     """,
 )
 def list_secrets(session: Session) -> None:
-    """List the names of secrets that are stored in files. Those in a keyring cannot be listed."""
+    """List the names of secrets that are stored in files. Secrets in a keyring cannot be listed."""
     if place := session.place[1]:
         with _gateway(place) as platform:
             files = dict.fromkeys(platform.secret_names(), "")
@@ -108,7 +111,7 @@ def _gateway(place: Place) -> closing[RemotePlatform]:
 
 
 def read_value(name: str, hint: str = "", *, twice: bool = False) -> str:
-    """Read the value from a prompt that hides it, or from stdin. `twice`: a typing error would lose something."""
+    """Read a secret from a hidden prompt, or from stdin. With `twice`, the prompt asks again to catch typos."""
     if sys.stdin.isatty():
         value: str = click.prompt(name, hide_input=True, confirmation_prompt=twice, err=True)
         return value

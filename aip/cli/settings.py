@@ -1,4 +1,4 @@
-"""`aip settings`: the settings in force on this machine's platform, and checks and a sample of aip.yaml."""
+"""`aip settings`: shows the local platform's effective settings, validates aip.yaml, and prints a sample file."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ def settings() -> None:
     """,
 )
 def show(session: Session) -> None:
-    """Show every setting in force, and the origin of its value.
+    """Show every effective setting, and where its value comes from.
 
-    Limits are read when the platform starts; later changes of the file are shown beside them. All other settings follow the
-    file. If the file is invalid, the last valid values stay in force.
+    Limits are read when the platform starts, so later edits to them are shown next to the effective value. All other settings
+    follow the file. If the file is invalid, the last valid values stay in force.
     """
     from ..storage.settings.file import SECTIONS, SettingsInvalid, check, read
 
@@ -68,11 +68,11 @@ def check_file(session: Session) -> None:
     """Check AIP_HOME/aip.yaml, and list every mistake with its line."""
     from ..storage.settings.file import FILE, check, flat
 
-    found = check(session.home)
+    sections = check(session.home)
     path = session.home.root / FILE
     names = sorted(
         f"{name}.{setting}"
-        for name, values in found.items()
+        for name, values in sections.items()
         for setting in flat(values.model_dump(mode="json", exclude_unset=True))
     )
     line = f"{path} is valid: {len(names)} set"
@@ -89,7 +89,7 @@ def check_file(session: Session) -> None:
     """,
 )
 def sample(session: Session) -> None:
-    """Print a file with every setting, its default and its meaning, commented out, as a template."""
+    """Print a template for aip.yaml with every setting, its default and its meaning, all commented out."""
     from ..storage.settings.file import sample as written
 
     show_value(session, {"text": written()}, lambda: session.write(written().rstrip("\n")))
@@ -121,7 +121,7 @@ def _rows(session: Session, name: str, document: Document | None) -> Sequence[Js
 
 
 def _in_force(session: Session, name: str, configured: Section | None) -> tuple[Section, str]:
-    """The section in force, and its origin if the file has changed since."""
+    """Return the effective values of a settings section, and a description of where they come from."""
     from aip.actors.launch import launcher
 
     from ..storage.settings.current import last_good

@@ -1,8 +1,8 @@
 """`aip submit`: runs a plan on this machine's platform, or on a cluster, and follows it.
 
-With `--address` the plan's folder is sent to a cluster as a Ray job. `on_head` submits it to the platform there and prints the
-run's progress, which `JobPlatform` reads from the job's output. The run is drawn and ends with the same exit codes as on this
-machine.
+With `--address` the plan's folder is sent to a cluster as a Ray job. `on_head` submits the plan to the platform there and
+prints the run's progress, which `JobPlatform` reads from the job's output. The display and the exit codes are the same as for a
+local run.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from ..client.interface import PlatformAPI
     from ..results.runs import LogLine, RunEvent, RunView
 
-FOREIGN_LINES_MAX = 20  # Of a job's other output: its end explains a crash.
-# Before each kill: early enough for a short run, late enough to hit work in progress.
+FOREIGN_LINES_MAX = 20  # The last lines kept of a job's non-record output, which may explain a crash.
+# The range of the delay before each kill: early enough for a short run, late enough to hit work in progress.
 CHAOS_DELAY_S = (0.1, 0.8)
 CHAOS_POLL_S = 0.05
 
@@ -118,8 +118,8 @@ def submit(
 ) -> None:
     """Run a plan and follow it.
 
-    Starts a platform if none is running. The first Ctrl-C cancels the run and waits until it has ended; the second one leaves at
-    once.
+    Starts a platform if none is running. The first Ctrl-C cancels the run and waits until it has ended; a second Ctrl-C exits
+    immediately.
 
     A plan without tasks is a service. With --update a running service keeps its conversations, checkpoints, approvals, timers and
     spending; if the update fails, the old version keeps serving.
@@ -154,11 +154,10 @@ def submit(
             hint="leave out --update; `aip resume RUN --code current` gives a run new code",
         )
     if warnings := [*unused_keys(parsed), *model_warnings(session, parsed, runs_here=not address)]:
-        session.say(
-            "\n".join(f"{one.file}:{one.line}: warning: {one.message}; {one.suggestion}" for one in warnings)
-        )
+        session.say("\n".join(f"{w.file}:{w.line}: warning: {w.message}; {w.suggestion}" for w in warnings))
     resolved = resolve_inputs(parsed, collect_inputs(inputs), Path.cwd())
-    values = {name: value for name, value in resolved.items() if value is not None}  # None: use the default.
+    # None selects the default.
+    values = {name: value for name, value in resolved.items() if value is not None}
     options: dict[str, Any] = {"idempotency_key": idempotency_key, "by": person(), "rank_by": rank_by}
     if update:
         options["update"] = True
@@ -191,7 +190,7 @@ def submit(
 
                 show_indexing(session, platform, run_id)
 
-        if update:  # Not followed: Ctrl-C would cancel a service that ran before.
+        if update:  # Do not follow an update, since Ctrl-C would cancel a service that was already running.
             show_folders()
             *_, view = platform.watch(run_id)
             click.get_current_context().exit(show_outcome(session, platform, view))
@@ -205,7 +204,7 @@ def submit(
 
 def show_run_id(session: Session, run_id: str) -> None:
     show_value(session, {"run": run_id}, lambda: session.write(run_id))
-    if run_id.startswith("m-"):  # A trigger has sent a message.
+    if run_id.startswith("m-"):  # A trigger sends a message instead of starting a run.
         session.say(f"next  aip messages show {run_id}")
     else:
         session.say(f"next  aip logs -f {run_id}   or   aip run show {run_id}")
@@ -250,7 +249,7 @@ def start_job(address: str, token: str, plan: Path, submission: Json) -> Job:
     files = files_to_copy(folder)
     with tempfile.TemporaryDirectory(prefix="aip-submit-") as scratch:
         root = Path(scratch)
-        # In a subfolder, so that no module of the plan is imported instead of one of AIP's.
+        # Put the plan's files in a subfolder, so that none of its modules can shadow AIP's.
         for file in files:
             copy = root / on_head.FOLDER / file
             copy.parent.mkdir(parents=True, exist_ok=True)
@@ -262,7 +261,7 @@ def start_job(address: str, token: str, plan: Path, submission: Json) -> Job:
 
 
 class JobPlatform:
-    """A `RunWatcher` for the one run of a Ray job, read from the job's output."""
+    """A `RunWatcher` for a run that was submitted as a Ray job. It reads the run's progress from the job's output."""
 
     def __init__(self, session: Session, job: Job) -> None:
         from ..client.view_patches import ViewPatches
@@ -275,7 +274,7 @@ class JobPlatform:
         self._end: Json = {}
         self._files: dict[str, str] = {}
         self._foreign_lines: deque[str] = deque(maxlen=FOREIGN_LINES_MAX)
-        # In a thread, since Ctrl-C would end an iterator that is waiting, and more output follows.
+        # Read in a thread, because Ctrl-C would kill a blocked iterator while more output is still to come.
         threading.Thread(target=self._read, name="aip-job", daemon=True).start()
 
     def _read(self) -> None:
@@ -289,7 +288,7 @@ class JobPlatform:
             self._received.put(error)
 
     def _records(self) -> Iterator[tuple[str, Any]]:
-        """The records of the run. Prints messages, and raises errors."""
+        """Yield the job's records as (kind, value) pairs. `say` records are printed, and `error` records are raised."""
         while (record := self._received.get()) is not None:
             if isinstance(record, Exception):
                 raise record
@@ -303,7 +302,7 @@ class JobPlatform:
                 yield from record.items()
 
     def run_id(self) -> str:
-        """Wait until the platform has accepted the run."""
+        """Wait until the platform has accepted the run, and return its id."""
         for kind, value in self._records():
             if kind == "run":
                 return str(value)
@@ -315,7 +314,7 @@ class JobPlatform:
                 self._last = self._views.whole(value)
                 yield self._last
             elif kind == "file":
-                name, at, part = value  # After an interruption a file is sent again from its beginning.
+                name, at, part = value  # After an interruption, a file is resent from the start.
                 self._files[name] = self._files.get(name, "")[:at] + part
             elif kind == "end":
                 self._end = value
@@ -366,10 +365,10 @@ def _error_of(record: Json) -> AIPError:
 
 
 class Chaos:
-    """`--chaos SEED`: kills a cell and the run's process with SIGKILL while the run works, once each.
+    """Implements `--chaos SEED`: sends SIGKILL once to a cell and once to the run's process while the run is active.
 
-    It demonstrates that a run survives with the same result. The seed decides the order and the times. Other runs that
-    share these processes recover likewise. `with Chaos(...)` waits for the thread at the end.
+    This demonstrates that a run survives crashes with the same result. The seed determines the order and timing. Other runs
+    that share these processes recover too. Leaving the `with` block waits for the killing thread.
     """
 
     def __init__(self, session: Session, platform: PlatformAPI, run_id: str, seed: int) -> None:
@@ -400,7 +399,7 @@ class Chaos:
             self._session.say("chaos: the run ended before all processes were killed")
 
     def _find_processes(self) -> list[tuple[str, int]]:
-        """A cell of the run's code and the run's process, as soon as both exist; none if the run ends first."""
+        """Wait for the run's process and one of its cells, and return their names and pids; [] if the run ends first."""
         from aip.actors.records.run_spec import read_spec
 
         run_process = f"run-{self._run}"

@@ -1,6 +1,6 @@
-"""`aip top`: the platform's runs, cells, agents and open circuit breakers on one screen.
+"""`aip top`: shows the platform's runs, cells, agents and open circuit breakers on one screen.
 
-A sample contains the state of all nodes at one moment. CPU usage is measured between two samples, so the first has none.
+A sample is a snapshot of all nodes. CPU usage is measured between two samples, so the first sample has none.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from ..client import Platform
 
 INTERVAL_S = 2.0
-INTERVAL_S_MIN = 0.2  # At shorter intervals the measurement itself would use the CPU.
-RUNS_SHOWN_MAX = 20  # Each takes a request to its process.
-AGENTS_SHOWN_MAX = 40  # `-o json` has all.
-MARGIN_LINES = 10  # For titles, headers and the cursor.
+INTERVAL_S_MIN = 0.2  # At shorter intervals, sampling itself would use too much CPU.
+RUNS_SHOWN_MAX = 20  # Each run shown costs one request to its process.
+AGENTS_SHOWN_MAX = 40  # `-o json` lists all agents.
+MARGIN_LINES = 10  # Lines reserved for titles, headers and the cursor.
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ SORTS: dict[str, Callable[[Mapping[str, Any]], Any]] = {
 
 
 def sample(platform: Platform, now_s: float, sort: str, before: Sample | None = None) -> Sample:
-    """Take a sample. CPU usage is measured since the sample `before`."""
+    """Take a snapshot of the platform. CPU usage is measured since the earlier sample `before`."""
     agents = sorted(map(_agent, platform.agents(None)), key=SORTS[sort])
     earlier = {row["cell"]: row for row in before.cells} if before is not None else {}
     return Sample(
@@ -86,7 +86,7 @@ def _agent(agent: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _runs(platform: Platform) -> Iterator[dict[str, Any]]:
-    """Active runs, newest first."""
+    """Yield a row for each active run, newest first."""
     from ..orchestration.stored_runs.listing import run_list
 
     active = [row["run"] for row in run_list(platform).unfinished()]
@@ -109,8 +109,8 @@ def _cells(
     agents: Iterable[Mapping[str, Any]],
     earlier: Mapping[str, Mapping[str, Any]],
 ) -> Iterator[dict[str, Any]]:
-    """A row for each process that hosts agents. A process that has just started has no measurements yet."""
-    costs = {one["process"]: one for one in processes}
+    """Yield a row for each process that hosts agents. A process that has just started has no measurements yet."""
+    costs = {process["process"]: process for process in processes}
     hosted: dict[str, list[Mapping[str, Any]]] = {name: [] for name in costs if name.startswith("cell-")}
     for agent in agents:
         hosted.setdefault(agent["cell"], []).append(agent)
@@ -131,7 +131,7 @@ def _cells(
 
 
 def _percent(cost: Mapping[str, Any], last: Mapping[str, Any]) -> Any:
-    """The CPU usage of a process between two samples, in percent of one core; None if it is not in both."""
+    """Return a process's CPU usage between two samples, in percent of one core, or None if it is not in both."""
     if not cost or last.get("cpu_s") is None or last["pid"] != cost["pid"]:
         return None
     passed_s = cost["at_s"] - last["cpu_at_s"]
@@ -167,8 +167,8 @@ def _percent(cost: Mapping[str, Any], last: Mapping[str, Any]) -> Any:
 def top(session: Session, once: bool, interval_s: float, sort: str) -> None:
     """Show the platform's runs, cells, agents and open circuit breakers.
 
-    On a terminal and with `-o ndjson` (one sample a line) it continues until Ctrl-C, otherwise it prints one sample. Exit code
-    7 if no platform is running.
+    On a terminal, or with `-o ndjson` (one sample per line), the command continues until Ctrl-C; otherwise it prints one
+    sample. Exit code 7 if no platform is running.
     """
     interval_s = max(interval_s, INTERVAL_S_MIN)
     with session.local_platform() as platform:
@@ -176,13 +176,13 @@ def top(session: Session, once: bool, interval_s: float, sort: str) -> None:
         if once or not (is_live or session.format is Format.NDJSON):
             show(session, sample(platform, session.clock(), sort))
             return
-        found = samples(platform, session.clock, sort, interval_s)
-        with suppress(KeyboardInterrupt):  # The normal end.
+        stream = samples(platform, session.clock, sort, interval_s)
+        with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to end this command.
             if is_live:
-                _live(session, found)
+                _live(session, stream)
             else:
-                for one in found:
-                    show(session, one)
+                for snapshot in stream:
+                    show(session, snapshot)
 
 
 def samples(
@@ -192,7 +192,7 @@ def samples(
     interval_s: float,
     pause: Callable[[float], None] = time.sleep,
 ) -> Iterator[Sample]:
-    """Endless samples, one every `interval_s`."""
+    """Yield a sample every `interval_s`, forever."""
     last: Sample | None = None
     while True:
         last = sample(platform, clock(), sort, last)
@@ -211,13 +211,13 @@ def _live(session: Session, found: Iterator[Sample]) -> None:
     from rich.live import Live
 
     with Live(console=session.out, screen=True, auto_refresh=False) as live:
-        for one_sample in found:
-            live.update(Screen(one_sample, height=session.out.height), refresh=True)
+        for snapshot in found:
+            live.update(Screen(snapshot, height=session.out.height), refresh=True)
 
 
 @dataclass(frozen=True, slots=True)
 class Screen:
-    """One frame. `height` is the terminal's; None prints all lines."""
+    """A rich renderable for one frame of `aip top`. `height` is the terminal's height; None prints all lines."""
 
     sample: Sample
     height: int | None
@@ -225,20 +225,20 @@ class Screen:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         from rich.text import Text
 
-        found = self.sample
-        title = [text.clock_time(found.at_s), text.count(len(found.agents), "agent")]
-        title += [text.count(len(found.cells), "cell"), text.count(len(found.runs), "active run")]
+        state = self.sample
+        title = [text.clock_time(state.at_s), text.count(len(state.agents), "agent")]
+        title += [text.count(len(state.cells), "cell"), text.count(len(state.runs), "active run")]
         yield Text("  ".join(title), "bold")
-        yield from _section(found.runs, RUN_COLUMNS)
-        yield from _section(found.breakers, BREAKER_COLUMNS)
-        yield from _section(found.cells, CELL_COLUMNS)
+        yield from _section(state.runs, RUN_COLUMNS)
+        yield from _section(state.breakers, BREAKER_COLUMNS)
+        yield from _section(state.cells, CELL_COLUMNS)
         room = AGENTS_SHOWN_MAX
         if self.height is not None:
-            above = len(found.runs) + len(found.cells) + len(found.breakers)
+            above = len(state.runs) + len(state.cells) + len(state.breakers)
             room = max(self.height - above - MARGIN_LINES, 3)
-        yield from _section(found.agents[:room], AGENT_COLUMNS)
-        if len(found.agents) > room:
-            yield Text(f"and {len(found.agents) - room:,} more agents", "dim")
+        yield from _section(state.agents[:room], AGENT_COLUMNS)
+        if len(state.agents) > room:
+            yield Text(f"and {len(state.agents) - room:,} more agents", "dim")
 
 
 def _section(rows: Sequence[Row], columns: tuple[Column, ...]) -> Iterator[Table | str]:

@@ -1,5 +1,4 @@
-"""`aip transcript list | show | test | replay`: what agents asked of their models and tools, and what came back
-(docs/guides/transcripts.md)."""
+"""`aip transcript list | show | test | replay`: reads agents' recorded model and tool calls (docs/guides/transcripts.md)."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
 
 INDENT = "     "
 PROMPT_CHARS_MIN = 20
-SHOWN_CHARS_MAX = 2_000  # Of one text, without `--whole`.
+SHOWN_CHARS_MAX = 2_000  # The most characters shown of one text, without `--whole`.
 
 
 @click.group(
@@ -35,7 +34,7 @@ SHOWN_CHARS_MAX = 2_000  # Of one text, without `--whole`.
     """,
 )
 def transcript() -> None:
-    """Read what agents asked of their models and tools: list, show, test, replay."""
+    """Read agents' recorded model and tool calls: list, show, test, replay."""
 
 
 transcript.add_command(save_test)
@@ -47,7 +46,7 @@ def _usd(row: Row) -> str:
 
 
 def _state(row: Row) -> str:
-    has_passed = any(not one["is_refused"] for one in row.get("ungoverned", ()))
+    has_passed = any(not request["is_refused"] for request in row.get("ungoverned", ()))
     return str(row["state"]) + ",tool_failed" * bool(row.get("failed_tools")) + ",ungoverned" * has_passed
 
 
@@ -65,11 +64,14 @@ COLUMNS = (
 
 
 def _columns(session: Session, rows: list[Json]) -> list[Column]:
-    """The columns with the prompt. A narrow terminal loses some, and the prompt's end, rather than part of each id."""
+    """Return the table's columns, ending with the prompt.
+
+    On a narrow terminal some columns are dropped and the prompt is truncated, so that ids stay complete.
+    """
     from rich.cells import cell_len, set_cell_size
 
     width = session.out.width if sys.stdout.isatty() else sys.maxsize
-    cells = {one.title: [one.title, *(str(one.cell(row)) for row in rows)] for one in COLUMNS}
+    cells = {col.title: [col.title, *(str(col.cell(row)) for row in rows)] for col in COLUMNS}
     widths = {title: 2 + max(map(cell_len, column)) for title, column in cells.items()}
     for title in ("STEPS", "TOKENS", "FOR", "USD", "STARTED", "AGENT"):
         if width - sum(widths.values()) < PROMPT_CHARS_MIN:
@@ -77,10 +79,10 @@ def _columns(session: Session, rows: list[Json]) -> list[Column]:
     room = max(1, width - sum(widths.values()))
 
     def prompt(row: Row) -> str:
-        said = text.line(row.get("preview", "")) if row["readable"] else "(private)"
-        return said if cell_len(said) <= room else f"{set_cell_size(said, room - 1)}…"
+        preview = text.line(row.get("preview", "")) if row["readable"] else "(private)"
+        return preview if cell_len(preview) <= room else f"{set_cell_size(preview, room - 1)}…"
 
-    return [*(one for one in COLUMNS if one.title in widths), Column("PROMPT", prompt)]
+    return [*(col for col in COLUMNS if col.title in widths), Column("PROMPT", prompt)]
 
 
 @transcript.command(
@@ -102,14 +104,14 @@ def _columns(session: Session, rows: list[Json]) -> list[Column]:
     "--limit", type=click.IntRange(1), default=50, show_default=True, help="The maximum number to list."
 )
 def list_transcripts(session: Session, address: RunAddress | None, limit: int, **filters: str) -> None:
-    """List the transcripts of a run, a task, an agent or all, the latest first. It needs no running platform."""
+    """List transcripts, newest first, optionally of one run, task or agent. This needs no running platform."""
     run, task = "", ""
     if address is not None:
-        with session.runs() as known:
-            run, task = address.find(known), address.task or ""
+        with session.runs() as runs:
+            run, task = address.find(runs), address.task or ""
     with transcripts_of(session) as source:
         rows = transcript_rows(source, limit, run=run, task=task, **filters)
-        first = list(rows) if session.format is Format.TABLE else []  # Other formats may stream.
+        first = list(rows) if session.format is Format.TABLE else []  # Only a table needs all rows up front.
         nothing = "no transcript matches" if any(filters.values()) else "no transcripts"
         show_rows(session, first or rows, _columns(session, first) if first else (), nothing=nothing)
 
@@ -124,22 +126,22 @@ def list_transcripts(session: Session, address: RunAddress | None, limit: int, *
 @click.argument("id", metavar="ID")
 @click.option("--whole", is_flag=True, help="Print each request to a model, and long texts, in full.")
 def show(session: Session, id: str, whole: bool) -> None:
-    """Show a piece of work step by step: prompts, answers, tool calls, approvals, tokens, money and time.
+    """Show a transcript step by step: prompts, answers, tool calls, approvals, tokens, cost and time.
 
     ID is from `aip transcript list`, or `last`. It needs no running platform.
     """
     with transcripts_of(session) as source:
-        found = source.transcript(find_transcript(source, id), whole=whole)
+        record = source.transcript(find_transcript(source, id), whole=whole)
 
     def render() -> None:
-        for line in _Page(text.BLOCK_CHARS_MAX if whole else SHOWN_CHARS_MAX).lines(found):
+        for line in _Page(text.BLOCK_CHARS_MAX if whole else SHOWN_CHARS_MAX).lines(record):
             session.write(line)
 
-    show_value(session, found, render)
+    show_value(session, record, render)
 
 
 class _Page:
-    """A transcript for a terminal. Each line of a text is indented, so that none can pass for a step."""
+    """Formats a transcript for a terminal. Recorded text is indented, so that none of its lines can pass for a step."""
 
     def __init__(self, chars_max: int) -> None:
         self._chars_max = chars_max
@@ -151,10 +153,12 @@ class _Page:
         where = "/".join(filter(None, (found["run"], found["task"])))
         yield _joined(where, found["person"], f"kept until {text.moment(found['kept_until_s'])}")
         yield from self._said("given", found["arguments"])
-        for one in found.get("ungoverned", ()):
+        for request in found.get("ungoverned", ()):
             yield ""
-            yield _joined("ungoverned", one["what"], "refused" if one["is_refused"] else "passed the guard")
-            yield from self._said("because", one["why"])
+            yield _joined(
+                "ungoverned", request["what"], "refused" if request["is_refused"] else "passed the guard"
+            )
+            yield from self._said("because", request["why"])
         for step in found["steps"]:
             yield ""
             yield from self._step(step)
@@ -177,10 +181,10 @@ class _Page:
         request, result = step["request"], step["result"]
         if step["kind"] == "model" and isinstance(request.get("messages"), list):
             for message in request["messages"]:
-                told = message if isinstance(message, dict) else {"content": message}
-                # The model's own earlier answer stands above.
-                if told.get("content") and not (step["continues"] and told.get("role") == "assistant"):
-                    yield from self._said(text.line(told.get("role", ""), 20), told["content"])
+                entry = message if isinstance(message, dict) else {"content": message}
+                # The model's earlier answer was already printed above.
+                if entry.get("content") and not (step["continues"] and entry.get("role") == "assistant"):
+                    yield from self._said(text.line(entry.get("role", ""), 20), entry["content"])
         elif request is not None:
             yield from self._said("with", request)
         for approval in step["approvals"]:
@@ -188,7 +192,9 @@ class _Page:
             yield from self._said("approval", _joined(approval["decision"], by, approval["comment"]))
         if step["kind"] == "model" and isinstance(result, dict) and "tool_calls" in result:
             if result.get("instead_of"):
-                failed = ", ".join(f"{one['model']} ({one['code']})" for one in result["instead_of"])
+                failed = ", ".join(
+                    f"{attempt['model']} ({attempt['code']})" for attempt in result["instead_of"]
+                )
                 yield from self._said("fallback", f"{result['model']} answered instead of {failed}")
             if result.get("text"):
                 yield from self._said("answer", result["text"])
@@ -205,26 +211,26 @@ class _Page:
         if ended["error"] is not None:
             yield from self._said("error", f"[{ended['error']['code']}] {ended['error']['message']}")
             for title, name in (("at", "location"), ("", "traceback")):
-                if told := ended["error"]["details"].get(name):
-                    yield from self._said(title, str(told).rstrip()[-self._chars_max :])
+                if detail := ended["error"]["details"].get(name):
+                    yield from self._said(title, str(detail).rstrip()[-self._chars_max :])
         elif ended["result"] is not None:
             yield from self._said(label, ended["result"])
 
     def _said(self, label: str, value: Any) -> Iterator[str]:
-        told = value if isinstance(value, str) else text.compact_json(value)
-        first, *others = text.block(told, self._chars_max).split("\n")
+        content = value if isinstance(value, str) else text.compact_json(value)
+        first, *others = text.block(content, self._chars_max).split("\n")
         yield f"{INDENT}{label:<9} {first}"
         yield from (f"{INDENT}{'':<9} {line}" for line in others)
 
 
-def _cost(one: Json) -> list[str]:
-    usage = one["usage"]
+def _cost(record: Json) -> list[str]:
+    usage = record["usage"]
     if not usage or not usage["tokens"]:
         return []
     parts = {"cached_tokens": "from the cache", "cache_write_tokens": "written to the cache"}
     cache = ", ".join(f"{usage[unit]:,} {words}" for unit, words in parts.items() if usage.get(unit))
     tokens = text.count(usage["tokens"], "token") + (f" ({cache})" if cache else "")
-    return [tokens, f"usd {_usd(one)}" if usage["usd_micro"] else ""]
+    return [tokens, f"usd {_usd(record)}" if usage["usd_micro"] else ""]
 
 
 def _joined(*parts: str) -> str:

@@ -1,4 +1,4 @@
-"""`aip transcript test`: a real conversation as a test, which needs neither a model nor a platform (docs/guides/testing.md)."""
+"""`aip transcript test`: saves a real conversation as a test that needs no model or platform (docs/guides/testing.md)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .framework.transcripts import find_transcript, transcripts_of
 
 ENTRY = re.compile(r"([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*):([A-Za-z_]\w*)\Z", re.ASCII)
 NAME = re.compile(r"[a-z0-9_]{1,64}\Z")
-# The conversation is in the JSON file alone: none of its texts becomes code.
+# The conversation goes only into the JSON file, so none of its text can become code.
 TEST = """import asyncio
 from pathlib import Path
 
@@ -61,9 +61,9 @@ def test_{name}() -> None:
     help="The folder for both files, from which the agent's module can be imported.  [default: this one]",
 )
 def save_test(session: Session, id: str, name: str, entry: str, into: Path) -> None:
-    """Write a transcript and a test for pytest, which fails when the agent departs from this conversation.
+    """Save a transcript with a pytest test that fails if the agent departs from this conversation.
 
-    The JSON file has all that was said, unencrypted: read it before you commit it.
+    The JSON file contains the whole conversation, unencrypted, so read it before you commit it.
     """
     with transcripts_of(session) as source:
         saved = source.transcript(find_transcript(source, id), whole=True)
@@ -74,8 +74,8 @@ def save_test(session: Session, id: str, name: str, entry: str, into: Path) -> N
     if saved["state"] not in ("succeeded", "failed"):
         raise UsageError(f"the work of {saved['id']} is {saved['state']}", hint="take one that has ended")
     planned, config = _of_plan(session, saved)
-    found = ENTRY.match(entry or planned)
-    if found is None:
+    match = ENTRY.match(entry or planned)
+    if match is None:
         raise UsageError(
             f"{entry!r} is not a class" if entry else f"no plan here names the class of {saved['agent']}",
             hint="name it: --agent agents:Support",
@@ -84,9 +84,9 @@ def save_test(session: Session, id: str, name: str, entry: str, into: Path) -> N
     if not NAME.match(name):
         raise UsageError(f"--name {name!r}: write up to 64 small letters, digits and underscores")
     test, data = into / f"test_{name}.py", into / f"test_{name}.json"
-    if taken := next((one for one in (test, data) if one.exists()), None):
+    if taken := next((path for path in (test, data) if path.exists()), None):
         raise UsageError(f"{taken} exists already", hint="give another --name")
-    code = TEST.format(module=found[1], attribute=found[2], name=name, config=repr(config))
+    code = TEST.format(module=match[1], attribute=match[2], name=name, config=repr(config))
     try:
         into.mkdir(parents=True, exist_ok=True)
         data.write_text(json.dumps(saved, ensure_ascii=False, indent=1) + "\n", encoding="utf-8")
@@ -100,7 +100,7 @@ def save_test(session: Session, id: str, name: str, entry: str, into: Path) -> N
 
 
 def _of_plan(session: Session, saved: Json) -> tuple[str, dict[str, Any]]:
-    """The class and the configuration of the agent, if it is of a run on this machine."""
+    """Return the class and configuration of a transcript's agent, or empty values unless it belongs to a local run."""
     from aip.actors.records.run_spec import read_spec
 
     if not saved["run"] or session.place[1] is not None:

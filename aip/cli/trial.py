@@ -1,4 +1,4 @@
-"""Follows new versions on trial until their turns have decided: `aip upgrade --watch`."""
+"""Implements `aip upgrade --watch`: follows each canary version until it is promoted, rolled back or left undecided."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from .framework.session import Json, Session
 if TYPE_CHECKING:
     from ..client import Platform
 
-POLL_EVERY_S = 1.0  # As often as turns are counted.
-LINES = 10  # Of progress, in the course of a watch.
+POLL_EVERY_S = 1.0  # The platform counts turns at the same interval.
+LINES = 10  # The number of progress lines printed during one watch.
 CODES = {"all": ExitCode.OK, "back": ExitCode.FAILED, "stays": ExitCode.DENIED_OR_HELD}
 
 
 def follow(session: Session, platform: Platform, rows: Sequence[dict[str, Any]]) -> ExitCode:
-    """Report how the trials of an upgrade go, and enter each one's end into its row as `trial`.
+    """Print the progress of an upgrade's canaries, and store each outcome in its row under `trial`.
 
-    The exit code is that of a failure if a version was taken back, else that of a decision to make if one stays on trial.
+    Return exit code 1 if a version was rolled back, otherwise 4 if a version remains a canary, otherwise 0.
     """
     watched = [row for row in rows if platform.trial(row["to"])["state"] == "watched"]
     try:
@@ -45,7 +45,7 @@ def _follow(session: Session, platform: Platform, row: dict[str, Any]) -> None:
             session.say(f"{text.clock_time(now)} {row['agent']}: canary until {until}{_counted(trial)}")
         time.sleep(POLL_EVERY_S)
         last, trial = trial, platform.trial(row["to"])
-    # The shard may have been restarted since, and then knows only how it ended.
+    # Merge with the last poll, since a restarted shard reports only the outcome and not the counts.
     row["trial"] = {
         **last,
         **{key: value for key, value in trial.items() if value is not None},
@@ -71,7 +71,7 @@ def _outcome(row: Json) -> str:
             return f"{row['to']} is no worse, and has all agents now{_counted(trial)}"
         case "back":
             why = {"fails": " fails more often, and", "slow": " is much slower, and"}
-            worse = why.get(trial.get("verdict", ""), "")  # A person may have done it.
+            worse = why.get(trial.get("verdict", ""), "")  # A manual rollback has no verdict.
             return f"{row['to']}{worse} was rolled back{_counted(trial)}"
         case _:
             stays = f"too few turns to judge: {row['to']} stays with {row['share']} % of the agents{_counted(trial)}"

@@ -1,4 +1,4 @@
-"""`aip audit export | verify-export | prove | receipt | report`: entries and proofs for others, and reports for auditors."""
+"""`aip audit export | verify-export | prove | receipt | report`: exports audit entries, proofs and compliance reports."""
 
 from __future__ import annotations
 
@@ -71,22 +71,22 @@ def export(
 ) -> None:
     """Write entries to a file, with a proof that they are from the log.
 
-    The proof, FILE.proof.jsonl, has the signed checkpoint, hashes of omitted entries, the policy revisions in force and a
-    statement of completeness. `aip audit verify-export` checks both files without a platform. Personal values stay encrypted;
-    --personal writes them to another file, by the number of their entry.
+    The proof, FILE.proof.jsonl, contains the signed checkpoint, the hashes of omitted entries, the policy revisions in force
+    and a statement of completeness. `aip audit verify-export` checks both files without a platform. Personal values stay
+    encrypted; --personal writes them decrypted to a separate file, keyed by entry number.
     """
     from ...governance.audit.signed_log import SignedLog
     from ...governance.audit_export.export import ExportRequest, proof_path, write_export
 
-    found = log_of(session, path)
-    log = SignedLog(found, witnessed=witnessed)
+    log_file = log_of(session, path)
+    log = SignedLog(log_file, witnessed=witnessed)
     order = ExportRequest(selection_of(options), form, out.name, session.clock(), person())
     proof = proof_path(out)
     with ExitStack() as files:
         data, parts = files.enter_context(_create(out, force)), files.enter_context(_create(proof, force))
         if personal:
             opened = files.enter_context(_create(out.with_name(f"{out.name}.personal.jsonl"), force))
-            end = write_export(log, order, data, parts, _personal_writer(session, found, opened))
+            end = write_export(log, order, data, parts, _personal_writer(session, log_file, opened))
         else:
             end = write_export(log, order, data, parts)
 
@@ -100,7 +100,7 @@ def export(
 
 
 def _personal_writer(session: Session, log: Path, out: BinaryIO) -> Callable[[dict[str, Any]], None]:
-    """A function that writes the decrypted personal values of an entry as one line."""
+    """Return a function that writes the decrypted personal values of an entry as one JSON line."""
     from ...governance.audit.content import CONTENT
     from ...runtime.turns.audit_note import PERSONAL
 
@@ -155,25 +155,25 @@ def verify_export(session: Session, file: Path, keys: tuple[str, ...], witnesses
 def _verify_file(session: Session, file: Path, trusted: list[Verifier], witnesses: int) -> None:
     from ...governance.audit_export.verify_export import verify_export as verify
 
-    found = verify(file, trusted, witnesses)
+    result = verify(file, trusted, witnesses)
 
     def render() -> None:
         session.write(
-            f"valid: {file}, {text.count(found.entries, 'record')}, {'complete' if found.complete else 'partial'}"
+            f"valid: {file}, {text.count(result.entries, 'record')}, {'complete' if result.complete else 'partial'}"
         )
-        session.write(found.statement)
-        session.write(f"from  {text.moment(found.first_at)} to {text.moment(found.last_at)}")
-        session.write(f"log   {found.origin}, {found.size} entries, root {found.root}")
-        if found.lost:
-            session.write(f"lost  {found.lost} entries that producers sent and the log did not receive")
-        for revision in found.revisions:
+        session.write(result.statement)
+        session.write(f"from  {text.moment(result.first_at)} to {text.moment(result.last_at)}")
+        session.write(f"log   {result.origin}, {result.size} entries, root {result.root}")
+        if result.lost:
+            session.write(f"lost  {result.lost} entries that producers sent and the log did not receive")
+        for revision in result.revisions:
             session.write(
                 f"policy {revision.revision} since {text.moment(revision.at)} (entry {revision.index})"
             )
-        for name in found.witnesses:
+        for name in result.witnesses:
             session.write(f"witness {name}")
 
-    show_value(session, msgspec.to_builtins(found), render)
+    show_value(session, msgspec.to_builtins(result), render)
 
 
 def _verify_entry(session: Session, file: Path, trusted: list[Verifier], witnesses: int) -> None:
@@ -183,9 +183,9 @@ def _verify_entry(session: Session, file: Path, trusted: list[Verifier], witness
         raise NotFound(f"there is no file {file}")
     with file.open("rb") as data:
         proof = data.read(PROOF_CHARS_MAX + 1).decode("utf-8", "replace")
-    found = verify_proof(proof, trusted, witnesses)
-    entry, checkpoint = found.entry, found.checkpoint
-    message = None if found.message is None else message_fields(found.message)
+    proven = verify_proof(proof, trusted, witnesses)
+    entry, checkpoint = proven.entry, proven.checkpoint
+    message = None if proven.message is None else message_fields(proven.message)
 
     def render() -> None:
         session.write(f"valid: entry {entry['index']} of {checkpoint.origin}, of {text.moment(entry['at'])}")
@@ -201,7 +201,7 @@ def _verify_entry(session: Session, file: Path, trusted: list[Verifier], witness
         "size": checkpoint.size,
         "root": checkpoint.root.hex(),
     }
-    show_value(session, {**value, "message": message, "witnesses": found.witnesses}, render)
+    show_value(session, {**value, "message": message, "witnesses": proven.witnesses}, render)
 
 
 @click.command(
@@ -241,16 +241,16 @@ def prove(
     from ...governance.audit_export.entry_proof import prove as make
     from ...governance.audit_export.entry_proof import prove_under
 
-    found = SignedLog(log_of(session, path), witnessed=witnessed)
+    log = SignedLog(log_of(session, path), witnessed=witnessed)
     if root is None:
-        proof = make(found, index, message)
+        proof = make(log, index, message)
     elif witnessed:
         raise UsageError(
             "--witnessed and --root exclude each other", hint="a root has its own checkpoint of the log"
         )
     else:
-        checkpoint, shard, root_note = _root_of(root, found.origin)
-        proof = prove_under(SignedLog(found.path, note_text=checkpoint), index, message, shard, root_note)
+        checkpoint, shard, root_note = _root_of(root, log.origin)
+        proof = prove_under(SignedLog(log.path, note_text=checkpoint), index, message, shard, root_note)
     if out is None:
         click.echo(proof, nl=False)
         return
@@ -275,7 +275,7 @@ def prove(
 def receipt(session: Session, id: str, out: Path | None, force: bool) -> None:
     """Prove an action's requester, rule, approvers and outcome.
 
-    ID is that of its approval, or of a message or run with one approved action.
+    ID identifies the action's approval, or a message or run that has exactly one approved action.
     """
     from ...governance.audit.signed_log import SignedLog, verifiers
     from ...governance.audit_export import receipt as receipts
@@ -286,17 +286,18 @@ def receipt(session: Session, id: str, out: Path | None, force: bool) -> None:
         )
     log, (work, _, name) = log_of(session, None), id.partition("/")
     if not work.startswith("m-") and not WHOLE_ID.match(work):
-        with session.runs() as known:
-            work = RUN.convert(work, None, None).find(known)
+        with session.runs() as runs:
+            work = RUN.convert(work, None, None).find(runs)
     with session.platform_if_any() as platform:
-        if platform is not None:  # By itself it signs new entries only once a second.
+        # Force a checkpoint, since the platform signs new entries only once a second.
+        if platform is not None:
             platform.get(platform.audit.checkpoint())
     data = receipts.make(SignedLog(log), f"{work}/{name}".rstrip("/"), disclosure(session, log))
-    found = receipts.verify(data, verifiers(log))
+    verified = receipts.verify(data, verifiers(log))
     if out is not None:
         with _create(out, force) as file:
             file.write(data)
-    _show_receipt(session, found)
+    _show_receipt(session, verified)
 
 
 def _show_receipt(session: Session, found: dict[str, Any]) -> None:
@@ -305,20 +306,20 @@ def _show_receipt(session: Session, found: dict[str, Any]) -> None:
         ("work", found["work"]),
         ("requester", found["requester"]),
     ]
-    for one in found["approvals"]:
-        said = (
-            one["by"],
-            one["role"],
-            text.moment(one["at_s"]),
-            one["is_corrected"] and "with corrected arguments",
+    for approval in found["approvals"]:
+        details = (
+            approval["by"],
+            approval["role"],
+            text.moment(approval["at_s"]),
+            approval["is_corrected"] and "with corrected arguments",
         )
-        lines.append(("rule", one["rule"] or "none of rules.yaml: the capability or the policy asked"))
-        lines.append(("decision", ", ".join(filter(None, (one["decision"], *said)))))
+        lines.append(("rule", approval["rule"] or "none of rules.yaml: the capability or the policy asked"))
+        lines.append(("decision", ", ".join(filter(None, (approval["decision"], *details)))))
     lines += [("outcome", found["outcome"]), ("verified", f"entries {found['entries']} of {found['origin']}")]
     show_value(
         session,
         found,
-        lambda: session.write("\n".join(f"{name:<9}  {text.line(one)}" for name, one in lines)),
+        lambda: session.write("\n".join(f"{name:<9}  {text.line(value)}" for name, value in lines)),
     )
 
 
@@ -326,7 +327,7 @@ def _root_of(folder: Path, origin: str) -> tuple[str, ShardProof, str]:
     from ...governance.audit.merkle_tree import Unverified
     from ...governance.audit.root_log import LEAVES, RootFolder
 
-    if not (folder / LEAVES).is_file():  # `RootFolder` would create one.
+    if not (folder / LEAVES).is_file():  # Check first, because `RootFolder` would create a missing root.
         raise NotFound(f"--root: {folder} has no root", hint="`aip audit root LOG --memory DIR` makes one")
     with RootFolder(folder, os.urandom) as root:
         try:
@@ -368,50 +369,50 @@ def report(
         raise UsageError(f"--out: {out.name} is neither .md nor .html", hint="the ending selects the format")
     selection = selection_of({"since": since, "until": until})
     log = log_of(session, path)
-    standing = _standing(log, verifiers_of(keys))
+    log_state = _verified_state(log, verifiers_of(keys))
     facts = compliance_report.log_facts(LogReader(log).new(), selection)
-    basis = compliance_report.Basis(facts, standing, since, until, session.clock(), person())
-    made = compliance_report.report(KNOWN[framework], basis)
+    basis = compliance_report.Basis(facts, log_state, since, until, session.clock(), person())
+    document = compliance_report.report(KNOWN[framework], basis)
     if out is None:
-        click.echo(compliance_report.render_markdown(made), nl=False)
+        click.echo(compliance_report.render_markdown(document), nl=False)
         return
     render = compliance_report.render_html if out.suffix == ".html" else compliance_report.render_markdown
     with _create(out, force) as file:
-        file.write(render(made).encode())
-    session.say(f"{out}: {made.framework.title}, {text.count(len(made.findings), 'clause')}")
+        file.write(render(document).encode())
+    session.say(f"{out}: {document.framework.title}, {text.count(len(document.findings), 'clause')}")
 
 
-def _standing(log: Path, trusted: list[Verifier]) -> LogState:
-    """The state of the whole log: verified from its first entry to its last."""
+def _verified_state(log: Path, trusted: list[Verifier]) -> LogState:
+    """Verify the log from its first entry to its last, and return its state for a compliance report."""
     from ...governance.audit import signed_note
     from ...governance.audit.segments import checkpoint_path
     from ...governance.audit.signed_log import verifiers
     from ...governance.audit_export.compliance_report import LogState
 
-    found = verify_log(log, trusted)
+    result = verify_log(log, trusted)
     signed = checkpoint_path(log)
     opened = None
-    if signed.is_file() and found.ok:
+    if signed.is_file() and result.ok:
         opened = signed_note.open_note(signed.read_text(encoding="utf-8"), trusted or verifiers(log))
-    problems = list(found.problems[:PROBLEMS_SHOWN_MAX])
+    problems = list(result.problems[:PROBLEMS_SHOWN_MAX])
     if not signed.is_file():
         problems.append("no signed checkpoint: anybody who can write the file can rewrite all of it")
     return LogState(
         origin=opened.checkpoint.origin if opened else str(log),
-        size=opened.checkpoint.size if opened else found.first + found.entries,
-        root=opened.checkpoint.root.hex() if opened else found.root,
-        verified=found.ok and opened is not None,
+        size=opened.checkpoint.size if opened else result.first + result.entries,
+        root=opened.checkpoint.root.hex() if opened else result.root,
+        verified=result.ok and opened is not None,
         problems=tuple(problems),
         trusted_key=bool(trusted),
         witnesses=len(opened.witnessed) if opened else 0,
-        oldest_at=found.first_at,
-        dropped=found.first,
+        oldest_at=result.first_at,
+        dropped=result.first,
     )
 
 
 @contextmanager
 def _create(path: Path, force: bool) -> Iterator[BinaryIO]:
-    """A private file. An existing one is replaced only with `force`."""
+    """Open a new file that only its owner can read. An existing file is replaced only with `force`."""
     with ExitStack() as stack:
         try:
             file = stack.enter_context(private_file(path, replace=force))

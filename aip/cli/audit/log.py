@@ -1,7 +1,7 @@
-"""Parts that the commands of `aip audit` share: the files of the log, its keys, and options that select entries.
+"""Shared parts of the `aip audit` commands: the log's files, its keys, and the options that select entries.
 
-A running platform writes the log in a process of its own. If none runs, a command can write to the log as `OfflineLog`; a log
-that another process has open is refused (`audit.held`).
+A running platform writes the log from a dedicated process. If no platform runs, a command can write through `OfflineLog`, which
+raises `audit.held` if another process has the log open.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-Change = tuple[str, str, dict[str, Any]]  # Its kind, subject and detail.
+Change = tuple[str, str, dict[str, Any]]  # The kind, subject and detail of an audit entry.
 PATH = click.Path(path_type=Path)
-KEY_FILE_BYTES_MAX = 64 * 2**10  # Some hundred public keys, one a line.
+KEY_FILE_BYTES_MAX = 64 * 2**10  # Enough for several hundred public keys, one per line.
 
 
 # Options --------------------------------------------------------------------------------------------------------------
 
 
 def filters(command: F) -> F:
-    """Options that select entries. The command passes them to `selection_of`."""
+    """Add the options that select audit entries. The command passes their values to `selection_of`."""
     options = (
         click.option("--kind", "kinds", multiple=True, help="Only kinds that begin with this; repeatable."),
         click.option("--subject", default="", help="Only entries whose subject contains this."),
@@ -57,7 +57,7 @@ def filters(command: F) -> F:
 
 
 def times(command: F) -> F:
-    """`--since` and `--until`."""
+    """Add the options `--since` and `--until` to a command."""
     since = click.option(
         "--since",
         type=TIME,
@@ -80,7 +80,7 @@ def selection_of(options: dict[str, Any]) -> Selection:
     return Selection(**{**options, "kinds": tuple(options.get("kinds", ()))})
 
 
-# The command passes the keys to `verifiers_of`.
+# A command with this option passes its values to `verifiers_of`.
 trust = click.option(
     "--trust",
     "keys",
@@ -91,14 +91,14 @@ trust = click.option(
 
 
 def verifiers_of(keys: tuple[str, ...]) -> list[Verifier]:
-    """The verifiers of keys in C2SP's text form, or of files that contain some."""
+    """Return a verifier for each public key. An argument is a key in C2SP text form, or a file of such keys."""
     from ...governance.audit.signed_note import Verifier
 
-    found = []
+    verifiers = []
     for key in keys:
         lines = key if "+" in key and not Path(key).is_file() else _read_key_file(Path(key))
-        found += [Verifier.parse(line) for line in lines.splitlines() if line.strip()]
-    return found
+        verifiers += [Verifier.parse(line) for line in lines.splitlines() if line.strip()]
+    return verifiers
 
 
 def _read_key_file(path: Path) -> str:
@@ -116,34 +116,33 @@ def _read_key_file(path: Path) -> str:
 
 
 def log_of(session: Session, path: Path | None) -> Path:
-    """The log at this path, by default that of the home. Raises `NotFound`."""
+    """Return the path of the audit log, by default the one in the data directory. Raises `NotFound`."""
     from ...governance.audit.segments import is_log, log_path
 
-    found = path or log_path(session.home.audit)
-    if not is_log(found):
-        raise NotFound(
-            f"there is no audit log at {found}", hint="start a platform, which writes one: `aip up`"
-        )
-    return found
+    log = path or log_path(session.home.audit)
+    if not is_log(log):
+        raise NotFound(f"there is no audit log at {log}", hint="start a platform, which writes one: `aip up`")
+    return log
 
 
 class LogReader:
-    """Reads a log that is being written. `new()` returns the complete entries behind those that it returned before.
+    """Reads an audit log while it is being written. `new()` yields the complete entries that it has not yielded yet.
 
-    A segment is sealed from time to time, and then compressed. The reader knows its segment by the first line, and first reads
-    that one to its end.
+    The active segment is closed from time to time and then compressed. The reader recognizes its current segment by the first
+    line, and reads that segment to its end before it moves on.
     """
 
     def __init__(self, path: Path, first: int = 0) -> None:
         self._path = path
-        self._first = first  # The entry to begin with; later that of the segment.
+        # The index of the entry to start at; later, that of the current segment's first entry.
+        self._first = first
         self._first_line = b""
-        self._inode = 0  # Of the segment while it is the active one.
+        self._inode = 0  # The inode of the current segment while it is the active file.
         self._offset = 0
 
     @classmethod
     def from_end(cls, path: Path) -> LogReader:
-        """A reader that skips the entries that exist now."""
+        """Return a reader that skips all existing entries."""
         from ...governance.audit.segments import active_first, open_segments
 
         log = cls(path)
@@ -174,7 +173,7 @@ class LogReader:
 
     def _enter(self, file: BinaryIO, first_line: bytes, offset: int) -> None:
         self._first_line, self._inode, self._offset = first_line, self._inode_of(file), offset
-        with suppress(ValueError, KeyError, TypeError):  # Reading the line reports it.
+        with suppress(ValueError, KeyError, TypeError):  # A malformed line is reported when it is parsed.
             self._first = int(json.loads(first_line)["index"])
 
     def _inode_of(self, file: BinaryIO) -> int:
@@ -197,7 +196,7 @@ class LogReader:
 
 
 def _first_line(file: BinaryIO) -> bytes:
-    """The first line of a segment; empty until it is whole."""
+    """Return the first line of a segment, or b"" if that line is still incomplete."""
     from ...governance.audit import LINE_BYTES_MAX
 
     file.seek(0)
@@ -206,14 +205,14 @@ def _first_line(file: BinaryIO) -> bytes:
 
 
 def disclosure(session: Session, log: Path) -> Disclosure:
-    """Decrypts the personal values of entries, with the keys of persons in the home."""
+    """Return a callable that decrypts an entry's personal values with the per-person keys in the data directory."""
     from ...governance.audit.erasure import Disclosure
 
     return Disclosure(vault_of(session), log)
 
 
 def vault_of(session: Session) -> Vault:
-    """The keys of persons, which encrypt their values in the log."""
+    """Return the store of per-person keys, which encrypt personal values in the log."""
     from ...governance.audit.erasure import PersonKeyFolder, Vault
 
     return Vault(PersonKeyFolder(session.home), os.urandom)
@@ -223,7 +222,7 @@ def vault_of(session: Session) -> Vault:
 
 
 def offline_log(session: Session) -> OfflineLog:
-    """The log as its only writer, while no platform runs."""
+    """Open the audit log as its only writer. Use this only while no platform runs."""
     from ...governance.audit.log_writer import OfflineLog
     from ...governance.audit.signed_note import signer_of
 
@@ -232,9 +231,9 @@ def offline_log(session: Session) -> OfflineLog:
 
 
 def recorder(session: Session) -> Callable[[Sequence[Change]], None]:
-    """A function that writes changes of permissions to the log, under the name of this person, before they take effect.
+    """Return a function that records permission changes in the audit log, as the current user, before they take effect.
 
-    It raises if the log cannot be written, and then nothing is changed.
+    The function raises if the log cannot be written, so that the change is not applied.
     """
 
     def record(changes: Sequence[Change]) -> None:

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from ...governance.audit.entry_fields import Selection
     from ...runtime.envelope import Envelope, Salt
 
-POLL_EVERY_S = 0.3  # One line of a file is read each time.
-TAIL_ENTRIES = 2_000  # `tail` looks at so many first, and at older ones only if too few of them match.
-ROWS_MAX = 100_000  # Of one answer, which is collected before a table is printed.
-FLUSHES_MAX = 10_000  # That one query for messages reads, newest first.
+POLL_EVERY_S = 0.3  # The polling interval of `tail -f`. Each poll reads one line of a file.
+TAIL_ENTRIES = 2_000  # `tail` scans this many recent entries first, and older entries only if too few match.
+ROWS_MAX = 100_000  # The most rows in one result, which is held in memory before the table is printed.
+FLUSHES_MAX = 10_000  # The most `flush` entries that a query for messages reads, newest first.
 
 ENTRY_COLUMNS = (
     Column("ENTRY", lambda row: row.get("index", ""), right=True),
@@ -71,12 +71,12 @@ def tail(
     from ...governance.audit.lookup import lines_of_kinds
     from ...governance.audit.segments import last_index
 
-    found = log_of(session, path)
-    first = max(0, (last_index(found) or 0) + 1 - max(limit, TAIL_ENTRIES))
-    log, disclosed = LogReader(found, first), disclosure(session, found)
+    log_file = log_of(session, path)
+    first = max(0, (last_index(log_file) or 0) + 1 - max(limit, TAIL_ENTRIES))
+    log, disclosed = LogReader(log_file, first), disclosure(session, log_file)
     last = deque(select(log.new(), kinds, subject), limit)
     if first and len(last) < limit:
-        lines = (line for line in lines_of_kinds(found, kinds) if line.endswith(b"\n"))
+        lines = (line for line in lines_of_kinds(log_file, kinds) if line.endswith(b"\n"))
         older = takewhile(lambda entry: entry.get("index", 0) < first, map(log.parse, lines))
         last = deque([*deque(select(older, kinds, subject), limit), *last], limit)
     if not follow:
@@ -85,13 +85,13 @@ def tail(
     try:
         while True:
             for entry in map(disclosed, last):
-                # Without the padding of a table, since the width of later entries is unknown.
+                # Columns are not padded, since the width of later entries is unknown.
                 cells = [text.line(column.cell(entry)) for column in ENTRY_COLUMNS]
                 session.write(text.compact_json(entry) if session.machine else "  ".join(cells))
             time.sleep(POLL_EVERY_S)
             last = deque(select(log.new(), kinds, subject))
     except KeyboardInterrupt:
-        return  # The normal end of --follow.
+        return  # Ctrl-C is the normal way to end --follow.
 
 
 @click.command(
@@ -124,8 +124,8 @@ def query(session: Session, path: Path | None, limit: int, messages: bool, **opt
     """
     log, selection = log_of(session, path), selection_of(options)
     if messages:
-        found = find_messages(session, log, selection, limit)
-        show_rows(session, found, ENTRY_COLUMNS, nothing="no such messages")
+        rows = find_messages(session, log, selection, limit)
+        show_rows(session, rows, ENTRY_COLUMNS, nothing="no such messages")
         return
     entries = find_entries(session, log, selection, limit)
     show_rows(session, map(disclosure(session, log), entries), ENTRY_COLUMNS, nothing="no such entries")
@@ -145,12 +145,12 @@ def trace(session: Session, address: RunAddress) -> None:
     from ...governance.audit.entry_fields import Selection
     from ...governance.audit.lookup import about_run
 
-    with session.runs() as known:
-        # The log outlasts a run that was removed.
-        run = address.run if WHOLE_ID.match(address.run) else address.find(known)
+    with session.runs() as runs:
+        # A full id is not looked up, because the log still has entries about removed runs.
+        run = address.run if WHOLE_ID.match(address.run) else address.find(runs)
     log = log_of(session, None)
-    found = deque(Selection(run=run).of(about_run(log, run)), ROWS_MAX)
-    entries = map(disclosure(session, log), found)
+    matches = deque(Selection(run=run).of(about_run(log, run)), ROWS_MAX)
+    entries = map(disclosure(session, log), matches)
     show_rows(session, entries, ENTRY_COLUMNS, nothing="the log has no entries about that run")
 
 
@@ -158,17 +158,19 @@ def trace(session: Session, address: RunAddress) -> None:
 
 
 class _NotIndexed(Exception):
-    """The reason why the index cannot answer a query."""
+    """Raised when the index cannot answer a query. The message gives the reason."""
 
 
 def find_entries(session: Session, log: Path, selection: Selection, limit: int) -> list[dict[str, Any]]:
-    """The last entries that match, oldest first. If the index cannot answer, says why and reads the whole log."""
+    """Return the last matching entries, oldest first. If the index cannot answer, print why and scan the whole log."""
     try:
         return _find_in_index(log, selection, limit)
     except _NotIndexed as why:
         session.say(f"reading the whole log: {why}")
         entries = selection.of(LogReader(log).new())
-        return heapq.nlargest(limit, entries, key=lambda one: (float(one["at"]), int(one["index"])))[::-1]
+        return heapq.nlargest(limit, entries, key=lambda entry: (float(entry["at"]), int(entry["index"])))[
+            ::-1
+        ]
 
 
 def _find_in_index(log: Path, selection: Selection, limit: int) -> list[dict[str, Any]]:
@@ -209,7 +211,7 @@ def _find_in_index(log: Path, selection: Selection, limit: int) -> list[dict[str
 
 
 def find_messages(session: Session, log: Path, selection: Selection, limit: int) -> Sequence[Json]:
-    """The last messages that match, oldest first, in the form of entries with the `index` and `at` of their `flush` entry.
+    """Return the last matching messages, oldest first, shaped as entries with the `index` and `at` of their `flush` entry.
 
     Each message is verified against the root hash in its `flush` entry.
     """
@@ -223,23 +225,23 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
     flushes = [entry for entry in find_entries(session, log, in_time, FLUSHES_MAX) if entry["kind"] == KIND]
     matches = replace(selection, kinds=(), since=None, until=None)
     required = [part.encode() for part in (matches.run, matches.subject, matches.tenant) if part]
-    found: list[Json] = []
-    kept, gone, salt = MessageRecords(log), 0, None
+    results: list[Json] = []
+    records, gone, salt = MessageRecords(log), 0, None
     if log.parent == session.home.audit and (session.home.platform / KEY_FILE).exists():
-        with suppress(AIPError):  # The log stays readable without the key of a sealed home.
+        with suppress(AIPError):  # The log must stay readable without the key of an encrypted data directory.
             salt = credentials_of(session.home).salt
     for entry in reversed(flushes):
-        raw = kept.raw(entry)
+        raw = records.raw(entry)
         gone += raw is None
         if raw is None or not all(part in raw for part in required):
             continue
         shared = {"index": entry["index"], "at": entry["at"], "kind": "message"}
-        messages = map(decode_record, reversed(kept.of(entry)))
+        messages = map(decode_record, reversed(records.of(entry)))
         rows: list[Json] = [
-            {**shared, "subject": one.recipient, "detail": message_fields(one, salt)} for one in messages
+            {**shared, "subject": msg.recipient, "detail": message_fields(msg, salt)} for msg in messages
         ]
-        found += filter(matches, rows)
-        if len(found) >= limit:
+        results += filter(matches, rows)
+        if len(results) >= limit:
             break
     else:
         if gone:
@@ -248,11 +250,11 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
             session.say(
                 f"only the last {FLUSHES_MAX:,} flushes were read; narrow it with --since and --until"
             )
-    return found[:limit][::-1]
+    return results[:limit][::-1]
 
 
 def message_fields(message: Envelope, salt: Salt | None = None) -> Json:
-    """The recorded fields of a message that have a value."""
+    """Return the recorded fields of a message, leaving out empty values."""
     from ...base.formats.spelling import spelled
 
     fields = {

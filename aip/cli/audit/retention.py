@@ -1,6 +1,6 @@
 """`aip audit erase | retain`: removes personal values or old entries from the audit log.
 
-Both are recorded in it, and cannot be undone.
+Both operations are recorded in the log and cannot be undone.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ if TYPE_CHECKING:
 def erase(session: Session, name: str, reason: str, namesakes: bool, dry_run: bool, yes: bool) -> None:
     """Erase a person's values in the log by destroying their key, and remove their transcripts.
 
-    PERSON is the name that agents gave with the values, or that the person has at the gateway, in any case and with or without
-    `user:`. All proofs stay valid. Copies elsewhere, such as a backup of the keys or a decrypted export, are not erased. The
-    entries about the erasure do not name the person.
+    PERSON is the name under which agents recorded the values, or the person's name at the gateway. Letter case is ignored, and
+    the prefix `user:` is optional. All proofs stay valid. Copies elsewhere, such as a backup of the keys or a decrypted export,
+    are not erased. The entries about the erasure do not name the person.
     """
     from aip.actors.records.stored_ledger import erase_spender, stored_ledger
 
@@ -155,8 +155,8 @@ def _erase_transcripts(session: Session, log: OfflineLog, name: str, unindexed: 
 def retain(session: Session, days: float, short: bool, dry_run: bool, yes: bool) -> None:
     """Delete the content of older entries, one closed segment at a time.
 
-    Hashes are kept, so all proofs stay valid. Only entries under the log's own checkpoint are deleted. Export first what you have
-    to keep longer.
+    Hashes are kept, so all proofs stay valid. Only entries covered by the log's own checkpoint are deleted. If you must keep
+    entries for longer, export them first.
     """
     from ...governance.audit.log_writer import droppable_segments
     from ...governance.audit.segments import Retention

@@ -1,8 +1,8 @@
-"""`aip audit verify | key | witness | root`: checks the audit log, and remembers its checkpoints where the log's keeper cannot
+"""`aip audit verify | key | witness | root`: verifies the audit log, and stores its checkpoints where the log's operator cannot
 change them.
 
-The rules of a witness are in `governance/audit/witness.py`. Its folder has one file for each log with the last cosigned
-checkpoint, which `aip audit verify --checkpoint` takes, and the evidence of contradictions.
+The witness logic is in `governance/audit/witness.py`. A witness's folder holds the last cosigned checkpoint of each log, which
+`aip audit verify --checkpoint` accepts, and the evidence of any inconsistency.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ def verify(session: Session, path: Path | None, keys: tuple[str, ...], checkpoin
     With --trust the log's checkpoint must be signed with that key; by default the key beside the log is used, which proves less.
     With --checkpoint a truncated, restored or rewritten log is detected too. Exit code 8 if the verification fails.
     """
-    found = log_of(session, path)
-    report = verify_log(found, verifiers_of(keys), checkpoints)
+    log = log_of(session, path)
+    report = verify_log(log, verifiers_of(keys), checkpoints)
 
     def render() -> None:
         session.write(f"{'valid' if report.ok else 'NOT VALID'}: {report.entries} entries")
@@ -65,30 +65,30 @@ def verify(session: Session, path: Path | None, keys: tuple[str, ...], checkpoin
         session.write(f"root  {report.root}")
         session.write(f"valid checkpoints: {report.checkpoints_held}")
 
-    show_value(session, {"path": str(found), **asdict(report)}, render)
+    show_value(session, {"path": str(log), **asdict(report)}, render)
     if not report.ok:
         raise Corrupt(
-            f"the audit log {found} is not what was written",
+            f"the audit log {log} is not what was written",
             hint="compare it with a backup, or with a checkpoint from another place",
             problems=report.problems[:PROBLEMS_SHOWN_MAX],
         )
 
 
 def verify_log(log: Path, trusted: list[Verifier], checkpoints: tuple[Path, ...] = ()) -> Report:
-    """Verify a log against checkpoints, and its own checkpoint against the trusted keys, if there are any."""
+    """Verify a log against the given checkpoints. With trusted keys, also verify the signature of its own checkpoint."""
     from ...governance.audit import verify as verify_entries
     from ...governance.audit.merkle_tree import Unverified
     from ...governance.audit.segments import checkpoint_path
     from ...governance.audit.signed_log import verifiers
 
     keys = trusted or verifiers(log)
-    known, unsigned = [], []
+    verified, unsigned = [], []
     for path in checkpoints:
         try:
-            known.append(_read_checkpoint(path, keys))
+            verified.append(_read_checkpoint(path, keys))
         except Unverified as error:
             unsigned.append(f"signature: {path}: {error.message}")
-    report = verify_entries(log, known, processes=usable_cpus())
+    report = verify_entries(log, verified, processes=usable_cpus())
     for problem in unsigned:
         report.problem(problem)
     if trusted:
@@ -126,21 +126,21 @@ def _read_checkpoint(path: Path, keys: list[Verifier]) -> Checkpoint:
 def key(session: Session, path: Path | None, witnesses: bool) -> None:
     """Print the log's public key, for --trust.
 
-    Hand it to others in a way that the log's operator does not control.
+    Distribute the key through a channel that the log's operator does not control.
     """
     from ...governance.audit.signed_log import verifiers, witness_verifiers
 
     log = log_of(session, path)
-    found = (witness_verifiers if witnesses else verifiers)(log)
-    if not found and witnesses:
+    keys = (witness_verifiers if witnesses else verifiers)(log)
+    if not keys and witnesses:
         raise NotFound(
             f"no witness has cosigned the log {log} yet",
             hint="a platform runs witnesses on its first nodes: `aip up`",
         )
-    if not found:
+    if not keys:
         raise NotFound(f"the log {log} has no key yet", hint="a platform creates it when it starts: `aip up`")
     rows: list[Json] = [
-        {"key": str(verifier), "name": verifier.name, "id": verifier.key_id.hex()} for verifier in found
+        {"key": str(verifier), "name": verifier.name, "id": verifier.key_id.hex()} for verifier in keys
     ]
     show_value(session, rows, lambda: session.write("\n".join(row["key"] for row in rows)))
 
@@ -174,26 +174,26 @@ def witness(session: Session, path: Path | None, memory: Path, keys: tuple[str, 
     from ...governance.audit.signed_note import signer_of
     from ...governance.audit.witness import Inconsistent, NotTheLog, Witness, WitnessFolder
 
-    found = log_of(session, path)
-    log = SignedLog(found)
+    log_file = log_of(session, path)
+    log = SignedLog(log_file)
     folder = WitnessFolder(memory)
     signer = signer_of(memory / "witness.key", "witness", os.urandom, signed_note.COSIGNATURE)
     trusted = verifiers_of(keys)
-    known = next((key for key in trusted or verifiers(found) if key.name == log.origin), None)
-    if known is not None and not trusted and folder.trusted(known) != known:
+    log_key = next((key for key in trusted or verifiers(log_file) if key.name == log.origin), None)
+    if log_key is not None and not trusted and folder.trusted(log_key) != log_key:
         raise Corrupt(
             f"{log.origin} has another key than before", hint="if it is the same log, add --trust KEY"
         )
-    kept = folder.kept(log.origin)
-    before = signed_note.parse(kept).size if kept is not None else 0
+    previous = folder.kept(log.origin)
+    before = signed_note.parse(previous).size if previous is not None else 0
     proof = consistency_proof(log.tree, before, log.size) if 0 < before <= log.size else []
     try:
         if before > log.size:
-            folder.evidence(log.origin, kept or "", log.note)
+            folder.evidence(log.origin, previous or "", log.note)
             raise Inconsistent(
                 f"{log.origin} was rolled back: it had {before} entries, and now signs {log.size}"
             )
-        line = Witness(signer, folder).add_checkpoint(before, proof, log.note, known, int(session.clock()))
+        line = Witness(signer, folder).add_checkpoint(before, proof, log.note, log_key, int(session.clock()))
     except (Inconsistent, NotTheLog) as error:
         raise Corrupt(error.message, hint=error.hint or "check that --trust is the key of this log") from None
 
@@ -223,21 +223,21 @@ def witness(session: Session, path: Path | None, memory: Path, keys: tuple[str, 
 def root(session: Session, paths: tuple[Path, ...], memory: Path, keys: tuple[str, ...]) -> None:
     """Combine the checkpoints of several platforms' logs under one signed root.
 
-    Then one signature has to be kept elsewhere, and one key verifies entries of all these logs. A log that does not continue its
-    former checkpoint is refused with exit code 8; the logs before it in the list are added. Without --trust the key beside a log
-    is accepted the first time, and no other key later.
+    You then need to keep only one signature elsewhere, and one key verifies entries of all these logs. A log that does not
+    continue its previous checkpoint is refused with exit code 8; the logs listed before it are still added. Without --trust the
+    key beside a log is accepted the first time, and no other key later.
     """
     from ...governance.audit.merkle_tree import Unverified
     from ...governance.audit.root_log import RootFolder
     from ...governance.audit.signed_log import SignedLog, verifiers
     from ...governance.audit.witness import WitnessFolder
 
-    trusted, known = verifiers_of(keys), WitnessFolder(memory / "keys")
+    trusted, pinned = verifiers_of(keys), WitnessFolder(memory / "keys")
     with RootFolder(memory, os.urandom) as folder:
         for path in paths:
             log = SignedLog(log_of(session, path))
             key = next((key for key in trusted or verifiers(log.path) if key.name == log.origin), None)
-            if key is None or (not trusted and known.trusted(key) != key):
+            if key is None or (not trusted and pinned.trusted(key) != key):
                 raise Corrupt(f"{path}: {log.origin} has no trusted key", hint="add --trust KEY")
             try:
                 folder.accept(log, key)

@@ -1,8 +1,8 @@
-"""`aip dev`: platform, gateway and the plan of a folder in one command, which takes each saved edit.
+"""`aip dev`: runs a platform, a gateway and a folder's plan in one command, and reloads on each saved edit.
 
-edits      finds saved edits
-loop       makes versions of them, and prints the run's log
-gateway    the gateway and its key
+edits      detects saved edits
+loop       deploys each edit as a new version, and prints the run's log
+gateway    provides the gateway and its access key
 """
 
 from __future__ import annotations
@@ -29,9 +29,8 @@ from ..framework.session import Format, Session, current_session
 if TYPE_CHECKING:
     from ...client import Platform
 
-LOCK_FILE = (
-    "dev.lock"  # Each `aip dev` of a home holds it shared, so that one does not end the platform of another.
-)
+# Every `aip dev` holds a shared lock on this file, so that none stops a platform that another uses.
+LOCK_FILE = "dev.lock"
 PLAN_HEAD_BYTES = 65_536
 _KIND_PLAN = re.compile(rb"""^["']?kind["']?\s*:\s*["']?Plan\b""", re.MULTILINE)
 
@@ -57,36 +56,37 @@ _KIND_PLAN = re.compile(rb"""^["']?kind["']?\s*:\s*["']?Plan\b""", re.MULTILINE)
 def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_open: bool) -> None:
     """Serve the plan of a folder, and reload it whenever you save a file.
 
-    Starts the platform and a gateway, prints their addresses with a key, and then the agents' log lines and errors. An edit of
-    code, prompt or plan updates a service, which keeps its state; a plan with tasks runs again. After a broken edit the last good
-    version keeps serving. Ctrl-C ends what this command has started. Until then, a secret:NAME that is neither exported nor
-    stored comes from the nearest .env in or above the folder.
+    Starts the platform and a gateway, prints their addresses and an access key, and then streams the agents' log lines and
+    errors. Editing code, a prompt or the plan updates a service, which keeps its state; a plan with tasks runs again. After a
+    broken edit the last good version keeps serving. Ctrl-C stops whatever this command started. While the command runs, a
+    secret:NAME that is neither exported nor stored is read from the nearest .env in or above the folder.
     """
     from ...compute.inspection_server import serving
     from ...storage.settings.dev_records import offer
 
     session, file = current_session(), plan_file(path)
-    collect_inputs(inputs)  # Raises before anything starts.
+    collect_inputs(inputs)  # Reject invalid inputs before anything starts.
     with contextlib.suppress(KeyboardInterrupt), _ended_by_signals(), contextlib.ExitStack() as stack:
         stack.enter_context(serving())
-        # Before the platform starts, since its services go on at once. This also makes the home.
+        # Register the folder before the platform starts, because its services resume immediately. This also creates the data
+        # directory.
         stack.enter_context(offer(session.home, "folder", str(file.parent.resolve())))
-        own = stack.enter_context(_OwnPlatform(session))
+        managed = stack.enter_context(_OwnPlatform(session))
         from .gateway import access_key, gateway
         from .loop import Loop
 
         url = stack.enter_context(gateway(session, port))
         addresses = _Addresses(session, url, stack.enter_context(access_key(session)), opens=not no_open)
-        loop = Loop(session, own.platform, file, lambda: collect_inputs(inputs), addresses.show)
+        loop = Loop(session, managed.platform, file, lambda: collect_inputs(inputs), addresses.show)
         try:
             loop.run()
         except KeyboardInterrupt:
-            # A service ends with the platform, and goes on at its next start.
-            loop.end("Ctrl-C", services=not own.decide_end(loop.run_id))
+            # A service stops with the platform, and resumes at the platform's next start.
+            loop.end("Ctrl-C", services=not managed.decide_end(loop.run_id))
 
 
 def plan_file(path: Path) -> Path:
-    """The plan that a path means: itself, the folder's plan.yaml, or its only plan."""
+    """Return the plan file for a path: the file itself, the folder's plan.yaml, or the only plan in the folder."""
     if path.is_file():
         return path.absolute()
     if not path.is_dir():
@@ -95,15 +95,15 @@ def plan_file(path: Path) -> Path:
         )
     if (path / "plan.yaml").is_file():
         return (path / "plan.yaml").absolute()
-    found = [one for one in sorted(path.iterdir()) if one.suffix in (".yaml", ".yml") and _is_plan(one)]
-    if not found:
+    plans = [file for file in sorted(path.iterdir()) if file.suffix in (".yaml", ".yml") and _is_plan(file)]
+    if not plans:
         raise NotFound(f"there is no plan in {path}", hint="write one: aip init desk --template assistant")
-    if len(found) > 1:
+    if len(plans) > 1:
         raise UsageError(
-            f"{path} has several plans: {', '.join(one.name for one in found)}",
-            hint=f"name one: aip dev {found[0]}",
+            f"{path} has several plans: {', '.join(plan.name for plan in plans)}",
+            hint=f"name one: aip dev {plans[0]}",
         )
-    return found[0].absolute()
+    return plans[0].absolute()
 
 
 def _is_plan(file: Path) -> bool:
@@ -116,7 +116,7 @@ def _is_plan(file: Path) -> bool:
 
 @contextlib.contextmanager
 def _ended_by_signals() -> Iterator[None]:
-    """Take `kill`, and a terminal that closes, as Ctrl-C. Under `nohup` the latter stays ignored."""
+    """Treat SIGTERM and a closed terminal (SIGHUP) like Ctrl-C. Under `nohup`, SIGHUP stays ignored."""
     numbers = [signal.SIGINT, signal.SIGTERM]
     numbers += [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN else []
     before = {number: signal.signal(number, signal.default_int_handler) for number in numbers}
@@ -128,7 +128,7 @@ def _ended_by_signals() -> Iterator[None]:
 
 
 class _OwnPlatform:
-    """The platform of the home. One that this command has started ends with it, unless others use it by then."""
+    """Connects to the local platform or starts it. A platform that it started is stopped on exit, unless in use."""
 
     platform: Platform
 
@@ -161,15 +161,15 @@ class _OwnPlatform:
         self._stack.close()
 
     def decide_end(self, run: str) -> bool:
-        """Whether the platform ends with this command, whose run this is."""
+        """Decide and return whether the platform stops with this command. `run` is this command's own run."""
         from aip.actors.records.run_spec import read_spec
         from aip.actors.serving import deployment as serving
 
         if self._ends:
             home = self._session.home
             active = self.platform.get(self.platform.orchestrator.status())["active_runs"]
-            specs = [read_spec(home, one) for one in active if one != run]
-            has_work = any(not one.serves and not one.submitted_by.startswith("run/") for one in specs)
+            specs = [read_spec(home, run_id) for run_id in active if run_id != run]
+            has_work = any(not spec.serves and not spec.submitted_by.startswith("run/") for spec in specs)
             if has_work or serving.read(home) is not None or not self._is_alone():
                 self._ends = False
                 self._session.say("the platform stays up for other work; end it with: aip down")
@@ -190,9 +190,9 @@ class _OwnPlatform:
         if self._ends and is_same and self._is_alone():
             try:
                 self._session.say("ending the platform")
-            except OSError:  # The terminal or the pipe has closed, which must not keep the platform up.
+            except OSError:  # The terminal or pipe has closed, which must not prevent the shutdown.
                 os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
-            self._session.format = Format.TABLE  # Its report is no event.
+            self._session.format = Format.TABLE  # Keep the shutdown report out of the JSON event stream.
             end_platform(self._session)
 
 
@@ -201,7 +201,7 @@ class _Addresses:
         self._session, self._url, self._key, self._opens = session, url.rstrip("/"), key, opens
 
     def show(self, run: str, agents: Sequence[str], chats: Sequence[str]) -> None:
-        """Print where the agents are reached, and open the console the first time. `chats` are those that people can talk to."""
+        """Print the agents' addresses, and open the console on the first call. `chats` lists the agents that can chat."""
         from ...gateway.front_ends import AG_UI_PATH, BASE
         from ..console import has_browsed, local_code
 
@@ -210,21 +210,21 @@ class _Addresses:
         link = f"{page}#code={local_code(session)}"
         opens, self._opens = self._opens, False
         is_open = opens and has_browsed(link)
-        found = {"console": page if is_open else link, "api": f"{url}/v1"}
+        urls = {"console": page if is_open else link, "api": f"{url}/v1"}
         if chats:
-            found |= {"openai": f"{url}{BASE}", "ag_ui": f"{url}{AG_UI_PATH}/{chats[0]}"}
+            urls |= {"openai": f"{url}{BASE}", "ag_ui": f"{url}{AG_UI_PATH}/{chats[0]}"}
         if session.machine:
-            event = {"event": "ready", "run": run, "agents": agents, "url": url, **found, "key": self._key}
+            event = {"event": "ready", "run": run, "agents": agents, "url": url, **urls, "key": self._key}
             session.write(text.compact_json(event))
             return
-        rows = [("console", found["console"]), ("REST", found["api"])]
+        rows = [("console", urls["console"]), ("REST", urls["api"])]
         if chats:
-            rows += [("OpenAI's API", f"{found['openai']}   model {', '.join(chats)}")]
-            rows += [("AG-UI", f"{url}{AG_UI_PATH}/{one}") for one in chats]
+            rows += [("OpenAI's API", f"{urls['openai']}   model {', '.join(chats)}")]
+            rows += [("AG-UI", f"{url}{AG_UI_PATH}/{chat}") for chat in chats]
         rows += [("key", self._key)]
         rows += [
-            ("terminal", f"aip chat {one}" if one in chats else f"aip agents call {one}/any.CAPABILITY")
-            for one in agents
+            ("terminal", f"aip chat {agent}" if agent in chats else f"aip agents call {agent}/any.CAPABILITY")
+            for agent in agents
         ]
         session.write(f"serving {', '.join(agents)} as run {run}" if agents else f"run {run}")
         session.write("\n".join(f"  {name:<13} {value}" for name, value in rows))

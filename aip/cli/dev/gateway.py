@@ -1,4 +1,4 @@
-"""The gateway of `aip dev` and its key, for as long as the command runs."""
+"""Provides a gateway and an access key for as long as `aip dev` runs."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from ..console import PORT, SHUTDOWN_S, gateway_url
 from ..framework.server import LOOPBACK, http_server, listen, url_of
 from ..framework.session import Session, person
 
-KEY_LIFE_S = 7 * 86_400.0  # For a command that was killed, and could not revoke it.
+KEY_LIFE_S = 7 * 86_400.0  # The key expires even if the command is killed before it can revoke the key.
 START_POLL_S = 0.02
 END_S = 10.0
 
 
 @contextmanager
 def gateway(session: Session, port: int | None) -> Iterator[str]:
-    """The address of the gateway that is open, or of one in a thread of this process: Ray Serve takes much longer to start."""
+    """Yield the URL of the running gateway, or start a gateway in a thread, since Ray Serve starts much more slowly."""
     if port is None and (url := gateway_url(session)):
         yield url
         return
@@ -52,18 +52,18 @@ def gateway(session: Session, port: int | None) -> Iterator[str]:
 
 @contextmanager
 def access_key(session: Session) -> Iterator[str]:
-    """A key of this person as an operator, which is revoked at the end."""
+    """Yield a new operator key for the current user, and revoke it on exit."""
     from ...governance.projects import DEFAULT, ProjectStore, Role
     from ...governance.projects.project import mint
     from ..audit.log import recorder
 
     store = ProjectStore(session.home)
-    record, shown = mint(DEFAULT, Role.OPERATOR, person(), session.clock(), lasts_s=KEY_LIFE_S)
+    record, key = mint(DEFAULT, Role.OPERATOR, person(), session.clock(), lasts_s=KEY_LIFE_S)
     with store.changed(recorder(session)) as page:
         page.add_key(record)
     try:
-        yield shown
+        yield key
     finally:
         with store.changed(recorder(session)) as page:
-            if (known := page.keys.get(record.id)) is not None and not known.revoked_at:
-                page.keys[record.id] = msgspec.structs.replace(known, revoked_at=session.clock())
+            if (stored := page.keys.get(record.id)) is not None and not stored.revoked_at:
+                page.keys[record.id] = msgspec.structs.replace(stored, revoked_at=session.clock())

@@ -1,4 +1,4 @@
-"""The loop of `aip dev`: each edit becomes a version, and the run's log and changes are printed meanwhile."""
+"""The reload loop of `aip dev`: deploys each edit as a new version, and prints the run's log and state changes."""
 
 from __future__ import annotations
 
@@ -32,15 +32,18 @@ if TYPE_CHECKING:
     from ...client import Platform
     from ...orchestration.plan import Plan
 
-FILES_NAMED_MAX = 3  # In the line of an edit.
+FILES_NAMED_MAX = 3  # The most file names printed in the message about a reload.
 VIEW_EVERY_S = 0.3
 SERVICE_VIEW_EVERY_S = 2.0
-ENDING_S = 30.0  # For a cancelled run, whose `finally` still runs.
-CHAT = "ask_stream"  # The capability of an agent that people can chat with.
+ENDING_S = 30.0  # How long to wait for a cancelled run to finish its `finally` tasks.
+CHAT = "ask_stream"  # Users can chat with any agent that has this capability.
 
 
 class Loop:
-    """`announce` gets the run, the agents that it serves, and those of them that people can chat with."""
+    """Reloads a plan whenever its folder is edited.
+
+    `announce` is called with the run id, the agents that the run serves, and the subset of them that can chat.
+    """
 
     def __init__(
         self,
@@ -52,9 +55,9 @@ class Loop:
     ) -> None:
         self._session, self._platform, self._file = session, platform, file
         self._inputs, self._announce = inputs, announce
-        self.run_id = ""  # Of the last good version.
+        self.run_id = ""  # The run of the last version that loaded successfully.
         self._is_service = False
-        self._is_own = False  # This command has started or resumed the run.
+        self._is_own = False  # Whether this command started or resumed the run.
         self._announced: tuple[list[str], list[str]] | None = None
         self._warnings: list[str] = []
         self._env = EnvFiles()
@@ -63,7 +66,7 @@ class Loop:
         self._place: LogPlace | None = None
 
     def run(self) -> None:
-        """Take edits until Ctrl-C. Raises `PlatformUnavailable` when the platform has ended."""
+        """Reload on each edit until Ctrl-C. Raises `PlatformUnavailable` if the platform stops."""
         edits = Edits(self._file.parent)
         self._take([])
         was_working = self._is_working
@@ -71,7 +74,9 @@ class Loop:
             is_working = self._is_working
             edited = edits.poll()
             if was_working or is_working:  # The run may write its results into the folder.
-                edited = [one for one in edited if one.endswith((".py", *NAMES)) or one == self._file.name]
+                edited = [
+                    name for name in edited if name.endswith((".py", *NAMES)) or name == self._file.name
+                ]
             was_working = is_working
             if edited:
                 self._take(edited)
@@ -80,7 +85,7 @@ class Loop:
 
     @property
     def _is_working(self) -> bool:
-        """Whether the run of a plan with tasks may be at work."""
+        """Whether the plan has tasks and its run may still be executing them."""
         return bool(self.run_id) and not self._is_service and not (self._view and self._view.at_rest)
 
     # Versions
@@ -122,7 +127,7 @@ class Loop:
             self._announce(self.run_id, agents, chats)
 
     def _show_env(self) -> None:
-        """Say what `.env` adds, if it has changed. The processes that need its values read them."""
+        """Print a summary of `.env` if it has changed. The processes that need its values read the file themselves."""
         session, before, env = self._session, self._env, read_env(self._file.parent.resolve())
         self._env = env
         if env == before:
@@ -131,10 +136,12 @@ class Loop:
         files = ", ".join(map(os.path.relpath, env.paths or before.paths))
         warnings = list(env.problems)
         for name in names:
-            with suppress(AIPError):  # The use of this secret reports it.
+            with suppress(AIPError):  # An unreadable secret is reported when it is used.
                 if secret.stored(name, session.home) not in ("", env.values[name]):
-                    cure = f"unset {name}, then aip down" if os.environ.get(name) else f"aip secret rm {name}"
-                    warnings.append(f"{name} has another value that wins over {files}; to drop it: {cure}")
+                    remedy = (
+                        f"unset {name}, then aip down" if os.environ.get(name) else f"aip secret rm {name}"
+                    )
+                    warnings.append(f"{name} has another value that wins over {files}; to drop it: {remedy}")
         event = {"event": "env", "files": list(map(str, env.paths)), "warnings": warnings}
         self._say(event, f"{files}: {text.count(len(names), 'value')} for secret:NAME")
         for warning in warnings:
@@ -143,11 +150,13 @@ class Loop:
     def _warn(self, plan: Plan) -> None:
         from ...orchestration.parse.check import unused_keys
 
-        found = [*unused_keys(plan), *model_warnings(self._session, plan)]
-        for one in found:
-            if one.message not in self._warnings:
-                self._session.say(f"{one.file}:{one.line}: warning: {one.message}; {one.suggestion}")
-        self._warnings = [one.message for one in found]
+        problems = [*unused_keys(plan), *model_warnings(self._session, plan)]
+        for problem in problems:
+            if problem.message not in self._warnings:
+                self._session.say(
+                    f"{problem.file}:{problem.line}: warning: {problem.message}; {problem.suggestion}"
+                )
+        self._warnings = [problem.message for problem in problems]
 
     def _serve(self, plan: Plan) -> None:
         running = self._service_named(plan.name)
@@ -171,7 +180,7 @@ class Loop:
                 self._platform.resume(run, by=person())
 
     def _service_named(self, plan: str) -> str:
-        """The run of the service of this name in the home's own project; "" if there is none."""
+        """Return the run id of the service with this name in the default project, or "" if there is none."""
         for pool in self._platform.get(self._platform.orchestrator.declared()):
             if pool.run and not project_of_pool(pool.pool):
                 kind, config = next(iter(pool.configs.items()))
@@ -184,7 +193,7 @@ class Loop:
 
         platform, file = self._platform, self._file
         density = platform.record.in_force.density
-        # Checked before the last run ends, and submitted after that: two runs would do the same work.
+        # Validate the new run before cancelling the old one, but submit it afterwards, so that two runs never do the same work.
         spec = prepare(
             platform.home,
             read_plan(file),
@@ -203,7 +212,7 @@ class Loop:
         self._view, self._place, self._viewed_at_s = None, None, 0.0
 
     def end(self, reason: str, *, services: bool = True) -> None:
-        """Cancel a run with tasks, or pause a service, which keeps its state. One that served before this command goes on."""
+        """Cancel a run with tasks, or pause a service, which keeps its state. A service that was already up is left running."""
         is_own, self._is_own = self._is_own, False
         if not is_own or (self._is_service and not services):
             return
@@ -223,7 +232,7 @@ class Loop:
                     {"event": "paused", "run": run}, f"the service is paused; aip resume {run} continues it"
                 )
         except UsageError:
-            return  # It has begun to end by itself.
+            return  # The run is already ending by itself.
 
     # Output
 
@@ -245,12 +254,12 @@ class Loop:
         self._check_platform()
         if not self.run_id:
             return
-        # An editor may be idle for longer than a platform.
+        # Keep the platform alive: the user may not save for longer than its idle timeout.
         self._platform.get(self._platform.orchestrator.expect())
         json = self._platform.run(self.run_id)
         old, self._view = self._view, read(json)
         if self._is_service and (old is None or old.state == "accepted") and not self._view.terminal:
-            return  # Its addresses have said that it serves.
+            return  # The printed addresses already show that the service is up.
         self._show_log()
         for line in changes(old, self._view):
             self._say({"event": "change", "run": self.run_id, "text": line}, line)

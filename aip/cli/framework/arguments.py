@@ -1,14 +1,14 @@
-"""Types of arguments and options: runs, inputs, durations, times, numbers of nodes, and amounts of a budget.
+"""Click parameter types for runs, inputs, durations, times, node counts and budget amounts.
 
-    RUN, RUN/TASK            an id, a beginning of an id that fits one run only, or `last`; the shell completes both parts
+    RUN, RUN/TASK            an id, a unique prefix of an id, or `last`; the shell completes both parts
     -i NAME=VALUE            an input of a plan, or an argument of a capability
     -i NAME=@values.json     the JSON in a file
     -i NAME=@values.yaml     the YAML in a file (.yml too), read like a plan: no tags, no second document, limited aliases
     -i NAME=@notes.txt       the text of any other file, without a byte order mark
     -i NAME=@@handle         the text `@handle`
 
-Paths of files are relative to the current folder. Inputs are kept in the run's journal, so they are no way to pass a secret:
-plans name secrets instead (`secret:NAME`).
+File paths are relative to the current folder. Inputs are stored in the run's journal, so do not use them to pass secrets. Plans
+refer to secrets by name instead (`secret:NAME`).
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 COMPLETIONS_MAX = 50
-VALUES_MAX = 1_000  # On a command line; larger inputs come from a file.
+VALUES_MAX = 1_000  # The most inputs on one command line; larger inputs must come from a file.
 FILE_MARK = "@"
-FILE_BYTES_MAX = DEFAULT_LIMITS.payload_bytes_max  # The limit of a message.
+FILE_BYTES_MAX = DEFAULT_LIMITS.payload_bytes_max  # An input file must fit into one message.
 YAML_ENDINGS = (".yaml", ".yml")
 UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 _JSON_TYPES: Mapping[type, set[str]] = {
@@ -59,25 +59,25 @@ AGO = re.compile(r"(\d{1,9})([smhdw])")
 
 @dataclass(frozen=True, slots=True)
 class RunAddress:
-    """A run, and a task of it, as typed. `run` may be an abbreviation."""
+    """A run and optionally one of its tasks, as the user typed them. `run` may be abbreviated."""
 
     run: str
     task: str | None = None
 
     def find(self, runs: TaskReader) -> str:
-        """The run's id. Raises `NotFound`, or `UsageError` if several runs match."""
+        """Return the run's full id. Raises `NotFound`, or `UsageError` if several runs match."""
         return find_run(self.run, runs)
 
 
 def find_run(typed: str, runs: TaskReader) -> str:
-    """The id of the run that an id, an abbreviation or `last` stands for."""
+    """Resolve a run id, an abbreviation or `last` to a full run id."""
     from ...orchestration.stored_runs.listing import run_list
 
     return run_list(runs).named(typed)
 
 
 class RunAddressType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
-    """`RUN` or `RUN/TASK`. `with_task`: whether the task is required (True), allowed (None) or refused (False)."""
+    """Parses `RUN` or `RUN/TASK`. `with_task` sets whether the task is required (True), optional (None) or refused (False)."""
 
     name = "run"
 
@@ -115,7 +115,7 @@ class RunAddressType(click.ParamType):  # type: ignore[type-arg]  # Generic in n
 
         runs = run_list(known)
         matching = runs.beginning_with(incomplete, COMPLETIONS_MAX)
-        items = [CompletionItem(str(one["run"]), help=_run_help(one)) for one in matching]
+        items = [CompletionItem(str(match["run"]), help=_run_help(match)) for match in matching]
         if LAST.startswith(incomplete) and runs.beginning_with("", 1):
             items.append(CompletionItem(LAST, help="the newest run"))
         return items
@@ -135,7 +135,7 @@ TASK = RunAddressType(with_task=True)
 
 
 class KeyValueType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
-    """`KEY=VALUE`, divided at the first `=`."""
+    """Parses `KEY=VALUE`, split at the first `=`."""
 
     name = "key=value"
 
@@ -144,10 +144,10 @@ class KeyValueType(click.ParamType):  # type: ignore[type-arg]  # Generic in new
     ) -> tuple[str, str]:
         if isinstance(value, tuple):
             return value
-        key, equals, given = str(value).partition("=")
+        key, equals, raw = str(value).partition("=")
         if not equals or not key.strip():
             self.fail(f"{value!r} is not KEY=VALUE", param, ctx)
-        return key.strip(), given
+        return key.strip(), raw
 
 
 KEY_VALUE = KeyValueType()
@@ -156,7 +156,7 @@ KEY_VALUE = KeyValueType()
 def input_option(
     help: str = "An input of the plan; @FILE for a file's content; repeatable.",
 ) -> Callable[[F], F]:
-    """`-i NAME=VALUE`, as the parameter `inputs` for `collect_inputs`."""
+    """Return the option `-i NAME=VALUE`, which fills the parameter `inputs` for `collect_inputs`."""
     return click.option("-i", "--input", "inputs", type=KEY_VALUE, multiple=True, help=help)
 
 
@@ -166,7 +166,7 @@ def side_effects_option(command: F) -> F:
 
 
 def threshold_options(command: F) -> F:
-    """The thresholds and scorers of a rehearsal, as the parameters of `rehearse.Gate`."""
+    """Add the options for a rehearsal's thresholds and scorers, named after the parameters of `rehearse.Gate`."""
     maximum = (
         "The most turns of a rehearsal beyond the noise, as 3 or 5%: blocked, actions, approvals, refusals, failures, "
         "unrecorded, skipped (each 0 by default), wording, answers. The most growth: cost=20%, tokens=20%."
@@ -181,23 +181,23 @@ def threshold_options(command: F) -> F:
 
 
 def collect_inputs(pairs: Iterable[tuple[str, str]]) -> dict[str, Any]:
-    """The pairs as a mapping, with the content of files that they name. Raises `UsageError` if a key is given twice."""
-    found: dict[str, str] = {}
+    """Turn `-i` pairs into a dict, replacing each `@FILE` with its content. Raises `UsageError` on a duplicate key."""
+    inputs: dict[str, str] = {}
     for key, value in pairs:
-        if key in found:
+        if key in inputs:
             raise UsageError(f"{key!r} is given twice", hint=f"keep one -i {key}=…")
-        found[key] = value
-    if len(found) > VALUES_MAX:
+        inputs[key] = value
+    if len(inputs) > VALUES_MAX:
         raise UsageError(
             f"more than {VALUES_MAX} values on a command line", hint="put them into a file: -i NAME=@FILE"
         )
-    return {key: _input_value(key, value) for key, value in found.items()}
+    return {key: _input_value(key, value) for key, value in inputs.items()}
 
 
 def parse_arguments(given: Mapping[str, Any], schema: Mapping[str, Any]) -> dict[str, Any]:
-    """Parse typed text by a capability's input schema: text for a string, else JSON.
+    """Parse command-line values by a capability's input schema: strings stay text, and other types are parsed as JSON.
 
-    The agent checks whether the values are valid.
+    The values are not validated here; the agent does that.
     """
     properties = schema.get("properties") or {}
     return {
@@ -209,23 +209,26 @@ def parse_arguments(given: Mapping[str, Any], schema: Mapping[str, Any]) -> dict
 
 
 def parse_value(value: Any) -> Any:
-    """Parse typed text without a schema: JSON for a number, list, object, true or false, else the text itself."""
+    """Parse a command-line value without a schema: JSON for a number, list, object or boolean, otherwise plain text."""
     if not isinstance(value, str):
         return value
     try:
-        found = json.loads(value)
+        parsed = json.loads(value)
     except ValueError:
         return value
-    return value if isinstance(found, str) or found is None else found
+    return value if isinstance(parsed, str) or parsed is None else parsed
 
 
 def text_or_json(value: str, types: Set[str]) -> Any:
-    """Typed text for a parameter that takes text: JSON only if it is a value of another of its types, as `null` is."""
+    """Parse a value for a parameter that accepts strings: keep the text, unless it is JSON of another allowed type.
+
+    For example, `null` becomes None if the parameter is optional.
+    """
     try:
-        found = json.loads(value, parse_constant=str)
+        parsed = json.loads(value, parse_constant=str)
     except (ValueError, RecursionError):
         return value
-    return found if (_JSON_TYPES[type(found)] - {"string"}) & types else value
+    return parsed if (_JSON_TYPES[type(parsed)] - {"string"}) & types else value
 
 
 def _parse_argument(key: str, value: str, types: set[str]) -> Any:
@@ -243,24 +246,25 @@ def _parse_argument(key: str, value: str, types: set[str]) -> Any:
 
 
 def schema_types(schema: Any, whole: Mapping[str, Any]) -> set[str]:
-    """The JSON types that a part of the `whole` schema allows; empty if it does not restrict them."""
-    found: set[str] = set()
+    """Return the JSON types that `schema` allows, or an empty set if any type is allowed. `$ref`s resolve in `whole`."""
+    types: set[str] = set()
     waiting, definitions = [schema], dict(whole.get("$defs") or {})
     while waiting:
-        if not isinstance(one := waiting.pop(), Mapping):
+        if not isinstance(node := waiting.pop(), Mapping):
             continue
-        declared = one.get("type")
-        found.update([declared] if isinstance(declared, str) else declared or ())
-        for value in () if declared else (one["const"],) if "const" in one else one.get("enum") or ():
-            found |= _JSON_TYPES[type(value)]
-        waiting += [*(one.get("anyOf") or ()), *(one.get("oneOf") or ())]
-        waiting.append(definitions.pop(str(one.get("$ref", "")).removeprefix("#/$defs/"), None))  # Each once.
-    return found
+        declared = node.get("type")
+        types.update([declared] if isinstance(declared, str) else declared or ())
+        for value in () if declared else (node["const"],) if "const" in node else node.get("enum") or ():
+            types |= _JSON_TYPES[type(value)]
+        waiting += [*(node.get("anyOf") or ()), *(node.get("oneOf") or ())]
+        # Follow each `$ref` only once.
+        waiting.append(definitions.pop(str(node.get("$ref", "")).removeprefix("#/$defs/"), None))
+    return types
 
 
 def _example_of(types: set[str]) -> str:
     examples = {"array": "'[1,2]'", "object": "'{\"a\":1}'", "boolean": "true", "null": "null"}
-    return next((examples[one] for one in sorted(types) if one in examples), "3")
+    return next((examples[name] for name in sorted(types) if name in examples), "3")
 
 
 def _input_value(name: str, given: str) -> Any:
@@ -322,13 +326,14 @@ def _parse_json(name: str, path: Path, content: str) -> Any:
     except json.JSONDecodeError as error:
         stray = stray_in(content.split("\n"), error.lineno)
         column, what = (error.colno, "") if stray is None else (stray.column, f": here is {stray.message}")
-        cure = "correct it" if stray is None else stray.hint
+        remedy = "correct it" if stray is None else stray.hint
         raise UsageError(
             f"{name}: {path}:{error.lineno}:{column}: {error.msg}{what}",
-            hint=f"{cure}, or pass the file as text by giving it another ending",
+            hint=f"{remedy}, or pass the file as text by giving it another ending",
             input=name,
         ) from None
-    except (RecursionError, ValueError) as error:  # Deep nesting, or an integer of thousands of digits.
+    # The JSON is nested too deeply, or has an integer with thousands of digits.
+    except (RecursionError, ValueError) as error:
         what = "nested too deeply" if isinstance(error, RecursionError) else str(error)
         raise UsageError(f"{name}: {path}: {what}", input=name) from None
 
@@ -352,7 +357,7 @@ def _parse_yaml(name: str, path: Path, content: str) -> Any:
 
 
 class AmountType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
-    """`UNIT=AMOUNT` of a budget: a whole number, such as `tokens=500_000`; `usd=2.50` becomes `usd_micro`."""
+    """Parses a budget's `UNIT=AMOUNT` with an integer amount, such as `tokens=500_000`. `usd=2.50` becomes `usd_micro`."""
 
     name = "unit=amount"
 
@@ -361,22 +366,22 @@ class AmountType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer
     ) -> tuple[str, int]:
         if isinstance(value, tuple):
             return value
-        unit, given = KEY_VALUE.convert(value, param, ctx)
-        digits = given.strip().replace("_", "").replace(",", "")
+        unit, amount = KEY_VALUE.convert(value, param, ctx)
+        digits = amount.strip().replace("_", "").replace(",", "")
         if unit.rpartition(".")[2] == "usd":
             from ...base.formats.amounts import usd_micro
 
             micro = usd_micro(digits)
             if micro is None:
-                self.fail(f"{given!r} is not an amount in USD with at most six decimals", param, ctx)
+                self.fail(f"{amount!r} is not an amount in USD with at most six decimals", param, ctx)
             return f"{unit}_micro", micro
         if not (digits.isascii() and digits.isdigit()):
-            self.fail(f"{given!r} is not a whole number of {unit}", param, ctx)
+            self.fail(f"{amount!r} is not a whole number of {unit}", param, ctx)
         return unit, int(digits)
 
 
 def budget_of(given: tuple[tuple[str, int], ...], units: tuple[str, ...]) -> dict[str, int]:
-    """The values of a repeated `--budget`, of which only these units are counted. Raises `UsageError`."""
+    """Turn repeated `--budget` values into a dict. Raises `UsageError` if a unit is repeated or not in `units`."""
     from ...base.formats.amounts import unit_name
     from ...orchestration.budget import AMOUNT_MAX
 
@@ -395,7 +400,7 @@ def budget_of(given: tuple[tuple[str, int], ...], units: tuple[str, ...]) -> dic
 
 
 class DollarsType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
-    """An amount of money in dollars, such as `2.50`, in micro-dollars."""
+    """Parses a dollar amount, such as `2.50`, into micro-dollars."""
 
     name = "dollars"
 
@@ -411,13 +416,13 @@ class DollarsType(click.ParamType):  # type: ignore[type-arg]  # Generic in newe
 
 
 class DurationType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
-    """A duration in seconds, written as in plans: `90s`, `30m`, `1h30m`."""
+    """Parses a duration into seconds. The syntax is the same as in plans: `90s`, `30m`, `1h30m`."""
 
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if isinstance(value, float) and value:
-            return value  # A default.
+            return value  # An option's default is already in seconds.
         from ...base.formats.amounts import duration_s
 
         seconds = duration_s(str(value))
@@ -427,7 +432,7 @@ class DurationType(click.ParamType):  # type: ignore[type-arg]  # Generic in new
 
 
 class PercentType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
-    """A whole share from `1%` to `100%`; the sign may be left out."""
+    """Parses a whole percentage from `1%` to `100%`. The percent sign is optional."""
 
     name = "percent"
 
@@ -439,7 +444,7 @@ class PercentType(click.ParamType):  # type: ignore[type-arg]  # Generic in newe
 
 
 class TimeType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
-    """A point in time: `2027-01-31T12:00`, in this machine's time zone unless it has one, or `36h` for 36 hours ago."""
+    """Parses a point in time: `2027-01-31T12:00` (local time unless a zone is given), or `36h` for 36 hours ago."""
 
     name = "time"
 
@@ -458,7 +463,7 @@ class TimeType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer c
 
 
 class NodesType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
-    """A number of nodes: `3` gives (3, 0), and `0..5` gives (0, 5), a minimum and a maximum."""
+    """Parses a node count or range into (minimum, maximum): `3` gives (3, 0), and `0..5` gives (0, 5)."""
 
     name = "nodes"
 

@@ -1,4 +1,4 @@
-"""The base of all commands: shared options, help that ends with examples, and aliases from other command lines.
+"""Base classes for all commands: shared options, help that ends with examples, and aliases familiar from other CLIs.
 
 Aliases are words that people know from docker, gh, kubectl and ray:
 
@@ -10,8 +10,8 @@ Aliases are words that people know from docker, gh, kubectl and ray:
     aip run plan.yaml                   aip submit plan.yaml
     aip help run show                   aip run show --help
 
-The name of a command always wins over an alias. A word that does something else in AIP than in those tools is no alias: the
-error names the command to type (`SUGGESTIONS`).
+A real command name always wins over an alias. A word that would mean something different in AIP than in those tools is not an
+alias; instead, the error suggests the right command (`SUGGESTIONS`).
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from ...storage.settings import Home
 from .exit_code import ExitCode
 from .session import Format, Session
 
-FORMATS = tuple(one.value for one in Format)
-CHOSEN_OUTPUT = "aip.output"  # The key in `ctx.meta` of an output that is not a format.
-SHORT_HELP_CHARS_MAX = 120  # In lists of commands.
+FORMATS = tuple(fmt.value for fmt in Format)
+CHOSEN_OUTPUT = "aip.output"  # The `ctx.meta` key for a command-specific value of `-o`.
+SHORT_HELP_CHARS_MAX = 120  # The longest summary of a command in a help listing.
 
 NOUNS = {
     "agent": "agents",
@@ -55,7 +55,7 @@ NOUNS = {
 VERBS = {
     "ls": "list",
     "ps": "list",
-    "get": "show",  # `list`, if no name follows.
+    "get": "show",  # `get` means `list` if no name follows.
     "describe": "show",
     "inspect": "show",
     "view": "show",
@@ -108,24 +108,24 @@ def _set_output(ctx: click.Context, _: click.Parameter, value: str | None) -> No
         ctx.ensure_object(Session).format = Format(value)
         return
     ctx.meta[CHOSEN_OUTPUT] = value
-    if value.endswith("json"):  # For a program, which gets errors as JSON too.
+    if value.endswith("json"):  # A program reads this output, so errors are printed as JSON too.
         ctx.ensure_object(Session).format = Format.JSON
 
 
 def chosen_output() -> str | None:
-    """The value of `-o`, if it is one of the command's own outputs and not a format."""
+    """Return the value of `-o` if it is a command-specific output, or None if it is a standard format."""
     return click.get_current_context().meta.get(CHOSEN_OUTPUT)
 
 
 class OutputType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
-    """A format, one of `more` outputs that a command has, or a file with one of these `endings`."""
+    """Parses `-o`: a standard format, a command-specific output in `more`, or a file name with one of `endings`."""
 
     name = "output"
 
     def __init__(self, more: Sequence[str] = (), endings: Sequence[str] = ()) -> None:
         self._named = (*more, *FORMATS)
         self._endings = tuple(endings)
-        self._shown = "|".join((*more, *(f"FILE{one}" for one in self._endings[:1]), *FORMATS))
+        self._shown = "|".join((*more, *(f"FILE{ext}" for ext in self._endings[:1]), *FORMATS))
 
     def get_metavar(self, param: click.Parameter, ctx: click.Context | None = None) -> str:
         return f"[{self._shown}]"
@@ -133,19 +133,22 @@ class OutputType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> list[CompletionItem]:
-        return [CompletionItem(one) for one in self._named if one.startswith(incomplete)]
+        return [CompletionItem(name) for name in self._named if name.startswith(incomplete)]
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        given = str(value)
-        if given not in self._named and not (self._endings and given.endswith(self._endings)):
-            if given == "yaml":
+        output = str(value)
+        if output not in self._named and not (self._endings and output.endswith(self._endings)):
+            if output == "yaml":
                 self.fail("use -o json: JSON is valid YAML", param, ctx)
-            self.fail(f"{given!r} is not one of {self._shown}", param, ctx)
-        return given
+            self.fail(f"{output!r} is not one of {self._shown}", param, ctx)
+        return output
 
 
 def shared_options(output: click.ParamType | None = None, output_help: str = "") -> list[click.Parameter]:  # type: ignore[type-arg]
-    """Options that are accepted before and after a command's name. Eager, since completing a run's name needs `--home`."""
+    """Return the options accepted both before and after a command's name.
+
+    They are eager, because shell completion of run ids needs `--home`.
+    """
     common: dict[str, Any] = {"expose_value": False, "is_eager": True}
     return [
         click.Option(
@@ -184,9 +187,9 @@ def shared_options(output: click.ParamType | None = None, output_help: str = "")
 
 
 class Command(click.Command):
-    """A command with examples. `outputs` and `output_endings` are values that its `-o` takes beside the formats.
+    """A command whose help has examples. `outputs` and `output_endings` list extra values that its `-o` accepts.
 
-    A function with a parameter `session: Session` gets the session.
+    If the command's function has a parameter `session: Session`, the current session is passed in.
     """
 
     def __init__(
@@ -220,14 +223,16 @@ class Command(click.Command):
         return super().invoke(ctx)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        # Of the shared options only `-o` is shown; `aip --help` has the others.
-        shown = [one for one in self.params if one.name not in ("json", "home", "context", "no_color")]
-        own = [
-            record for one in shown if isinstance(one, click.Option) and (record := one.get_help_record(ctx))
+        # `-o` is the only shared option listed here; `aip --help` lists the others.
+        listed = [param for param in self.params if param.name not in ("json", "home", "context", "no_color")]
+        records = [
+            record
+            for param in listed
+            if isinstance(param, click.Option) and (record := param.get_help_record(ctx))
         ]
-        if own:
+        if records:
             with formatter.section("Options"):
-                formatter.write_dl(own)
+                formatter.write_dl(records)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         write_examples(formatter, self.examples)
@@ -240,9 +245,9 @@ def write_examples(formatter: click.HelpFormatter, examples: Sequence[str]) -> N
 
 
 class Commands(MutableMapping[str, click.Command]):
-    """The commands of a group by name. Each is imported on first use, from `module:attribute` in the group's package.
+    """Maps a group's command names to commands, importing each on first use from `module:attribute` in the package.
 
-    So a command does not wait for the imports of its neighbours.
+    This keeps startup fast, since a command does not import the modules of the other commands.
     """
 
     def __init__(self, package: str, sources: Mapping[str, str]) -> None:
@@ -250,11 +255,11 @@ class Commands(MutableMapping[str, click.Command]):
         self._known: dict[str, str | click.Command] = dict(sources)
 
     def __getitem__(self, name: str) -> click.Command:
-        known = self._known[name]
-        if isinstance(known, str):
-            module, _, attribute = known.partition(":")
-            known = self._known[name] = getattr(import_module(f"{self._package}.{module}"), attribute)
-        return known
+        command = self._known[name]
+        if isinstance(command, str):
+            module, _, attribute = command.partition(":")
+            command = self._known[name] = getattr(import_module(f"{self._package}.{module}"), attribute)
+        return command
 
     def __setitem__(self, name: str, command: click.Command) -> None:
         self._known[name] = command
@@ -273,7 +278,7 @@ class Commands(MutableMapping[str, click.Command]):
 
 
 class CommandGroup(click.Group):
-    """Commands about one thing, such as `aip run list | show | events`."""
+    """A group of related subcommands, such as `aip run list | show | events`."""
 
     command_class = Command
 
@@ -294,10 +299,10 @@ class CommandGroup(click.Group):
         return super().resolve_command(ctx, resolve_verb(self.commands, args))
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        commands = [one for _, one in sorted(self.commands.items()) if not one.hidden]
+        commands = [cmd for _, cmd in sorted(self.commands.items()) if not cmd.hidden]
         with formatter.section("Commands"):
             formatter.write_dl(
-                [(one.name or "", one.get_short_help_str(SHORT_HELP_CHARS_MAX)) for one in commands]
+                [(cmd.name or "", cmd.get_short_help_str(SHORT_HELP_CHARS_MAX)) for cmd in commands]
             )
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -305,22 +310,22 @@ class CommandGroup(click.Group):
 
 
 class Listed(NamedTuple):
-    """A command of `aip`: its `module:attribute`, and the first sentence of its help, which lists show without importing it."""
+    """A top-level command's `module:attribute` and one-line help, so that it can be listed without being imported."""
 
     source: str
     help: str
 
 
 class Root(CommandGroup):
-    """`aip` itself, whose help lists the commands in sections."""
+    """The top-level `aip` command, whose help lists the commands in sections."""
 
     def __init__(
         self, *args: Any, package: str, sections: Mapping[str, Mapping[str, Listed]], **kwargs: Any
     ) -> None:
         kwargs["params"] = [*(kwargs.get("params") or ()), *shared_options()]
         self.sections = sections
-        self._listed = {name: one for section in sections.values() for name, one in section.items()}
-        commands = Commands(package, {name: one.source for name, one in self._listed.items()})
+        self._listed = {name: entry for section in sections.values() for name, entry in section.items()}
+        commands = Commands(package, {name: entry.source for name, entry in self._listed.items()})
         super().__init__(*args, commands=commands, **kwargs)
 
     def resolve_command(
@@ -329,7 +334,7 @@ class Root(CommandGroup):
         try:
             args = resolve_aliases(self.commands, args)
         except UsageError:
-            if not ctx.resilient_parsing:  # Set while the shell completes words.
+            if not ctx.resilient_parsing:  # Click sets this flag during shell completion.
                 raise
         if args == ["--help"]:
             click.echo(ctx.get_help(), color=ctx.color)
@@ -341,7 +346,7 @@ class Root(CommandGroup):
         for title, commands in self.sections.items():
             with formatter.section(title):
                 formatter.write_dl(
-                    [(f"{name:<{width}}", one.help) for name, one in commands.items()], col_spacing=2
+                    [(f"{name:<{width}}", entry.help) for name, entry in commands.items()], col_spacing=2
                 )
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
@@ -361,7 +366,7 @@ class Root(CommandGroup):
 
 
 def resolve_aliases(commands: Mapping[str, click.Command], words: list[str]) -> list[str]:
-    """Translate the words behind `aip` into names of commands. Raises `UsageError` for a word in `SUGGESTIONS`."""
+    """Replace aliases in the words after `aip` with command names. Raises `UsageError` for a word in `SUGGESTIONS`."""
     first, rest = words[0], words[1:]
     if first == "help":
         return [*resolve_aliases(commands, rest), "--help"] if rest else ["--help"]
@@ -387,7 +392,7 @@ def _verbs_of(commands: Mapping[str, click.Command], noun: str) -> Mapping[str, 
 
 
 def resolve_verb(commands: Mapping[str, click.Command], words: list[str]) -> list[str]:
-    """Translate the words behind `aip NOUN` into names of its commands."""
+    """Replace a verb alias in the words after `aip NOUN` with the name of that group's subcommand."""
     first, rest = words[0], words[1:]
     verb = VERBS.get(first, first)
     if first == "get" and (not rest or rest[0].startswith("-")):

@@ -1,4 +1,4 @@
-"""The exit codes of `aip`, and the tables that map errors and ends of runs to them.
+"""The exit codes of `aip`, and the tables that map error codes and run states to them.
 
     0    success
     1    the run or an agent failed
@@ -12,8 +12,8 @@
     70   a defect in AIP itself (EX_SOFTWARE of sysexits.h); it says nothing about the run
     130  Ctrl-C before anything was started (128 + SIGINT, as in shells)
 
-An error is looked up by its code, then by the code without its last part, and so on. The code of an agent author's own error is
-in no table and means that the agent failed.
+An error is looked up by its full code, then by ever shorter dotted prefixes. An error code defined by an agent's author is not
+in the table, and maps to 1 (the agent failed).
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ OF_ERROR: dict[str, ExitCode] = {
     "event.timeout": _X.TIME_OR_BUDGET,
     "work.sleeping": _X.DENIED_OR_HELD,
     "work.restored": _X.DENIED_OR_HELD,
-    "refused.circuit_open": _X.FAILED,  # Not a denial: the receiver had failed before.
+    "refused.circuit_open": _X.FAILED,  # This is a failure, not a denial: the receiver failed earlier.
     "refused.bulkhead_full": _X.FAILED,
     "refused.turn": _X.FAILED,
     "refused.proof": _X.NOT_VERIFIED,
@@ -105,13 +105,13 @@ OF_RUN: dict[str, ExitCode] = {
     "killed": _X.CANCELLED_OR_KILLED,
 }
 
-# The error of a failed or paused run decides its exit code only if it gives one of these. Any other error within a run means a
-# failed run: an invalid payload between two agents is not wrong usage of the command line.
+# A failed or paused run takes its exit code from its error only if the error maps to one of these codes. Otherwise the run's
+# state decides: an invalid payload between two agents is not wrong usage of the command line.
 _PRECISE = frozenset({_X.DENIED_OR_HELD, _X.CANCELLED_OR_KILLED, _X.TIME_OR_BUDGET})
 
 
 def of_error(code: str) -> ExitCode:
-    """The exit code of an error, by its code."""
+    """Return the exit code for an error code."""
     while code:
         if code in OF_ERROR:
             return OF_ERROR[code]
@@ -120,7 +120,7 @@ def of_error(code: str) -> ExitCode:
 
 
 def of_run(state: str, error: Mapping[str, Any] | None = None) -> ExitCode:
-    """The exit code of a run by its state, and by its error if it failed or paused."""
+    """Return the exit code for a run's state, refined by its error if the run failed or paused."""
     if state in ("failed", "paused") and error:
         precise = of_error(str(error.get("code", "")))
         if precise in _PRECISE:

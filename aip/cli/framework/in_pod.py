@@ -1,4 +1,4 @@
-"""Refuses commands that would act on the wrong data directory in a pod of `aip cluster pod`, or beside its supervisor."""
+"""Refuses commands that, in an `aip cluster pod` pod, would use the wrong data directory or bypass the pod's supervisor."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ OF_SUPERVISOR = ("up", "down", "dev", "gateway")
 
 
 def refuse_in_pod(words: Sequence[str], home: Home, lease: str) -> None:
-    """Raises `UsageError`, and `PlatformUnavailable` in a pod that is not the head."""
+    """Raise `UsageError` if a command is not allowed in a pod, or `PlatformUnavailable` if this pod is not the head."""
     from aip.actors.records.running import find
 
     from .platforms import needs_platform

@@ -1,10 +1,10 @@
 """Output of commands: tables and JSON on stdout, errors on stderr.
 
-On a terminal a table fits its width, and long cells are cut. In a pipe nothing is cut: columns are padded with spaces, so that
-`grep` and `awk` see whole values.
+On a terminal, a table fits the window and long cells are truncated. In a pipe nothing is truncated, and columns are padded with
+spaces, so that `grep` and `awk` see complete values.
 
-An error is printed as a few lines: what happened, why, and the next command to type. For a program it is one JSON object on one
-line of stderr, which includes the exit code.
+An error is printed as a few lines: what happened, why, and the next command to type. With JSON output it is a single-line JSON
+object on stderr, which includes the exit code.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 Row = Mapping[str, Any]
 
 PROBLEMS_SHOWN_MAX = 20
-DRAWING_CHARS_MAX = 40_000  # A hundred problems, where the parser stops, with their lines.
+DRAWING_CHARS_MAX = 40_000  # Enough to show 100 problems, the parser's limit, with their source lines.
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A column of a table: its title, the cell of a row, and the style of a cell's text."""
+    """A table column: its title, a function that extracts the cell from a row, and a function that styles the cell."""
 
     title: str
     cell: Callable[[Row], object]
@@ -40,18 +40,18 @@ class Column:
 
 
 def show_rows(session: Session, rows: Iterable[Row], columns: Sequence[Column], *, nothing: str) -> None:
-    """Print a list: as a JSON array, as NDJSON, or as a table. `nothing` is the message if a table would be empty."""
+    """Print rows as a JSON array, NDJSON or a table. The message `nothing` is printed instead of an empty table."""
     if session.format is Format.NDJSON:
         for row in rows:
             session.write(text.compact_json(row))
         return
-    found = list(rows)
+    records = list(rows)
     if session.format is Format.JSON:
-        session.write(text.pretty_json(found))
-    elif not found:
+        session.write(text.pretty_json(records))
+    elif not records:
         session.say(nothing)
     else:
-        cells = [[text.line(column.cell(row)) for column in columns] for row in found]
+        cells = [[text.line(column.cell(row)) for column in columns] for row in records]
         if sys.stdout.isatty():
             session.out.print(rich_table(cells, columns, overflow="ellipsis"))
         else:
@@ -62,7 +62,7 @@ def show_rows(session: Session, rows: Iterable[Row], columns: Sequence[Column], 
 def progress_bar(
     session: Session, verb: str, is_wanted: bool = True
 ) -> Iterator[Callable[[int, int], object]]:
-    """A function that takes the count done and their total, and draws a bar on a terminal."""
+    """Yield a callback `(done, total)` that updates a progress bar, or does nothing if stderr is not a terminal."""
     if not (is_wanted and session.live):
         yield lambda done, total: None
         return
@@ -75,7 +75,7 @@ def progress_bar(
 
 
 def show_value(session: Session, value: Any, render: Callable[[], None]) -> None:
-    """Print a value: as JSON for a program, with `render()` for a person."""
+    """Print a value as JSON if JSON output was requested, and otherwise call `render()`."""
     if session.format is Format.TABLE:
         render()
     else:
@@ -83,7 +83,7 @@ def show_value(session: Session, value: Any, render: Callable[[], None]) -> None
 
 
 def write_json(session: Session, value: Any) -> None:
-    """Print a value as JSON: on one line as NDJSON, else indented."""
+    """Print a value as JSON: on one line for NDJSON output, otherwise indented."""
     compact = session.format is Format.NDJSON
     session.write(text.compact_json(value) if compact else text.pretty_json(value))
 
@@ -100,7 +100,7 @@ def _plain_table(session: Session, cells: list[list[str]], columns: Sequence[Col
 
 
 def rich_table(cells: Iterable[Sequence[str]], columns: Sequence[Column], **options: Any) -> Any:
-    """The rows as a `rich.table.Table`; options are those of its columns."""
+    """Build a `rich.table.Table` from the cells. `options` apply to every column."""
     from rich.table import Table
     from rich.text import Text
 
@@ -116,7 +116,7 @@ def rich_table(cells: Iterable[Sequence[str]], columns: Sequence[Column], **opti
 
 
 class DrawnPlanInvalid(PlanInvalid):
-    """The problems of a plan, with the lines of its file for a person. A program gets the problems themselves."""
+    """A `PlanInvalid` that also shows the offending source lines in text output. JSON output has only the problems."""
 
     def __init__(self, error: PlanInvalid, source: bytes) -> None:
         from ...orchestration.parse import render
@@ -166,7 +166,7 @@ def _drawn(error: DrawnPlanInvalid) -> Text:
 
 
 def error_as_text(error: AIPError | ErrorRecord) -> Text:
-    """The message with its code, then problems, the place in the code and the hint."""
+    """Format an error for the terminal: its message and code, then any problems, source location and hint."""
     from rich.text import Text
 
     lines = Text().append("error: ", "bold red").append(text.block(error.message))

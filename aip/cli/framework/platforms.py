@@ -1,7 +1,7 @@
-"""Connects a command to a platform: that of this machine, or one behind a gateway.
+"""Connects a command to a platform, either on this machine or behind a gateway.
 
-`--context NAME` decides, else AIP_CONTEXT, else the context that was chosen with `aip context use`. `local` is the platform of
-this machine. The others are in `contexts.json` in the user's configuration, which only the user can read (0600).
+The context comes from `--context NAME`, then AIP_CONTEXT, then the choice made with `aip context use`. `local` is this
+machine's platform. Other contexts are stored in `contexts.json` in the user's configuration folder, with mode 0600.
 """
 
 from __future__ import annotations
@@ -137,7 +137,7 @@ def save(contexts: Contexts) -> None:
 
 
 def chosen(asked: str | None) -> tuple[str, Place | None]:
-    """The name of the context in force, and the address of its gateway (None: this machine)."""
+    """Return the name of the active context and its gateway's address, which is None for the local platform."""
     name = asked or os.environ.get(VARIABLE)
     if name == LOCAL or (not name and not path().exists()):
         return LOCAL, None
@@ -147,7 +147,7 @@ def chosen(asked: str | None) -> tuple[str, Place | None]:
 
 
 class LocalClient:
-    """`session.Client` for this machine."""
+    """The `session.Client` implementation for the platform on this machine."""
 
     def __init__(self, home: Home) -> None:
         self._home = home
@@ -173,11 +173,12 @@ class LocalClient:
         )
 
     def _manifests_of(self, folder: Path, entries: Sequence[str]) -> Path | None:
-        """The file beside the bundle of this code that a submission uses too, so that the same code is inspected once."""
+        """Return the manifest cache file for this code. `aip submit` uses the same file, so code is inspected only once."""
         from ...compute.bundle import digest_of, files_of
 
         if not self._home.code.is_dir() or any(entry.startswith(OWN_CODE) for entry in entries):
-            return None  # No plan was submitted here yet; AIP's own agents change with AIP, not with this folder.
+            # No plan was submitted here yet, or the agents are built in and not part of this folder.
+            return None
         try:
             return self._home.code / f"{digest_of(folder, files_of(folder))}.manifests.json"
         except (OSError, UsageError):
@@ -190,7 +191,7 @@ class LocalClient:
 
 
 class GatewayClient(LocalClient):
-    """The same for a platform behind a gateway. Code is inspected on this machine."""
+    """The `session.Client` implementation for a platform behind a gateway. Code is still inspected locally."""
 
     def __init__(self, home: Home, place: Place) -> None:
         super().__init__(home)
@@ -206,7 +207,7 @@ class GatewayClient(LocalClient):
 
 
 def refuse_if_local_only(words: Sequence[str], context: str) -> None:
-    """Refuse a command that would act on this machine's platform while another context is chosen. Raises `UsageError`."""
+    """Raise `UsageError` for a command that works only on the local platform. Call this if the context is remote."""
     if not _matches(words, THROUGH_GATEWAY | WITHOUT_PLATFORM):
         command = " ".join(words)
         raise UsageError(
@@ -223,12 +224,12 @@ def _matches(words: Sequence[str], commands: frozenset[str]) -> bool:
     return bool({" ".join(words[:count]) for count in (1, 2, 3)} & commands)
 
 
-# In a hint; options and arguments in capitals end it.
+# Matches an `aip` command in a hint, up to its first option or upper-case argument.
 _COMMAND = re.compile(r"\baip((?: [a-z]+\b(?![:.]))+)")
 
 
 def hint_through_gateway(hint: str) -> str:
-    """The hint for somebody behind a gateway: a command that works only on the platform's own machine is for its owner."""
+    """Adapt a hint for a remote user: if it names a local-only command, tell the user to ask the platform's owner."""
     commands = [command.split() for command in _COMMAND.findall(hint)]
     works = all(
         words[0] == "kill" or _matches(words, THROUGH_GATEWAY | WITHOUT_PLATFORM) for words in commands

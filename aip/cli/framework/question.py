@@ -1,4 +1,4 @@
-"""Answers to agents' questions: typed on the terminal, or given with `--answer`."""
+"""Collects answers to agents' questions, from the terminal or from `--answer`."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def can_ask(session: Session) -> bool:
 
 
 def answer(session: Session, question: Question, given: Mapping[str, str]) -> Any:
-    """The answer to a question of a call: from `given` by its name, from a person, or the current folder for `roots`.
+    """Answer an agent's question from `given` or by prompting the user. A `roots` request gets the current folder.
 
-    A terminal has no model, so a `sample` is declined. Raises `InputNeeded` where no person can be asked.
+    The CLI has no model, so a `sample` request is declined. Raises `InputNeeded` if the user cannot be prompted.
     """
     key = question.name or question.id
     match question.kind:
@@ -48,12 +48,12 @@ def answer(session: Session, question: Question, given: Mapping[str, str]) -> An
 
 
 def fill_in(schema: Mapping[str, Any]) -> Any:
-    """The answer to a question with this schema. The agent checks what a prompt cannot."""
+    """Prompt the user for each field of a schema, and return the answer. The agent does any further validation."""
     properties = schema.get("properties")
     if properties is None:
         return _field("answer", schema, is_required=True)
     required = schema.get("required") or ()
-    values = {name: _field(name, one, is_required=name in required) for name, one in properties.items()}
+    values = {name: _field(name, field, is_required=name in required) for name, field in properties.items()}
     return {name: value for name, value in values.items() if value is not None}
 
 
@@ -65,10 +65,10 @@ def _field(name: str, schema: Mapping[str, Any], *, is_required: bool) -> Any:
     several = schema.get("type") == "array"
     choices = _choices(schema.get("items") or {} if several else schema)
     if choices:
-        shown = ", ".join(
+        listing = ", ".join(
             value if title == value else f"{value} ({title})" for value, title in choices.items()
         )
-        label = f"{label} [{text.line(shown, 1_000)}]"
+        label = f"{label} [{text.line(listing, 1_000)}]"
     if several:
         label, default = f"{label}, separated by commas", ",".join(map(str, default or ()))
     kinds: dict[str, Any] = {"integer": click.INT, "number": click.FLOAT}
@@ -90,28 +90,30 @@ def _field(name: str, schema: Mapping[str, Any], *, is_required: bool) -> Any:
 
 
 def _choices(schema: Mapping[str, Any]) -> dict[str, str]:
-    """The values of a choice, with their titles."""
+    """Return the values that a schema offers as choices, mapped to their titles."""
     if listed := schema.get("enum"):
         titles = schema.get("enumNames") or listed
         return {str(value): str(title) for value, title in zip(listed, titles, strict=False)}
-    found = schema.get("oneOf") or schema.get("anyOf") or ()
-    return {str(one["const"]): str(one.get("title", one["const"])) for one in found if "const" in one}
+    variants = schema.get("oneOf") or schema.get("anyOf") or ()
+    return {str(alt["const"]): str(alt.get("title", alt["const"])) for alt in variants if "const" in alt}
 
 
 def corrected(arguments: Any, changes: Iterable[tuple[str, str]]) -> dict[str, Any]:
-    """The arguments of a call with typed changes: text in place of a text, else JSON."""
-    found = dict(arguments) if isinstance(arguments, dict) else {}
-    return found | {
-        name: one if isinstance(found.get(name), str) else parse_value(one) for name, one in changes
+    """Apply the user's edits to a call's arguments. A string argument stays text; other values are parsed as JSON."""
+    current = dict(arguments) if isinstance(arguments, dict) else {}
+    return current | {
+        name: raw if isinstance(current.get(name), str) else parse_value(raw) for name, raw in changes
     }
 
 
 def typed_answer(typed: str, schema: Mapping[str, Any]) -> Any:
-    """The value of `--answer`: text for a text, else JSON."""
+    """Parse the value of `--answer`: as text if the schema allows strings, otherwise as JSON."""
     if "string" in (types := schema_types(schema, schema)):
         return text_or_json(typed, types)
     value = parse_value(typed)
     if "properties" in schema and not isinstance(value, dict):
         names = ", ".join(schema["properties"])
-        raise UsageError(f"the answer has the fields {names}", hint="write it as a JSON object")
+        raise UsageError(
+            f"the answer has the fields {names}, so it must be an object", hint="write it as a JSON object"
+        )
     return value

@@ -14,7 +14,7 @@ KEEP_ALIVE_S = 5
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """A socket that listens on an IP address. Host names are refused, since they may resolve to an unexpected interface."""
+    """Return a socket listening on an IP address. Host names are refused, as they may resolve to an unexpected interface."""
     try:
         version = ipaddress.ip_address(host).version
     except ValueError:
@@ -40,7 +40,7 @@ def url_of(server: socket.socket) -> str:
 
 
 def http_server(application: Any, shutdown_s: int, **options: Any) -> Any:
-    """A `uvicorn.Server` for an ASGI application. It waits `shutdown_s` for open requests when it ends."""
+    """Return a `uvicorn.Server` for an ASGI application. On shutdown it waits up to `shutdown_s` for open requests."""
     import uvicorn
 
     config = uvicorn.Config(

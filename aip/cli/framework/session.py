@@ -1,4 +1,4 @@
-"""One invocation of `aip`: its home, output format, streams and platform.
+"""The state of one `aip` invocation: its data directory, output format, streams and platform connection.
 
 Data goes to stdout and messages to stderr, so that `aip … -o json | jq` reads data only. Neither console interprets markup, so
 text from an agent cannot format the screen.
@@ -43,25 +43,25 @@ class Format(StrEnum):
 
 
 class Client(Protocol):
-    """How commands reach platforms and code: `platforms.LocalClient`, `platforms.GatewayClient`, or a double in tests."""
+    """How commands access platforms and agent code: `LocalClient`, `GatewayClient`, or a test double."""
 
     def connect(self, home: Home, **options: Any) -> PlatformAPI:
-        """Connect to a platform; options as for `aip.connect`."""
+        """Connect to a platform. The options are those of `aip.connect`."""
 
     def stored_runs(self, home: Home) -> TaskReader:
-        """The runs that are known without a running platform."""
+        """Return a reader for the runs that can be read without a running platform."""
 
     def inspect_code(
         self, folder: Path, entries: Sequence[str], setup: Setup | None = None
     ) -> Mapping[str, Json]:
-        """The manifest of each entry (`module:Class`), read in a process of its own."""
+        """Return the manifest of each entry (`module:Class`), importing the code in a separate process."""
 
     def inspect_contained(self, folder: Path, entries: Sequence[str], image: str = "") -> Mapping[str, Json]:
-        """The same, read in a sandbox."""
+        """Return the manifest of each entry like `inspect_code`, but import the code in a sandbox."""
 
 
 class Session:
-    """The state that all commands share. Tests pass `client` and `clock`."""
+    """The state that all commands share. Tests can inject `client` and `clock`."""
 
     def __init__(
         self,
@@ -70,8 +70,9 @@ class Session:
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._home = home
-        self.takes_any_home = False  # Also one that a later version has used.
-        self.context: str | None = None  # As typed. None: from the environment or the configuration.
+        self.takes_any_home = False  # If true, skip the check for a data directory written by a newer AIP.
+        # The value of `--context`; None falls back to the environment or configuration.
+        self.context: str | None = None
         self.format = Format.TABLE
         self.color = True
         self.clock = clock
@@ -79,7 +80,7 @@ class Session:
 
     @property
     def home(self) -> Home:
-        """Raises `FromLater` at its first use, so that no command touches the home of a later version."""
+        """The data directory. The first access raises `FromLater` if a newer AIP version has written to it."""
         self._home = Home.find(self._home)
         if not self.takes_any_home:
             refuse_later(self._home)
@@ -94,7 +95,7 @@ class Session:
 
     @property
     def machine(self) -> bool:
-        """Whether a program reads the output."""
+        """Whether the output is machine-readable (JSON or NDJSON)."""
         return self.format is not Format.TABLE
 
     @cached_property
@@ -115,7 +116,7 @@ class Session:
 
     @property
     def live(self) -> bool:
-        """Whether stderr can show a picture that is redrawn."""
+        """Whether stderr is a terminal that can show a live, redrawn display."""
         stream = self.err.file if "err" in vars(self) else sys.stderr
         return not self.machine and stream.isatty() and not self.err.is_dumb_terminal
 
@@ -123,7 +124,7 @@ class Session:
         """Print a message on stderr."""
         if isinstance(words, str):
             words = text.block(words)
-            if "err" not in vars(self):  # Plain text needs no console, and a console takes long to import.
+            if "err" not in vars(self):  # Plain text needs no rich console, which is slow to import.
                 click.echo(words, err=True)
                 return
         self.err.print(words)
@@ -134,7 +135,7 @@ class Session:
 
     @contextmanager
     def saying_warnings(self, name: str = "aip.submit", *, is_silent: bool = False) -> Iterator[None]:
-        """Print the warnings that a method of `PlatformAPI` gives to the logger with this name as messages, or drop them."""
+        """Print the warnings that `PlatformAPI` methods log to the named logger, or drop them if `is_silent`."""
         import logging
 
         say = self.say
@@ -155,7 +156,7 @@ class Session:
 
     @cached_property
     def place(self) -> tuple[str, Place | None]:
-        """The name of the context, and the address of its gateway (None: this machine)."""
+        """The name of the active context and its gateway's address, which is None for the local platform."""
         from .platforms import chosen
 
         return ("local", None) if self._client else chosen(self.context)
@@ -166,11 +167,11 @@ class Session:
         try:
             return self.place[1] is not None
         except AIPError:
-            return False  # The context itself is invalid, which has an error and a hint of its own.
+            return False  # An invalid context is reported with its own error and hint.
 
     @cached_property
     def client(self) -> Client:
-        """The way to the platform of this context; its modules are imported on first use."""
+        """The client for the active context's platform. Its modules are imported on first use."""
         from .platforms import GatewayClient, LocalClient
 
         _, place = self.place
@@ -178,19 +179,19 @@ class Session:
 
     @contextmanager
     def platform(self) -> Iterator[PlatformAPI]:
-        """The running platform. Raises `PlatformUnavailable`."""
+        """Yield a connection to the running platform. Raises `PlatformUnavailable` if none is running."""
         with closing(self.client.connect(self.home)) as platform:
             yield platform
 
     @contextmanager
     def local_platform(self) -> Iterator[Platform]:
-        """The running platform of this machine, for commands that `Command.invoke` refuses in other contexts."""
+        """Yield the running local platform. Only for commands that `Command.invoke` refuses in remote contexts."""
         with self.platform() as platform:
             yield cast("Platform", platform)
 
     @contextmanager
     def platform_if_any(self) -> Iterator[Platform | None]:
-        """The running platform of this machine, or None if there is none."""
+        """Yield the running local platform, or None if none is running."""
         try:
             platform = self.client.connect(self.home)
         except PlatformUnavailable:
@@ -200,7 +201,7 @@ class Session:
             yield cast("Platform", platform)
 
     def reopen_gateway(self) -> None:
-        """Open the gateway that an earlier platform of this home had. A failure is only reported: the platform runs."""
+        """Reopen the gateway that was open when the platform last ran. A failure is only printed as a warning."""
         if not stores.GATEWAY.at(self.home).exists():
             return
         from ...gateway.opening import reopen_gateway
@@ -216,9 +217,9 @@ class Session:
     def started_platform(
         self, before_start: Callable[[], object] = lambda: None, **options: Any
     ) -> Iterator[PlatformAPI]:
-        """The running platform, or a new one with these options of `aip.connect`.
+        """Yield the running platform, or start one with these `aip.connect` options.
 
-        `before_start` is called only if a platform has to be started, so that an invalid plan starts none.
+        `before_start` is called only if a platform has to be started. It can raise, so that an invalid plan does not start one.
         """
         try:
             platform = self.client.connect(self.home)
@@ -239,19 +240,19 @@ class Session:
 
     @contextmanager
     def started_local_platform(self, before_start: Callable[[], object] = lambda: None) -> Iterator[Platform]:
-        """`started_platform`, for the commands of `local_platform`."""
+        """Like `started_platform`, but typed as a local `Platform`, for commands that cannot use a gateway."""
         with self.started_platform(before_start) as platform:
             yield cast("Platform", platform)
 
     @contextmanager
     def runs(self) -> Iterator[TaskReader]:
-        """The runs, from the platform if one is running, else from the files that it left."""
+        """Yield a reader of runs: the platform if one is running, otherwise the stored run files."""
         with self.platform_if_any() as platform:
             yield platform or self.client.stored_runs(self.home)
 
     @contextmanager
     def kill_switch(self) -> Iterator[KillSwitch]:
-        """The kill switch: on the files of this machine, or of the platform behind a gateway."""
+        """Yield the kill switch, which works on local files, or through the gateway in a remote context."""
         _, place = self.place
         if place is None:
             from aip.actors.kill.service import KillService
@@ -265,12 +266,12 @@ class Session:
 
 
 def current_session() -> Session:
-    """The session of the command that is running."""
+    """Return the session of the running command."""
     return click.get_current_context().ensure_object(Session)
 
 
 def person() -> str:
-    """The name under which the actions of whoever types are recorded."""
+    """Return the name under which the current user's actions are recorded: `user:` and the OS user name."""
     try:
         return f"user:{getpass.getuser()}"
     except (KeyError, OSError):  # In a container, the user may have no name.
@@ -278,12 +279,12 @@ def person() -> str:
 
 
 def memory_bytes(process: Mapping[str, Any]) -> int:
-    """The memory of a process. What it shares with others counts by its share, where the kernel says that."""
+    """Return a process's memory use: its proportional set size (PSS) if the kernel reports one, otherwise its RSS."""
     return int(process.get("pss_bytes") or process.get("rss_bytes") or 0)
 
 
 def platform_cost(status: Json) -> str:
-    """How long the platform stays up, and what it uses meanwhile."""
+    """Describe how long the platform stays up, and how many processes and how much memory it uses."""
     if status.get("is_embedded"):
         return f"the platform runs inside an application, process {status['tree']['pid']}, and ends with it"
     processes = status.get("processes") or []

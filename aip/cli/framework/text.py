@@ -1,4 +1,4 @@
-"""Text for a terminal: untrusted text made safe, and quantities as people read them.
+"""Formats text for a terminal: sanitizes untrusted text, and makes quantities human-readable.
 
 Text from agents is untrusted. Printed as it is, it could move the cursor, set the window's title, write to the clipboard (OSC
 52), forge output of `aip`, or reverse the reading direction of what follows (CVE-2021-42574). `block` and `line` therefore
@@ -20,7 +20,7 @@ import re
 import time
 from typing import Any
 
-LINE_CHARS_MAX = 400  # `-o json` has the whole text.
+LINE_CHARS_MAX = 400  # Longer text is truncated; `-o json` prints it in full.
 BLOCK_CHARS_MAX = 4_000
 
 _STRINGS = r"(?:\x1b[\]PX^_]|[\x9d\x90\x98\x9e\x9f])[^\x07\x1b\x9c\n]*(?:\x07|\x1b\\|\x9c)?"
@@ -33,7 +33,7 @@ _UNSAFE = re.compile(
 
 
 def block(text: object, chars_max: int = BLOCK_CHARS_MAX) -> str:
-    """Text of several lines, safe to print."""
+    """Sanitize and truncate multi-line text for printing."""
     raw = str(text)
     cut = raw[: chars_max + 1].replace("\r\n", "\n")
     safe = _UNSAFE.sub(_picture, _SEQUENCES.sub("", cut)).replace("\t", " ")
@@ -41,15 +41,15 @@ def block(text: object, chars_max: int = BLOCK_CHARS_MAX) -> str:
 
 
 def line(text: object, chars_max: int = LINE_CHARS_MAX) -> str:
-    """Text on one line, safe to print."""
+    """Sanitize and truncate text for printing, and join it into one line."""
     return " ".join(block(text, chars_max).split("\n")).strip()
 
 
 def piece(text: str) -> str:
-    """A piece of a stream of text, safe to print and never cut.
+    """Sanitize one chunk of a text stream for printing, without truncating it.
 
-    Each character is treated alone, so the result is the same wherever the stream was split: ESC becomes its picture, and the
-    rest of a sequence is plain text then. Tabs stay.
+    Each character is handled on its own, so the result does not depend on where the stream was split: ESC becomes its control
+    picture, and the rest of an escape sequence is printed as plain text. Tabs are kept.
     """
     return _UNSAFE.sub(_picture, text.replace("\r", ""))
 
@@ -62,7 +62,7 @@ def _picture(match: re.Match[str]) -> str:
 
 
 def compact_json(value: Any) -> str:
-    """JSON on one line. Unsafe characters are escaped, which keeps the value exact."""
+    """Encode a value as single-line JSON. Characters unsafe for a terminal are escaped, so the value stays exact."""
     return _escaped(json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=str))
 
 
@@ -71,18 +71,18 @@ def pretty_json(value: Any) -> str:
 
 
 def exact_json(value: Any) -> str:
-    """JSON on one line, for an approver. Characters that show as nothing, or move others, are escaped."""
+    """Encode a value as single-line JSON for an approver, escaping invisible and direction-changing characters."""
     document = json.dumps(value, ensure_ascii=False)
-    return "".join(one if one.isprintable() else json.dumps(one)[1:-1] for one in document)
+    return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in document)
 
 
 def _escaped(document: str) -> str:
-    # Such characters occur only within strings, where \uXXXX means the same.
+    # Unsafe characters occur only inside JSON strings, where a \uXXXX escape is equivalent.
     return _UNSAFE.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
 
 
 def duration(seconds: float | None) -> str:
-    """`850 ms`, `4.2 s`, `2:05`, `1:02:05`; "" for None."""
+    """Format seconds as `850 ms`, `4.2 s`, `2:05` or `1:02:05`. None gives ""."""
     if seconds is None:
         return ""
     seconds = max(seconds, 0.0)
@@ -90,16 +90,16 @@ def duration(seconds: float | None) -> str:
         return f"{seconds * 1000:.0f} ms"
     if seconds < 9.95:
         return f"{seconds:.1f} s"
-    whole = round(seconds)
-    if whole < 60:
-        return f"{whole} s"
-    minutes, rest = divmod(whole, 60)
+    rounded = round(seconds)
+    if rounded < 60:
+        return f"{rounded} s"
+    minutes, rest = divmod(rounded, 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
 
 
 def size(size_bytes: float) -> str:
-    """`812 B`, `1.5 KiB`, `640 MiB`."""
+    """Format a byte count as `812 B`, `1.5 KiB` or `640 MiB`."""
     for unit in ("B", "KiB", "MiB"):
         if size_bytes < 1024:
             return (
@@ -110,13 +110,13 @@ def size(size_bytes: float) -> str:
 
 
 def count(number: int, noun: str) -> str:
-    """`1 task`, `12,000 tasks`, `2 processes`."""
+    """Format a count with its noun, such as `1 task`, `12,000 tasks` or `2 processes`."""
     plural = f"{noun}es" if noun.endswith(("s", "sh")) else f"{noun}s"
     return f"{number:,} {noun if number == 1 else plural}"
 
 
 def moment(at_s: float | None) -> str:
-    """A point in time, in this machine's time zone."""
+    """Format a timestamp in this machine's time zone. None gives ""."""
     return "" if at_s is None else time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_s))
 
 
@@ -125,7 +125,7 @@ def clock_time(at_s: float) -> str:
 
 
 def amount(unit: str, value: int) -> str:
-    from ...base.formats.amounts import figure  # Not for `aip --help`.
+    from ...base.formats.amounts import figure  # Imported here to keep `aip --help` fast.
 
     return figure(unit, value)
 

@@ -1,4 +1,4 @@
-"""Finds the transcripts that a command names."""
+"""Looks up the transcripts that a command's arguments refer to."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def transcripts_of(session: Session) -> Iterator[TranscriptSource]:
-    """The transcripts of this machine, from their files, or those behind a gateway."""
+    """Yield a source of transcripts: the local files, or the gateway in a remote context."""
     _, place = session.place
     if place is None:
         from ...orchestration.stored_runs.transcripts import transcript_reader
@@ -31,7 +31,7 @@ def transcripts_of(session: Session) -> Iterator[TranscriptSource]:
 
 
 def find_transcript(source: TranscriptSource, typed: str) -> str:
-    """The id that was typed, or that of the latest transcript for `last`."""
+    """Return the given transcript id, resolving `last` to the newest readable transcript."""
     if typed != LAST:
         return typed
     for row in transcript_rows(source, 50):
@@ -41,10 +41,11 @@ def find_transcript(source: TranscriptSource, typed: str) -> str:
 
 
 def views_of_run(source: TranscriptSource, run: str) -> Iterator[Json]:
-    """All transcripts of a run that may be read."""
+    """Yield every transcript of a run that the user may read."""
     for row in transcript_rows(source, sys.maxsize, run=run):
         if row["readable"]:
-            with suppress(NotFound):  # It has expired, or ended with `transcripts: off`, since it was listed.
+            # Since the listing, it may have expired, or its work ended under `transcripts: off`.
+            with suppress(NotFound):
                 yield source.transcript(row["id"])
 
 

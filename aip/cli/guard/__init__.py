@@ -1,4 +1,4 @@
-"""`aip guard`: runs a program whose model calls and MCP servers pass the platform (docs/guides/guard.md)."""
+"""`aip guard`: runs a program with its model and MCP calls routed through the platform (docs/guides/guard.md)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ UNITS = ("usd_micro", "tokens", "model_calls", "tool_calls")
 @click.command(
     "guard",
     cls=Command,
-    context_settings={"allow_interspersed_args": False},  # Options behind COMMAND belong to it.
+    context_settings={"allow_interspersed_args": False},  # Options after COMMAND belong to that program.
     examples="""
     aip guard --budget usd=2 -- python my_crew.py
     aip guard --budget usd=20 --budget tool_calls=500 --account nightly -- node agent.js
@@ -70,16 +70,17 @@ def guard(
 ) -> None:
     """Run any program with a budget, kill switch, policy and transcript.
 
-    Its OpenAI and Anthropic clients are pointed at AIP, which keeps OPENAI_API_KEY and ANTHROPIC_API_KEY from it. Its MCP servers
-    behind `aip mcp guard` are included. This is no sandbox: other traffic is not governed.
+    The program's OpenAI and Anthropic clients are pointed at AIP, which withholds the real OPENAI_API_KEY and
+    ANTHROPIC_API_KEY. MCP servers that it starts through `aip mcp guard` are governed too. This is not a sandbox: other traffic
+    is not governed.
 
-    The exit code and stdout are the program's. AIP reports on stderr, also with -o json.
+    The exit code and stdout are those of the program. AIP reports on stderr, even with -o json.
     """
     from ...protocols.mcp.server_name import NAME, server_name
 
-    for option, given in (("--name", name), ("--account", account)):
-        if given is not None and not NAME.match(given):
-            raise UsageError(f"{option} cannot be {given!r}", hint="use a-z, 0-9, _ and -, up to 40")
+    for option, value in (("--name", name), ("--account", account)):
+        if value is not None and not NAME.match(value):
+            raise UsageError(f"{option} cannot be {value!r}", hint="use a-z, 0-9, _ and -, up to 40")
     limits = budget_of(budget, UNITS)
     if account and not limits:
         raise UsageError("an account keeps its spending, but not its limit", hint="add --budget")

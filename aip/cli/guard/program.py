@@ -1,6 +1,7 @@
-"""Runs the program of `aip guard` beside its proxy, which listens on a loopback port for one random key.
+"""Runs the program of `aip guard` next to its model proxy, which listens on a loopback port and requires a random key.
 
-The program shares our terminal, descriptors and process group. If this process is killed, the program's calls fail.
+The program shares this process's terminal, file descriptors and process group. If this process is killed, the program's model
+calls fail.
 """
 
 from __future__ import annotations
@@ -41,9 +42,10 @@ from ..framework.session import Session
 from .vendors import Vendors
 
 CONNECTIONS_MAX = 4_000
-KEEP_ALIVE_S = 75  # Longer than clients keep theirs.
-END_S = 5.0  # For each of the last writes to the platform.
-KEPT_S = 3_660 * 86_400  # The account of a command that was killed. No program runs as long.
+KEEP_ALIVE_S = 75  # Longer than the time for which clients keep idle connections.
+END_S = 5.0  # The timeout for each of the final writes to the platform.
+# A killed command's account is dropped after this long, longer than any program runs.
+KEPT_S = 3_660 * 86_400
 UNPRICED_SHOWN_MAX = 10
 FROM_KEYBOARD = (signal.SIGINT, signal.SIGQUIT)
 PASSED_ON = (*FROM_KEYBOARD, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
@@ -71,7 +73,7 @@ async def run_guarded(
     limits: dict[str, int],
     vendors: Vendors,
 ) -> Report:
-    """`shared`: the name of an account that outlasts the command."""
+    """Run a command behind the proxy and report its spending. `shared` names an account that outlives the command."""
     if outer := enclosing_program():
         raise UsageError(
             f"this command is already guarded, as {outer.address}", hint="run it without `aip guard`"
@@ -91,8 +93,8 @@ async def run_guarded(
     kind = GUARDED + name
     cell = GuardCell(session.home, [kind, *KINDS])
     address = cell.address(kind)
-    own = Account(f"{kind}:{secrets.token_hex(6)}", limits, kept_until_s=time.time() + KEPT_S)
-    account = Account(f"account:{shared}", limits) if shared else own
+    private = Account(f"{kind}:{secrets.token_hex(6)}", limits, kept_until_s=time.time() + KEPT_S)
+    account = Account(f"account:{shared}", limits) if shared else private
     try:
         cell.open()
         await cell.joined()
@@ -125,12 +127,12 @@ async def run_guarded(
         environment = vendors.environment(url_of(port), key) | {
             VARIABLE: msgspec.json.encode(program).decode()
         }
-        # Without the command, whose words may be secrets.
+        # The command line is not logged, since its arguments may contain secrets.
         cell.note("guard.started", address, {"person": cell.owner, "account": account.name, "budget": limits})
         if not session.machine:
             session.say(f"aip: guarding {address}; to stop its calls: aip kill {address}")
-        gc.freeze()  # A full collection of all that is imported would stall the calls in progress.
-        others = {one: partial(forward, key=one) for _, one in vendors.upstreams if one}
+        gc.freeze()  # A full garbage collection of all imported objects would stall calls in progress.
+        others = {k: partial(forward, key=k) for _, k in vendors.upstreams if k}
         async with _serving(keyed_app(forward, key, others), port):
             code = await run_child(command, environment)
         spent, total = {**proxy.spent, "tool_calls": tools.paid}, None
@@ -151,8 +153,8 @@ async def run_guarded(
                 )
     finally:
         await cell.leave(END_S)
-        for one in vendors.upstreams.values():
-            await one.close()
+        for vendor_api in vendors.upstreams.values():
+            await vendor_api.close()
     return {
         "address": address,
         "exit_code": code,
@@ -175,28 +177,29 @@ async def _serving(app: ASGIApp, port: socket.socket) -> AsyncIterator[None]:
         app, 1, lifespan="off", ws="none", proxy_headers=False, limit_concurrency=CONNECTIONS_MAX
     )
     server.config.timeout_keep_alive = KEEP_ALIVE_S
-    server.capture_signals = nullcontext  # They are the program's.
+    server.capture_signals = nullcontext  # Signals belong to the guarded program, not to uvicorn.
     serving = asyncio.create_task(server.serve([port]))
     try:
         yield
     finally:
         server.should_exit = True
-        for connection in list(
-            server.server_state.connections
-        ):  # Of processes that the program has left behind.
+        # Any open connections belong to processes that the program left running.
+        for connection in list(server.server_state.connections):
             connection.transport.abort()
         await serving
 
 
 async def run_child(command: Sequence[str], environment: Mapping[str, str]) -> int:
-    """The exit code of the command, as a shell has it."""
+    """Run the command, forwarding signals to it, and return its exit code (128 + N if signal N killed it)."""
 
     def pass_on(number: int) -> None:
-        if number not in FROM_KEYBOARD or not _is_in_foreground():  # The terminal signals the whole group.
+        # A terminal already signals the whole group.
+        if number not in FROM_KEYBOARD or not _is_in_foreground():
             child.send_signal(number)
 
     for number in PASSED_ON:
-        if signal.getsignal(number) != signal.SIG_IGN:  # Under `nohup` the program ignores it too.
+        # A signal ignored here, as under `nohup`, stays ignored in the program.
+        if signal.getsignal(number) != signal.SIG_IGN:
             asyncio.get_running_loop().add_signal_handler(number, pass_on, number)
     try:
         child = subprocess.Popen(command, env=environment, close_fds=False)  # noqa: ASYNC220, S603 - the user's command

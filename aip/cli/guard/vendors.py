@@ -1,4 +1,4 @@
-"""The vendors' keys and addresses in the environment of `aip guard`, and the environment that its program gets instead."""
+"""Finds model vendors' keys and base URLs for `aip guard`, and builds the guarded program's environment without them."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from ...storage.settings import Home
 from ..framework.server import LOOPBACK
 from .dotenv import dotenv_files
 
-# The first is that of the vendor's own package. LiteLLM and LangChain read the others.
+# The vendor's own SDK reads the first variable. LiteLLM and LangChain read the others.
 BASE_URLS = {
     "openai": ("OPENAI_BASE_URL", "OPENAI_API_BASE"),
     "anthropic": ("ANTHROPIC_BASE_URL", "ANTHROPIC_API_BASE", "ANTHROPIC_API_URL"),
 }
 BEARER = "ANTHROPIC_AUTH_TOKEN"
 WITHHELD = ("OPENAI_ADMIN_KEY", "OPENAI_WEBSOCKET_BASE_URL")
-# Credentials with which clients call models around the proxy.
+# Matches credentials with which a client could call a model without going through the proxy.
 UNGOVERNED = re.compile(
-    "|".join(one.key for name, one in PROVIDERS.items() if one.key and name not in BASE_URLS)
+    "|".join(spec.key for name, spec in PROVIDERS.items() if spec.key and name not in BASE_URLS)
     + "|(GOOGLE(_GENERATIVE_AI|_VERTEX)?|AZURE(_OPENAI|_AI)?|ANTHROPIC_FOUNDRY|AI_GATEWAY|CODEX|CO|COHERE|PERPLEXITY(AI)?|PPLX"
     "|TOGETHER_?AI|FIREWORKS_AI|MOONSHOT|DASHSCOPE|DEEPINFRA|NVIDIA(_NIM)?|SAMBANOVA|VOYAGE|ZAI|MINIMAX|OLLAMA)_API_KEY"
     "|GOOGLE_APPLICATION_CREDENTIALS|AZURE_OPENAI_AD_TOKEN|AWS_(BEARER_TOKEN_BEDROCK|ACCESS_KEY_ID|PROFILE)|HF_TOKEN|REPLICATE_API_TOKEN"
@@ -39,9 +39,11 @@ CODEX = (
 
 
 class Vendors:
-    """Keys come from the environment, else from `aip secret set`, else from a `.env` file. Raises `UsageError` if there is none.
+    """The model vendors that the proxy forwards to, with their keys. Raises `UsageError` if no vendor is configured.
 
-    A program that reads one of these keys for itself is governed too, and its calls go on with that key.
+    Keys come from the environment, then from `aip secret set`, then from a `.env` file.
+
+    A program that reads one of these keys by itself is still governed, and its calls are forwarded with that key.
     """
 
     def __init__(
@@ -51,10 +53,9 @@ class Vendors:
         output_tokens_max: int | None,
         command: Sequence[str] = (),
     ) -> None:
-        self.upstreams: dict[
-            tuple[str, str | None], Upstream
-        ] = {}  # By vendor and key. None is the proxy's own.
-        self._keys: dict[str, str] = {}  # By variable.
+        # Indexed by (vendor, API key). The key None stands for the proxy's own key.
+        self.upstreams: dict[tuple[str, str | None], Upstream] = {}
+        self._keys: dict[str, str] = {}  # The real API keys, by environment variable.
         self._command = command
         self._files = dotenv_files(command)
         for vendor in BASE_URLS:
@@ -63,12 +64,13 @@ class Vendors:
             if not keys:
                 with suppress(NotFound):
                     keys[usual.key] = secret.resolve(secret.PREFIX + usual.key, home)
-            urls = dict.fromkeys(keys.values(), url)  # By key: a file's address gets only that file's keys.
+            # The base URL for each key. A URL from a file gets only that file's keys.
+            urls = dict.fromkeys(keys.values(), url)
             for path, variables in self._files.items():
                 written = _keys(vendor, variables)
-                # A file that is not needed must not stop the start.
+                # An invalid file must not prevent the start if its keys are not needed.
                 with suppress(
-                    *([UsageError] if keys or any(_keys(one, os.environ) for one in BASE_URLS) else [])
+                    *([UsageError] if keys or any(_keys(v, os.environ) for v in BASE_URLS) else [])
                 ):
                     for key in written.values():
                         urls[key] = url or urls.get(key) or _base_url(vendor, variables, f" in {path}")
@@ -76,12 +78,13 @@ class Vendors:
             if keys or url:
                 self._keys |= keys or {usual.key: ""}
                 for key, address in (urls or {"": url}).items():
-                    one = Upstream(
+                    upstream = Upstream(
                         vendor, address or usual.base_url, ApiKey.fixed(key), prices, output_tokens_max
                     )
-                    self.upstreams.setdefault((vendor, None), one)
-                    if len(key) >= KEY_CHARS_MIN:  # Other users of the machine could guess a placeholder.
-                        self.upstreams[vendor, key] = one
+                    self.upstreams.setdefault((vendor, None), upstream)
+                    # A short placeholder key could be guessed by other local users.
+                    if len(key) >= KEY_CHARS_MIN:
+                        self.upstreams[vendor, key] = upstream
         if not self.upstreams:
             others = ", ".join(self._ungoverned())
             raise UsageError(
@@ -101,7 +104,7 @@ class Vendors:
         return self.upstreams[vendor, key]
 
     def warnings(self) -> Iterator[str]:
-        """The known ways of this program around the proxy."""
+        """Yield a warning for each known way in which this program could bypass the proxy."""
         if names := ", ".join(self._ungoverned()):
             yield f"the program holds {names}: calls with these are not governed. Remove those that it does not need"
         for path, variables in self._files.items():
@@ -122,21 +125,21 @@ class Vendors:
             yield from (f"{name} (in {path})" if path else name for name in names)
 
     def environment(self, url: str, key: str) -> dict[str, str]:
-        """Our environment, with the proxy's address and key in place of the vendors'."""
-        found = {name: value for name, value in os.environ.items() if name not in WITHHELD}
+        """Return this process's environment, with the vendors' URLs and keys replaced by the proxy's."""
+        env = {name: value for name, value in os.environ.items() if name not in WITHHELD}
         for real in self._keys.values():
             if len(real) >= KEY_CHARS_MIN:
-                found = {name: value.replace(real, key) for name, value in found.items()}
-        found |= dict.fromkeys(self._keys, key)
-        # Also of a vendor without a key: a program that has its own gets an error, and does not go around the proxy.
-        found |= dict.fromkeys(BASE_URLS["openai"], f"{url}/openai/v1")
-        found |= dict.fromkeys(BASE_URLS["anthropic"], f"{url}/anthropic")
-        direct = found.get("no_proxy") or found.get("NO_PROXY") or ""
+                env = {name: value.replace(real, key) for name, value in env.items()}
+        env |= dict.fromkeys(self._keys, key)
+        # Redirect vendors without a key too, so that a program with its own key gets an error instead of bypassing the proxy.
+        env |= dict.fromkeys(BASE_URLS["openai"], f"{url}/openai/v1")
+        env |= dict.fromkeys(BASE_URLS["anthropic"], f"{url}/anthropic")
+        direct = env.get("no_proxy") or env.get("NO_PROXY") or ""
         if direct != "*":
-            found |= dict.fromkeys(("no_proxy", "NO_PROXY"), f"{direct},{LOOPBACK}".lstrip(","))
+            env |= dict.fromkeys(("no_proxy", "NO_PROXY"), f"{direct},{LOOPBACK}".lstrip(","))
         # OpenAI's Agents SDK would send the prompts to OpenAI itself, with a key that is not valid there.
-        found.setdefault("OPENAI_AGENTS_DISABLE_TRACING", "1")
-        return found
+        env.setdefault("OPENAI_AGENTS_DISABLE_TRACING", "1")
+        return env
 
 
 def _keys(vendor: str, variables: Mapping[str, str]) -> dict[str, str]:
@@ -145,7 +148,7 @@ def _keys(vendor: str, variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _base_url(vendor: str, variables: Mapping[str, str], where: str = "") -> str:
-    """The address among the variables, as plans write it; "" if there is none."""
+    """Return a vendor's base URL from the variables, normalized as in plans, or "" if none is set."""
     for name in BASE_URLS[vendor]:
         if url := variables.get(name):
             try:

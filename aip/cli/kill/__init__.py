@@ -1,7 +1,7 @@
 """`aip kill`: the kill switch.
 
 orders    aip kill TARGET, status, drill
-reset     aip kill reset key, operators, make, sign, show, submit: lowers an order with several signatures
+reset     aip kill reset key, operators, make, sign, show, submit: lower an order, with several operators' signatures
 watch     aip kill watch
 """
 

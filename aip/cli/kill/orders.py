@@ -1,6 +1,6 @@
-"""`aip kill TARGET | --lift | --list`, `aip kill status` and `aip kill drill`.
+"""The commands `aip kill TARGET | --lift | --list`, `aip kill status` and `aip kill drill`.
 
-On this machine all of them work on files alone, even if no process of the platform responds.
+Locally these commands use only files, so they work even if no platform process responds.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ..platform import show_nodes
 from . import COMMANDS
 
 LEVELS = ("throttle", "pause", "quarantine", "drain", "terminate", "revoke", "lockdown")
-GENTLE_LEVELS = LEVELS[: LEVELS.index("terminate")]  # These let running turns finish.
+GENTLE_LEVELS = LEVELS[: LEVELS.index("terminate")]  # These levels let running turns finish.
 LISTED_MAX = 20
 
 ORDER_COLUMNS = (
@@ -35,12 +35,12 @@ ORDER_COLUMNS = (
 
 
 def operator() -> str:
-    """The name under which this person signs."""
+    """Return the current user's operator name, under which resets are signed."""
     return person().removeprefix("user:")
 
 
 def target_of(typed: str | None, everything: bool) -> str:
-    """The target as the kill switch takes it. `run/` can be left out before a run."""
+    """Convert a command-line target to the kill switch's form. The prefix `run/` is optional for a run id or `last`."""
     if everything == (typed is not None):
         raise UsageError(
             "a target is missing", hint="name one, such as reviewer, run/last or plan:NAME, or add --all"
@@ -101,10 +101,11 @@ def raise_order(
     target = order["target"]
     state = "killed" if level == "terminate" else f"under {_level_of(order)}"
     if order["near"] is not None and target.startswith("capability:"):
-        # The tools of outside servers are in no file.
+        # MCP servers' tools are not recorded on disk, so the name cannot be checked.
         state = f"{state}, if an MCP server has this tool; no deployed agent declares it"
     elif order["near"] is not None and target.startswith((GUARDED, "models.openai", "models.anthropic")):
-        state = f"{state}, for each guarded program or key that has this name"  # These are in no file either.
+        # These names are not on disk either.
+        state = f"{state}, for each guarded program or key that has this name"
     elif order["near"] is not None:
         state = "nothing has this name now; the order applies if it appears"
     show_value(session, order, lambda: session.say(text.line(f"{target}: {state}")))
@@ -134,22 +135,22 @@ def raise_order(
 def status(session: Session) -> None:
     """Show kill orders in force, nodes that do not respond, and effects whose outcome is unknown.
 
-    Reads files only, so it works if no process responds. A node is unreachable if its lease has expired; its effects have stopped
-    by then. ORDERS is the last order that a node has received.
+    This reads only files, so it works even if no process responds. A node is unreachable if its lease has expired; its effects
+    have stopped by then. ORDERS is the last order that a node has received.
     """
     with session.kill_switch() as switch:
-        found = switch.kill_status()
+        report = switch.kill_status()
 
     def render() -> None:
-        signers, operators = found["reset_signers"], len(found["operators"])
+        signers, operators = report["reset_signers"], len(report["operators"])
         by = f"{signers} signatures of {operators} operators" if operators or signers > 1 else "one person"
-        session.write(f"epoch {found['epoch']}; lowering an order takes {by}")
-        show_rows(session, found["orders"], ORDER_COLUMNS, nothing="no kill order is in force")
-        show_nodes(session, found["nodes"])
-        for line in _problem_lines(found):
+        session.write(f"epoch {report['epoch']}; lowering an order takes {by}")
+        show_rows(session, report["orders"], ORDER_COLUMNS, nothing="no kill order is in force")
+        show_nodes(session, report["nodes"])
+        for line in _problem_lines(report):
             session.write(line)
 
-    show_value(session, found, render)
+    show_value(session, report, render)
 
 
 def _problem_lines(found: Json) -> Iterator[str]:

@@ -38,8 +38,8 @@ OPERATOR_COLUMNS = (
 def reset() -> None:
     """Lower a kill order with signatures: make a reset, have operators sign it, submit it.
 
-    It takes one signature on a laptop and two of different operators on a cluster, unless `kill.reset_signers` in aip.yaml says
-    otherwise. Register operators with `key` before you need them.
+    A reset needs one signature on a laptop, and signatures of two different operators on a cluster, unless `kill.reset_signers`
+    in aip.yaml sets another number. Register operators with `key` before you need them.
     """
 
 
@@ -71,7 +71,7 @@ def make_key(session: Session, name: str, key_path: Path | None) -> None:
 
 @reset.command("operators", examples="aip kill reset operators")
 def list_operators(session: Session) -> None:
-    """List the operators whose signatures count."""
+    """List the operators who may sign a reset."""
     import base64
 
     from ...governance.kill import reset, settings
@@ -129,11 +129,11 @@ def make(
 
     full_target = target_of(target, everything)
     with session.kill_switch() as switch:
-        made = switch.reset_of(full_target, reason, life_s, level, rate or 0)
-    signed = SignedReset(msgspec.convert(made, Reset))
+        request = switch.reset_of(full_target, reason, life_s, level, rate or 0)
+    signed = SignedReset(msgspec.convert(request, Reset))
     if not unsigned:
-        who = name or operator()
-        signed = signed.signed(who, reset.operator_private_key(session.home, who, key_path))
+        signer = name or operator()
+        signed = signed.signed(signer, reset.operator_private_key(session.home, signer, key_path))
     if out.exists():
         raise UsageError(f"{out} exists already", hint="choose another --out, or remove the file")
     out.write_bytes(signed.encode())
@@ -151,11 +151,11 @@ def make(
 @SIGNER
 @KEY
 def sign(session: Session, file: Path, name: str | None, key_path: Path | None) -> None:
-    """Add your signature to a reset, and show it. Check it with `show` first."""
+    """Add your signature to a reset, and print the reset. Review it with `show` first."""
     from ...governance.kill import reset
 
-    who = name or operator()
-    signed = _read(file).signed(who, reset.operator_private_key(session.home, who, key_path))
+    signer = name or operator()
+    signed = _read(file).signed(signer, reset.operator_private_key(session.home, signer, key_path))
     file.write_bytes(signed.encode())
     _show(session, signed, file)
 
@@ -191,25 +191,25 @@ def _read(file: Path) -> SignedReset:
 def _show(session: Session, signed: SignedReset, file: Path) -> None:
     from ...governance.kill import operations
 
-    made = signed.reset
-    needed = operations.needed_by(session.home, made)
+    reset = signed.reset
+    needed = operations.needed_by(session.home, reset)
     result: Json = {
         "file": str(file),
-        "scope": made.scope,
-        "epoch": made.epoch,
-        "remains": str(made.level) if made.level else None,
-        "reason": made.reason,
-        "expires_at": made.expires_at,
+        "scope": reset.scope,
+        "epoch": reset.epoch,
+        "remains": str(reset.level) if reset.level else None,
+        "reason": reset.reason,
+        "expires_at": reset.expires_at,
         "signed_by": [signature.operator for signature in signed.signatures],
         "signatures_needed": needed,
     }
 
     def render() -> None:
         session.write(
-            text.line(f"lowers     {made.scope} (epoch {made.epoch}) to {result['remains'] or 'nothing'}")
+            text.line(f"lowers     {reset.scope} (epoch {reset.epoch}) to {result['remains'] or 'nothing'}")
         )
-        session.write(text.line(f"because    {made.reason}"))
-        session.write(f"valid      until {text.moment(made.expires_at)}")
+        session.write(text.line(f"because    {reset.reason}"))
+        session.write(f"valid      until {text.moment(reset.expires_at)}")
         session.write(text.line(f"signed by  {', '.join(result['signed_by']) or 'nobody'}"))
         session.say(text.line(f"next  {_next(file, len(result['signed_by']), needed)}"))
 

@@ -18,7 +18,7 @@ from ..framework.session import Session
 if TYPE_CHECKING:
     from ...governance.notify.events import FenceEvents
 
-SHUTDOWN_S = 1  # Streams do not end by themselves.
+SHUTDOWN_S = 1  # Keep the shutdown wait short, since event streams never end by themselves.
 
 
 @click.command(
@@ -52,8 +52,8 @@ SHUTDOWN_S = 1  # Streams do not end by themselves.
 def watch(session: Session, after: int | None, serve: bool, host: str, port: int, secret_name: str) -> None:
     """Print each kill order that is issued, lowered or revoked, until Ctrl-C.
 
-    With --serve, clients that reconnect continue after their last event (Last-Event-ID). The token is sent unencrypted: on other
-    interfaces than loopback put a TLS proxy in front.
+    With --serve, clients that reconnect continue after their last event (Last-Event-ID). The token is sent unencrypted, so put
+    a TLS proxy in front if you listen on anything but loopback.
     """
     import asyncio
 

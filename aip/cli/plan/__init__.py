@@ -1,4 +1,4 @@
-"""`aip plan`: plans before they run, and published plans.
+"""`aip plan`: creates, checks, simulates and publishes plans.
 
 check       aip plan check, graph, schema
 make        aip plan make

@@ -1,7 +1,7 @@
-"""`aip plan check | graph | schema`, and how commands read and check the file of a plan.
+"""`aip plan check | graph | schema`, and the helpers with which other commands read and check a plan file.
 
-No code of a plan runs in this process. The capabilities of its agents are read in a child process, or in a sandbox for agents
-with `isolation: container`.
+A plan's code never runs in this process. Its agents' capabilities are read in a child process, or in a sandbox for agents with
+`isolation: container`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PLAN = click.Path(path_type=Path)
 
 
 def read_file(path: Path) -> bytes:
-    """The text of a plan, up to one byte more than the limit, so that the parser can refuse it."""
+    """Read a plan file, up to one byte past the size limit so that the parser can reject an oversized file."""
     try:
         with path.open("rb") as file:
             return file.read(DEFAULT_LIMITS.plan_bytes_max + 1)
@@ -65,22 +65,22 @@ def check_file(path: Path, client: Client, outer: Setup | None = None) -> Plan:
     plan = parse_file(path)
     with_prices(plan, path)
     setup = _setup(plan, path, outer)
-    problems = check(plan, known := manifests(plan, path, client, setup))
-    if any("folders" in one for one in known.values()):
+    problems = check(plan, by_agent := manifests(plan, path, client, setup))
+    if any("folders" in manifest for manifest in by_agent.values()):
         from ...client.deployment.folders import with_folder_agents
 
-        problems += with_folder_agents(plan, known, path.parent, Path(), path.parent)[1]
+        problems += with_folder_agents(plan, by_agent, path.parent, Path(), path.parent)[1]
     if problems:
         raise refusal(path, "does not match its agents", problems)
-    check_rules(plan, path, known)
-    for file in (path.with_name(one.plan) for one, _ in plan.schedules):
-        if not parse_file(file).serves:  # Submission refuses a service, which may be this one.
+    check_rules(plan, path, by_agent)
+    for file in (path.with_name(schedule.plan) for schedule, _ in plan.schedules):
+        if not parse_file(file).serves:  # Skip services: submission rejects them, and this one could recurse.
             check_file(file, client, setup)
     return plan
 
 
 def check_rules(plan: Plan, path: Path, known: Mapping[str, Mapping[str, Any]] | None) -> None:
-    """Raises `DrawnPlanInvalid`. Without the `known` manifests, the names of tools are not checked."""
+    """Raise `DrawnPlanInvalid` if a plan's rules are invalid. Tool names are checked only if `known` has the manifests."""
     from ...client.deployment.plan_rules import checked_rules
 
     if problems := checked_rules(plan, str(path), path.parent, path.parent, known)[1]:
@@ -88,7 +88,7 @@ def check_rules(plan: Plan, path: Path, known: Mapping[str, Mapping[str, Any]] |
 
 
 def _setup(plan: Plan, path: Path, outer: Setup | None = None) -> Setup:
-    """The conditions of the import of a plan's code. A plan without an environment has that of `outer`."""
+    """Return the environment in which to import a plan's code. A plan that declares none inherits that of `outer`."""
     from ...compute.inspection import Setup
 
     setup = (outer or Setup(""))._replace(plan_file=str(path.absolute()), is_explicit=plan.is_explicit)
@@ -105,18 +105,20 @@ def _setup(plan: Plan, path: Path, outer: Setup | None = None) -> Setup:
 
 def refusal(path: Path, fault: str, problems: list[Problem]) -> DrawnPlanInvalid:
     message = f"{path} {fault}: {text.count(len(problems), 'problem')}"
-    return DrawnPlanInvalid(PlanInvalid(message, problems=[asdict(one) for one in problems]), read_file(path))
+    return DrawnPlanInvalid(
+        PlanInvalid(message, problems=[asdict(problem) for problem in problems]), read_file(path)
+    )
 
 
 def has_models(plan: Plan) -> bool:
-    """Whether the modules for models have to be imported."""
+    """Return whether a plan uses any model, so that callers can avoid importing the model modules."""
     from ...orchestration.parse.agents import models_of
 
     return bool(models_of(plan.agents.values()))
 
 
 def with_prices(plan: Plan, path: Path) -> Plan:
-    """The plan with the prices that a run would get now. Raises `DrawnPlanInvalid` for unknown models and refused settings."""
+    """Return the plan with current model prices. Raises `DrawnPlanInvalid` for unknown models or unsupported settings."""
     if not has_models(plan):
         return plan
     from ...client.deployment import model_settings
@@ -128,7 +130,7 @@ def with_prices(plan: Plan, path: Path) -> Plan:
 
 
 def model_warnings(session: Session, plan: Plan, *, runs_here: bool = True) -> list[Problem]:
-    """Costs that budgets miss, and keys that are missing if the plan is to run on this machine."""
+    """Return warnings about costs that budgets would not count, and about missing API keys if the plan runs locally."""
     if not has_models(plan):
         return []
     from ...client.deployment.model_settings import incomplete_prices, unbounded_models, unused_prefixes
@@ -139,7 +141,7 @@ def model_warnings(session: Session, plan: Plan, *, runs_here: bool = True) -> l
 
 
 def rules_in_force(session: Session) -> RuleBook | None:
-    """Those of this machine's policy; None where it is not known."""
+    """Return the rules of the local platform's active policy, or None if they are unavailable."""
     if session.is_remote or not stores.POLICY.at(session.home).exists():
         return None
     from ...governance.policy.rollout import active_bundle
@@ -148,48 +150,49 @@ def rules_in_force(session: Session) -> RuleBook | None:
     try:
         bundle = active_bundle(session.home)
     except AIPError:
-        return None  # No fault of the plan: `aip policy show` reports it.
+        return None  # This is not the plan's fault, and `aip policy show` reports it.
     return None if bundle is None else RuleBook(bundle.data)
 
 
 def rule_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
-    """Rules of the policy in force that nearly name a capability of this plan."""
+    """Return warnings for rules of the active policy that look like misspellings of this plan's capabilities."""
     if (book := rules_in_force(session)) is None or book.is_empty:
         return []
     from ...governance.policy.rule_typos import KnownAgent, typos
     from ...orchestration.parse import Problem
 
     agents = [
-        KnownAgent((name, one["type"]), [*one["capabilities"], *_listed_tools(plan, name)])
-        for name, one in manifests(plan, path, session.client).items()
+        KnownAgent((name, manifest["type"]), [*manifest["capabilities"], *_listed_tools(plan, name)])
+        for name, manifest in manifests(plan, path, session.client).items()
     ]
-    found = [(plan.agents[one.agent].position, one) for one in typos(book, agents)]
+    located = [(plan.agents[typo.agent].position, typo) for typo in typos(book, agents)]
     return [
-        Problem("plan.rule", at.file, at.line, at.column, one.message, one.suggestion) for at, one in found
+        Problem("plan.rule", at.file, at.line, at.column, typo.message, typo.suggestion)
+        for at, typo in located
     ]
 
 
 def _listed_tools(plan: Plan, name: str) -> list[str]:
     allowed = plan.agents[name].config.get("allow") if name.startswith("tools.") else None
-    return [one for one in allowed or () if "*" not in one]
+    return [tool for tool in allowed or () if "*" not in tool]
 
 
 def manifests(
     plan: Plan, path: Path, client: Client, setup: Setup | None = None
 ) -> Mapping[str, Mapping[str, Any]]:
-    """The capabilities of each agent, by its name in the plan."""
+    """Return the manifest of each agent, which lists its capabilities, by the agent's name in the plan."""
     folder = path.absolute().parent
     contained = {name: agent for name, agent in plan.agents.items() if agent.isolation == "container"}
     others = {name: agent.use for name, agent in plan.agents.items() if name not in contained}
-    # Contained code first: if there is no sandbox for it, no code of the plan may run.
+    # Inspect sandboxed agents first: if no sandbox is available, none of the plan's code may run.
     by_image = {}
     for image in sorted({agent.image for agent in contained.values()}):
         uses = sorted({agent.use for agent in contained.values() if agent.image == image})
         by_image[image] = client.inspect_contained(folder, uses, image)
     setup = setup or _setup(plan, path)
-    known = client.inspect_code(folder, sorted(set(others.values())), setup) if others else {}
+    by_entry = client.inspect_code(folder, sorted(set(others.values())), setup) if others else {}
     return {name: by_image[agent.image][agent.use] for name, agent in contained.items()} | {
-        name: known[use] for name, use in others.items() if use in known
+        name: by_entry[use] for name, use in others.items() if use in by_entry
     }
 
 

@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from ...orchestration.plan import Plan
     from ...orchestration.planner import Difference
 
-TASKS_SHOWN_MAX = 20  # `-o json` has all.
+TASKS_SHOWN_MAX = 20  # `-o json` lists all tasks.
 
 
 @dataclass(frozen=True, slots=True)
 class Side:
-    """One of the two plans, with its run and the tasks that have succeeded, if it is the plan of a run."""
+    """One of the two compared plans. If it comes from a run, this also holds the run id and the tasks that succeeded."""
 
     plan: Plan
     run: str | None = None
@@ -49,43 +49,43 @@ class Side:
 def diff(session: Session, first: str, second: str) -> None:
     """Compare two plans: files, or the plans of runs.
 
-    If A is a run, the tasks of B that would run again with its results are listed too. Exit code 0 if the plans are equivalent,
-    else 1.
+    If A is a run, the command also lists the tasks of B that could not reuse that run's results. Exit code 0 if the plans are
+    equivalent, otherwise 1.
     """
     from ...orchestration.planner import difference, runs_again
     from ...orchestration.planner.difference import as_json
 
     left, right = read_side(session, first), read_side(session, second)
-    found = difference(left.plan, right.plan)
+    changes = difference(left.plan, right.plan)
     again = runs_again(left.plan, right.plan, left.finished) if left.run else None
-    result: dict[str, Any] = {"a": first, "b": second, **as_json(found)}
+    result: dict[str, Any] = {"a": first, "b": second, **as_json(changes)}
     if again is not None:
         result |= {"run": left.run, "runs_again": list(again), "kept": len(right.plan.tasks) - len(again)}
 
     def render() -> None:
-        for line in difference_lines(found):
+        for line in difference_lines(changes):
             session.write(text.line(line))
         if again is not None:
             session.write(text.line(_again_line(left, right, again)))
 
     show_value(session, result, render)
-    click.get_current_context().exit(ExitCode.FAILED if found else ExitCode.OK)
+    click.get_current_context().exit(ExitCode.FAILED if changes else ExitCode.OK)
 
 
 def read_side(session: Session, typed: str) -> Side:
-    """The plan in a file, if `typed` looks like a path or is one, else the plan of a run."""
+    """Read a plan from a file if `typed` is or looks like a path, and otherwise from the run that it names."""
     path = Path(typed)
     if path.suffix in YAML_ENDINGS or "/" in typed or path.is_file():
         return Side(parse_file(path))
-    known = session.client.stored_runs(session.home)
-    run = find_run(typed, known)
-    tasks = known.run(run).get("tasks") or {}
+    runs = session.client.stored_runs(session.home)
+    run = find_run(typed, runs)
+    tasks = runs.run(run).get("tasks") or {}
     finished = frozenset(name for name, task in tasks.items() if task["state"] == "succeeded")
-    return Side(plan_of_run(known, run), run, finished)
+    return Side(plan_of_run(runs, run), run, finished)
 
 
 def plan_of_run(known: TaskReader, run: str) -> Plan:
-    """The plan in a run's journal; of a service, the one after its last update."""
+    """Return the plan stored in a run's journal. For a service, return the plan of its latest update."""
     from ...orchestration.parse import parse
 
     plan = None
@@ -100,7 +100,7 @@ def plan_of_run(known: TaskReader, run: str) -> Plan:
 
 
 def difference_lines(found: Difference) -> Iterator[str]:
-    """A line for each change: + only in B, - only in A, ~ in both."""
+    """Yield one line per change: `+` only in B, `-` only in A, `~` different in A and B."""
     if not found:
         yield "the plans are equivalent"
     for noun in ("task", "agent", "input", "output"):
@@ -116,5 +116,5 @@ def difference_lines(found: Difference) -> Iterator[str]:
 def _again_line(left: Side, right: Side, again: tuple[str, ...]) -> str:
     if not again:
         return f"all {len(right.plan.tasks)} tasks keep their results of run {left.run}"
-    shown = ", ".join(again[:TASKS_SHOWN_MAX]) + (" …" if len(again) > TASKS_SHOWN_MAX else "")
-    return f"{len(again)} of {len(right.plan.tasks)} tasks would run again: {shown}"
+    names = ", ".join(again[:TASKS_SHOWN_MAX]) + (" …" if len(again) > TASKS_SHOWN_MAX else "")
+    return f"{len(again)} of {len(right.plan.tasks)} tasks would run again: {names}"

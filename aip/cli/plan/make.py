@@ -1,4 +1,4 @@
-"""`aip plan make "goal"`: makes a plan that reaches a goal, with declared methods or with a model."""
+"""`aip plan make "goal"`: generates a plan for a goal, from declared methods or with a model."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 AGENTS_FILE = "agents.py"
 METHODS_FILE = "methods.yaml"
-SOURCE_BYTES_MAX = 4 * 2**20  # Of a module with agents.
+SOURCE_BYTES_MAX = 4 * 2**20  # The most bytes read from a file of agents or methods.
 AGENT_BASES = ("Agent", "LLMAgent")
 MODEL_TOKENS_MAX = 8_000
 
@@ -90,10 +90,10 @@ def make(
     api_key: str,
     force: bool,
 ) -> None:
-    """Make a plan that reaches a goal.
+    """Generate a plan for a goal.
 
-    Without a model it combines declared methods, AIP's templates (map-reduce, review-loop, debate, pipeline), and capabilities
-    that match words of the goal. Exit code 3 if it finds no plan.
+    Without a model, the planner combines declared methods, AIP's templates (map-reduce, review-loop, debate, pipeline), and
+    capabilities that match words of the goal. Exit code 3 if it finds no plan.
     """
     from ...orchestration.planner import capabilities_of, capabilities_of_registry
     from ...orchestration.planner import make as make_plan
@@ -106,28 +106,28 @@ def make(
     if origin:
         with session.platform() as platform:
             offers = capabilities_of_registry(
-                {**one, "capabilities": one["schemas"]} for one in platform.types(schemas=True)
+                {**entry, "capabilities": entry["schemas"]} for entry in platform.types(schemas=True)
             )
     else:
         offers = capabilities_of(session.client.inspect_code(folder, entries))
-    given = {
+    values = {
         name: value if _takes_text(offers, name) else parse_value(value) for name, value in typed.items()
     }
     if model is not None:
-        made = _ask_model(session, goal, offers, given, model)
+        generated = _ask_model(session, goal, offers, values, model)
     else:
-        made = make_plan(goal, offers, read_methods(folder, methods_path), given, template=template)
-    _write_plan(session, made, force)
+        generated = make_plan(goal, offers, read_methods(folder, methods_path), values, template=template)
+    _write_plan(session, generated, force)
 
 
 def _takes_text(offers: Capabilities, name: str) -> bool:
-    """Whether the parameters of this name take text, and no other value."""
-    types = {kind for one in offers for kind in schema_types(one.parameters.get(name), one.takes)}
+    """Return whether every capability parameter with this name accepts only strings (or null)."""
+    types = {kind for offer in offers for kind in schema_types(offer.parameters.get(name), offer.takes)}
     return types - {"null"} == {"string"}
 
 
 def _write_plan(session: Session, made: MadePlan, force: bool) -> None:
-    """Write the plan to the file or to stdout, and notes about it to stderr."""
+    """Write the plan to the file given with `-o`, or else to stdout. The planner's notes go to stderr."""
     path = chosen_output()
     for note in made.notes:
         session.say(note)
@@ -151,7 +151,7 @@ def _write_plan(session: Session, made: MadePlan, force: bool) -> None:
 
 
 def write_file(path: Path, content: str, *, force: bool) -> None:
-    """Write a file. An existing one is overwritten only with `force`."""
+    """Write a text file. An existing file is overwritten only with `force`."""
     try:
         with path.open("w" if force else "x", encoding="utf-8") as file:
             file.write(content)
@@ -164,17 +164,17 @@ def write_file(path: Path, content: str, *, force: bool) -> None:
 
 
 def read_methods(folder: Path, path: Path | None) -> list[Method]:
-    """The methods in this file, by default in `methods.yaml` beside the agents."""
+    """Read planning methods from `path`, by default from `methods.yaml` next to the agents."""
     from ...orchestration.planner import parse_methods
 
-    found = path or folder / METHODS_FILE
-    if path is None and not found.is_file():
+    file = path or folder / METHODS_FILE
+    if path is None and not file.is_file():
         return []
-    return parse_methods(read_source(found), str(found))
+    return parse_methods(read_source(file), str(file))
 
 
 def find_agents(sources: tuple[str, ...]) -> tuple[Path, list[str]]:
-    """The folder of the agents' code, and their entries. Files are parsed, not executed."""
+    """Return the folder of the agents' code and their `module:Class` entries. Files are parsed, not executed."""
     named = sources or (AGENTS_FILE,)
     folders, entries = set[Path](), list[str]()
     for source in named:
@@ -184,8 +184,8 @@ def find_agents(sources: tuple[str, ...]) -> tuple[Path, list[str]]:
             continue
         path = Path(source)
         folders.add(path.absolute().parent)
-        found = agents_in(read_source(path), path)
-        entries += [f"{path.stem}:{name}" for name in found]
+        classes = agents_in(read_source(path), path)
+        entries += [f"{path.stem}:{name}" for name in classes]
     if len(folders) > 1:
         raise UsageError(
             f"the agents of a plan must be in one folder, not in {', '.join(sorted(map(str, folders)))}",
@@ -195,30 +195,30 @@ def find_agents(sources: tuple[str, ...]) -> tuple[Path, list[str]]:
 
 
 def agents_in(source: bytes, path: Path) -> list[str]:
-    """The agent classes of a module: those with a capability, or with a base class that is one of them or `LLMAgent`."""
+    """Return the names of a module's agent classes: those that have a capability, or extend such a class or `LLMAgent`."""
     try:
         tree = ast.parse(source, str(path))
     except (SyntaxError, ValueError) as error:
         raise UsageError(f"{path} is not valid Python: {error}") from None
-    found: dict[str, None] = {}
+    classes: dict[str, None] = {}
     for node in tree.body:
         if isinstance(node, ast.ClassDef):
             bases = [_last_name(base) for base in node.bases]
             has_capability = any(_is_capability(method) for method in node.body)
-            if has_capability or any(base in found or base in AGENT_BASES[1:] for base in bases):
-                found[node.name] = None
-    if not found:
+            if has_capability or any(base in classes or base in AGENT_BASES[1:] for base in bases):
+                classes[node.name] = None
+    if not classes:
         raise NotFound(
             f"{path} has no agent with a capability",
             hint="decorate a method with @aip.capability, or name the class: --agents agents:Greeter",
         )
-    return list(found)
+    return list(classes)
 
 
 def _is_capability(node: ast.stmt) -> bool:
     if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
         return False
-    marks = [one.func if isinstance(one, ast.Call) else one for one in node.decorator_list]
+    marks = [item.func if isinstance(item, ast.Call) else item for item in node.decorator_list]
     return any(_last_name(mark) == "capability" for mark in marks)
 
 
@@ -236,13 +236,13 @@ def read_source(path: Path) -> bytes:
 
 
 def _model(url: str | None, name: str | None, key: str) -> dict[str, Any]:
-    """The settings of the model that the options name."""
+    """Build a model's settings from the command-line options."""
     from ...models.profiles.names import with_defaults
 
     if key and not secret.is_reference(key):
         raise UsageError("--api-key takes a secret's name, not the key", hint="write --api-key secret:NAME")
-    given = {"base_url": url, "model": name, "api_key": key}
-    settings = with_defaults({field: value for field, value in given.items() if value})
+    options = {"base_url": url, "model": name, "api_key": key}
+    settings = with_defaults({field: value for field, value in options.items() if value})
     if not {"base_url", "model"} <= settings.keys():
         hint = "give --model PROVIDER:NAME, or --model-url and --model-name"
         raise UsageError("the model's address or name is missing", hint=hint)
@@ -266,7 +266,10 @@ def _ask_model(
 
 @asynccontextmanager
 async def open_model(model: dict[str, Any], home: Home) -> AsyncIterator[Any]:
-    """A function that sends messages and a JSON Schema to the model, and returns JSON, or text that is refused later."""
+    """Yield a function that sends messages and a JSON Schema to the model, and returns the parsed answer.
+
+    An answer that is not JSON is returned as text, which the planner then rejects.
+    """
     from pydantic import ValidationError
 
     from ...models.chat import Request
@@ -286,12 +289,12 @@ async def open_model(model: dict[str, Any], home: Home) -> AsyncIterator[Any]:
     endpoint.load()
 
     async def complete(messages: list[dict[str, str]], schema: dict[str, Any]) -> Any:
-        # Providers' reasoning models refuse a temperature.
+        # Providers' reasoning models reject a temperature setting.
         request = Request(tuple(messages), schema=schema, temperature=None if config.provider else 0.0)
         try:
             answer = await endpoint.send(request, config.timeout_s)
         except Rejected:
-            # Some endpoints do not support `response_format`; then the schema is sent in words.
+            # Some endpoints do not support `response_format`, so retry with the schema in the prompt.
             answer = await endpoint.send(spelled_out(request), config.timeout_s)
         try:
             return json.loads(answer.text)

@@ -1,4 +1,4 @@
-"""The report of `aip plan check` and `aip submit` on a plan's models: address, window, prices, and missing keys."""
+"""Describes a plan's models for `aip plan check` and `aip submit`: URL, context window, prices and missing keys."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ _LABELS = {
 
 
 def described(written: Plan, priced: Plan) -> dict[str, Json]:
-    """Each entry of `models:` as a run would have it, by its name. Prices are USD, as in a plan."""
-    found = {}
-    for model in (one for one in priced.agents.values() if one.name.startswith(MODELS)):
+    """Return the effective settings of each entry of `models:`, by name. Prices are in USD, as in a plan."""
+    models = {}
+    for model in (agent for agent in priced.agents.values() if agent.name.startswith(MODELS)):
         config, prices = model.config, model.config.get("prices")
         is_written = "prices" in written.agents[model.name].config
-        found[model.name.removeprefix(MODELS)] = {
+        models[model.name.removeprefix(MODELS)] = {
             **{key: config.get(key) for key in ("provider", "model", "base_url", "context_tokens")},
             "api": config.get("api", "chat"),
             "api_key": config.get("api_key") or None,
@@ -42,19 +42,19 @@ def described(written: Plan, priced: Plan) -> dict[str, Json]:
             if is_written
             else prices and (version() if any(prices.values()) else "free"),
         }
-    return found
+    return models
 
 
 def _in_usd(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {key: one if key in _NO_MONEY else _in_usd(one) for key, one in value.items()}
+        return {key: item if key in _NO_MONEY else _in_usd(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [_in_usd(one) for one in value]
+        return [_in_usd(item) for item in value]
     return value / 1_000_000 if isinstance(value, int) else value
 
 
 def model_lines(models: Mapping[str, Json]) -> Iterator[str]:
-    """The models for a person."""
+    """Format the models and their prices as lines for the terminal."""
     for name, model in models.items():
         window = f", window {model['context_tokens']:,}" if model["context_tokens"] else ""
         key = f", key {model['api_key']}" if model["api_key"] else ""
@@ -84,7 +84,7 @@ def _rates(conditions: list[str], rates: Json) -> str:
 
 
 def missing_keys(plan: Plan, home: Home) -> Iterator[Problem]:
-    """Warnings about keys of models that this process cannot find. A platform that runs may have them in its environment."""
+    """Yield a warning for each model key that this process cannot find. A running platform may still have the key."""
     from ... import secret
 
     for model in models_of(plan.agents.values()):

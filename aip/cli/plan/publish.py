@@ -1,4 +1,4 @@
-"""`aip plan publish | published | unpublish`: plans that clients can call like agents."""
+"""`aip plan publish | published | unpublish`: manages published plans, which clients can call like agents."""
 
 from __future__ import annotations
 
@@ -34,14 +34,15 @@ COLUMNS = (
 def publish(session: Session, path: Path) -> None:
     """Offer a plan to MCP clients as a tool, and to programs as an agent. Each call is a run.
 
-    The plan's inputs are the arguments, its outputs the answer, and metadata.description says what it is for. The plan is checked
-    and its code packed now: publish it again after a change. Relative paths among the arguments begin in the current folder.
+    The plan's inputs are the tool's arguments, its outputs are the answer, and metadata.description describes the tool. The
+    plan is checked and its code is packed at publication, so publish it again after a change. Relative paths in arguments are
+    resolved against the current folder.
     """
     with session.started_local_platform(lambda: check_file(path, session.client)) as platform:
-        made = platform.publish_plan(path.absolute(), by=person())
-    withdraw = f"withdraw it: aip plan unpublish {made['plan']}"
-    line = f"{made['plan']} is the tool {made['tool']} of `aip mcp`; {withdraw}"
-    show_value(session, made, lambda: session.say(line))
+        entry = platform.publish_plan(path.absolute(), by=person())
+    withdraw = f"withdraw it: aip plan unpublish {entry['plan']}"
+    line = f"{entry['plan']} is the tool {entry['tool']} of `aip mcp`; {withdraw}"
+    show_value(session, entry, lambda: session.say(line))
 
 
 @click.command(

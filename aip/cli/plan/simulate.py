@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from ...orchestration.planner import Measured
     from ...orchestration.planner.simulate import Summary
 
-RUNS = 200  # Ten values lie above the p95; a plan of 100 tasks takes some seconds.
+RUNS = 200  # With 200 runs, ten values lie above the p95, and a plan of 100 tasks takes a few seconds.
 PATH_SHOWN_MAX = 12
 ASSUMED_SHOWN_MAX = 8
-MEASURED = "measured"  # The same as `hops` if there are no measurements yet.
+MEASURED = "measured"  # This ranking falls back to `hops` if there are no measurements yet.
 RANKS = ("hops", MEASURED)
 
 
@@ -76,38 +76,38 @@ def simulate(
 
     plan = parse_file(path)
     texts = {name for name, spec in plan.inputs.items() if spec.schema.get("type") == "string"}
-    given = {
+    values = {
         name: value if name in texts else parse_value(value) for name, value in collect_inputs(inputs).items()
     }
-    given = {**{name: spec.default for name, spec in plan.inputs.items() if not spec.required}, **given}
+    values = {**{name: spec.default for name, spec in plan.inputs.items() if not spec.required}, **values}
     measured = history(session, plan)
-    by_time = weights(plan, measured, given) if rank_by == MEASURED else None
-    found = forecast(plan, measured, runs=runs, seed=seed, inputs=given, workers=workers, weights=by_time)
+    by_time = weights(plan, measured, values) if rank_by == MEASURED else None
+    summary = forecast(plan, measured, runs=runs, seed=seed, inputs=values, workers=workers, weights=by_time)
     result: dict[str, Any] = {
         "plan": plan.name,
         "seed": seed,
         "measured_runs": measured.runs,
-        **asdict(found),
+        **asdict(summary),
     }
 
     def render() -> None:
-        for line in lines(plan, measured, found):
+        for line in lines(plan, measured, summary):
             session.write(text.line(line))
 
     show_value(session, result, render)
 
 
 def history(session: Session, plan: Plan) -> Measured:
-    """Measurements of earlier runs of plans with this name. A run that cannot be read is skipped with a message."""
+    """Return measurements from earlier runs of plans with this name. Unreadable runs are reported and skipped."""
     from ...orchestration.planner import measure as measured_of
     from ...orchestration.planner.history import RUNS_MAX
     from ...orchestration.stored_runs.listing import run_list
 
-    known = session.client.stored_runs(session.home)
+    stored = session.client.stored_runs(session.home)
     runs = []
-    for name in reversed(run_list(known).of_plan(plan.name, RUNS_MAX)):
+    for name in reversed(run_list(stored).of_plan(plan.name, RUNS_MAX)):
         try:
-            runs.append((plan_of_run(known, name), list(known.events(name))))
+            runs.append((plan_of_run(stored, name), list(stored.events(name))))
         except AIPError as error:
             session.say(f"run {name} is skipped: {error.message}")
     return measured_of(runs)

@@ -1,4 +1,4 @@
-"""`aip plan upgrade`: moves a plan to `aip/v2`, and names the lines of its code at which `aip/v1` has guessed."""
+"""`aip plan upgrade`: migrates a plan to `aip/v2`, and lists the code lines that rely on guesses made by `aip/v1`."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from ...runtime.durable.rules import Guess
     from ...storage.settings import Home
 
-TRANSCRIPTS_MAX = 2_000  # The latest ones of the plan are read.
+TRANSCRIPTS_MAX = 2_000  # Only this many of the plan's latest transcripts are read.
 LINES_SHOWN = 10
 FAILED = "some failed"
-NO_TESTS = 5  # pytest exits with this code if it has found no test.
+NO_TESTS = 5  # pytest's exit code when it finds no tests.
 
 
 @click.command(
@@ -56,9 +56,9 @@ NO_TESTS = 5  # pytest exits with this code if it has found no test.
 def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_tests: bool) -> None:
     """Move a plan from aip/v1 to aip/v2, and list the code that has to change with it.
 
-    The plan gets its former defaults spelled out, and names the rules.yaml beside it. Before that, pytest runs the project's
-    tests, and the plan's transcripts in this data directory are read. Each line at which aip/v1 has guessed is listed with its
-    cure. Exit code 1 if there is one, or if a test has failed.
+    The former defaults are written into the plan explicitly, along with a reference to the rules.yaml next to it. Before that,
+    the command runs the project's tests with pytest, and reads the plan's transcripts in this data directory. Each line of code
+    at which aip/v1 had to guess is listed with its fix. Exit code 1 if there is such a line, or if a test failed.
     """
     from ...base.system.private_file import write_private
     from ...client.deployment.plan_rules import rules_to_name
@@ -71,7 +71,7 @@ def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_
     after = upgraded(before, str(path), rules_to_name(plan, folder))
     of_tests, outcome = ([], "not run") if no_tests else _of_tests(session, folder, tests)
     logs = [] if session.is_remote else list(islice(_recorded(session.home, plan.name), TRANSCRIPTS_MAX))
-    found = sorted({*of_tests, *_without_known(of_tests, logs)}, key=_order)
+    guesses = sorted({*of_tests, *_without_known(of_tests, logs)}, key=_order)
     is_written = after.text != before and not dry_run
     if is_written:
         if read_file(path) != before:
@@ -85,13 +85,13 @@ def upgrade(session: Session, path: Path, dry_run: bool, tests: Path | None, no_
         "settings": after.settings,
         "tests": outcome,
         "transcripts": len(logs),
-        "guesses": [guess._asdict() for guess in found],
+        "guesses": [guess._asdict() for guess in guesses],
         "inner_plans": sorted(
             {task.plan for task in (*plan.tasks.values(), *plan.closing.values()) if task.plan}
         ),
     }
     show_value(session, result, lambda: _render(session, result, plan.is_explicit))
-    click.get_current_context().exit(ExitCode.FAILED if found or outcome == FAILED else ExitCode.OK)
+    click.get_current_context().exit(ExitCode.FAILED if guesses or outcome == FAILED else ExitCode.OK)
 
 
 def _render(session: Session, result: dict[str, Any], was_explicit: bool) -> None:
@@ -144,18 +144,18 @@ def _of_tests(session: Session, folder: Path, tests: Path | None) -> tuple[list[
             capture_output=True,
             check=False,
         )
-        found = [Guess(*json.loads(line)) for line in file.read_text(encoding="utf-8").splitlines()]
+        guesses = [Guess(*json.loads(line)) for line in file.read_text(encoding="utf-8").splitlines()]
     outcome = {0: "passed", NO_TESTS: "none found"}.get(ended.returncode, FAILED)
     if outcome == FAILED:
         lines = (ended.stdout + ended.stderr).decode(errors="replace").splitlines()
         session.say(
             "\n".join(["a test that fails may hide a guess; pytest's last lines:", *lines[-LINES_SHOWN:]])
         )
-    return found, outcome
+    return guesses, outcome
 
 
 def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:
-    """The guesses in each transcript of a plan under `aip/v1`, the latest first."""
+    """Yield the guesses that `aip/v1` made in each recorded transcript of the plan, newest first."""
     from aip.actors.records.run_spec import plan_name, read_spec
 
     from ...orchestration.stored_runs.transcript_reader import LISTED_MAX
@@ -186,13 +186,13 @@ def _recorded(home: Home, plan: str) -> Iterator[list[Guess]]:
 
 
 def _without_known(of_tests: list[Guess], logs: list[list[Guess]]) -> Iterator[Guess]:
-    """The guesses of transcripts, except those that a test has found too."""
-    known = {(guess.place, guess.cure) for guess in of_tests} | {guess.text for guess in of_tests}
+    """Yield the guesses found in transcripts, except those that the tests already found."""
+    reported = {(guess.place, guess.cure) for guess in of_tests} | {guess.text for guess in of_tests}
     for guess in (guess for log in logs for guess in log):
-        if (guess.place, guess.cure) not in known and (":" in guess.place or guess.text not in known):
+        if (guess.place, guess.cure) not in reported and (":" in guess.place or guess.text not in reported):
             yield guess
 
 
 def _order(guess: Guess) -> tuple[str, int, str]:
-    found = re.fullmatch(r"(.*):([0-9]+)", guess.place)
-    return (found[1], int(found[2]), guess.text) if found else (guess.place, 0, guess.text)
+    match = re.fullmatch(r"(.*):([0-9]+)", guess.place)
+    return (match[1], int(match[2]), guess.text) if match else (guess.place, 0, guess.text)

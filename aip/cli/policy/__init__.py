@@ -1,4 +1,4 @@
-"""`aip policy`: which actions are allowed.
+"""`aip policy`: manages the policies that allow or deny actions.
 
 check      aip policy test, check, explain
 diff       aip policy diff

@@ -1,4 +1,4 @@
-"""The input document for `aip policy explain --call`."""
+"""Builds the policy input document for `aip policy explain --call`."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from ..framework.session import Session
 
 
 def input_of_call(session: Session, bundle: Bundle, call: str, arguments: str, is_untrusted: bool) -> Any:
-    """The input for a call by the person at the keyboard. Says why a condition fails. Raises `UsageError`."""
+    """Build the policy input for a call by the current user, and print why a condition fails. Raises `UsageError`."""
     words = call.split(".")
     length = 2 if words[0] in SERVERS else 1
     agent, capability = ".".join(words[:length]), ".".join(words[length:])
     if not agent or not capability:
         raise UsageError(f"--call {call[:80]!r} is not AGENT.CAPABILITY", hint="such as support.refund")
     try:
-        given = msgspec.json.decode(arguments, type=dict[str, Any])
+        args = msgspec.json.decode(arguments, type=dict[str, Any])
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
         raise UsageError(f"--args is not a JSON object: {error}", hint="""such as '{"usd": 600}'""") from None
     name = f"user:{getpass.getuser()}"
@@ -45,20 +45,20 @@ def input_of_call(session: Session, bundle: Bundle, call: str, arguments: str, i
     concern = book.concern((agent,), capability, False, is_untrusted)
     rules = concern.rules + (concern.exemptions if is_untrusted and concern.writes else ())
     scope = {
-        "args": given,
+        "args": args,
         "person": {**person, "kind": "person", "issuer": ""},
         "now": datetime.now(UTC).isoformat(),
     }
-    rules, needs = tuple(one for one in rules if one.mode == "enforce"), Needs(book)
+    rules, needs = tuple(rule for rule in rules if rule.mode == "enforce"), Needs(book)
     first = Call(
-        Envelope("", Kind.CALL, "", agent, capability, b""), Callee(lambda: given), agent, concern, scope, ""
+        Envelope("", Kind.CALL, "", agent, capability, b""), Callee(lambda: args), agent, concern, scope, ""
     )
     recall = CallRecall(
-        LocalMemory(time.time), needs, first, [one for one in rules if needs.of(one).remembers]
+        LocalMemory(time.time), needs, first, [rule for rule in rules if needs.of(rule).remembers]
     )
     asyncio.run(recall.fetch())
-    verdicts = {one.name: recall.verdict(one) or verdict_of(one, scope, False) for one in rules}
-    failure = next((one.failure for one in verdicts.values() if one.failure), "")
+    verdicts = {rule.name: recall.verdict(rule) or verdict_of(rule, scope, False) for rule in rules}
+    failure = next((verdict.failure for verdict in verdicts.values() if verdict.failure), "")
     if not session.machine and recall.has_rules:
         session.say(
             "rules that remember take this for the first call: sums are zero, and nothing is typed or known"
@@ -72,6 +72,6 @@ def input_of_call(session: Session, bundle: Bundle, call: str, arguments: str, i
         "capability": capability,
         "principal": person,
         "session": {"labels": [UNTRUSTED] if is_untrusted else []},
-        "conditions": {name: one.holds for name, one in verdicts.items()},
+        "conditions": {name: verdict.holds for name, verdict in verdicts.items()},
         "writes": concern.writes and book.untrusted.mode == "enforce",
     }

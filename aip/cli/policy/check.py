@@ -1,7 +1,7 @@
-"""`aip policy test | check | explain`, and how these commands read and evaluate a policy.
+"""`aip policy test | check | explain`, and the helpers that read and evaluate a policy for them.
 
-Decisions are made as on a platform, with one difference: only `aip policy check` compares the fast engine with the reference
-engine. A policy in force was always compared.
+Decisions are made as on a platform, with one difference: only `aip policy check` compares the fast engine (regorus) with the
+reference engine (rego-cpp), whereas a platform does so for every policy that it activates.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 PATH = click.Path(path_type=Path)
 PROBLEMS_SHOWN_MAX = 20
-INPUT_BYTES_MAX = 2**20  # Of one input document.
+INPUT_BYTES_MAX = 2**20  # The size limit of one input document.
 CONFIG = click.option("--config", type=PATH, help="A JSON file that replaces data.aip.config.")
 PLANS = click.option(
     "--plan",
@@ -52,7 +52,7 @@ TEST_COLUMNS = (
 
 
 def read_bundle(path: Path | None, config: Path | None) -> Bundle:
-    """The policy at this path, by default the one in force, or else the one that AIP ships."""
+    """Read the policy at `path`. Without a path, return the active policy, or else AIP's default policy."""
     from aip.actors.guard.rule_conditions import check_conditions
 
     from ...governance.policy import rollout
@@ -60,13 +60,13 @@ def read_bundle(path: Path | None, config: Path | None) -> Bundle:
     session = current_session()
     with rejections_shown(session):
         if path is not None:
-            given = rollout.read(path, config)
-            check_conditions(given)
-            return given
-        found = rollout.active_bundle(session.home)
-        if found is None:
+            bundle = rollout.read(path, config)
+            check_conditions(bundle)
+            return bundle
+        active = rollout.active_bundle(session.home)
+        if active is None:
             return rollout.read(rollout.shipped(), config)
-        return rollout.with_config(found, config)
+        return rollout.with_config(active, config)
 
 
 def describe(bundle: Bundle) -> dict[str, Any]:
@@ -100,7 +100,7 @@ def show_rules(session: Session, described: dict[str, Any]) -> None:
 
 
 def remembered(rule: dict[str, Any]) -> str:
-    """The words for a rule's `total` and `origin`."""
+    """Describe a rule's `total` and `origin` clauses for display."""
     total, words = rule["total"], ""
     if total:
         words = f" (total of {total['of']} by {' and '.join(total['by'])} per {total['per']})".replace(
@@ -117,7 +117,7 @@ def logged(mode: str) -> str:
 
 
 def warn_of_names(session: Session, bundle: Bundle, plans: Sequence[Path] = ()) -> list[str]:
-    """Compare the rules with the tools of these plans, else with the agents that have run here. Returns the warnings."""
+    """Return warnings about unknown names in the rules, compared with the plans' tools or else the deployed agents."""
     from ...governance.policy.rules import RuleBook
 
     if (book := RuleBook(bundle.data)).is_empty:
@@ -131,14 +131,14 @@ def warn_of_names(session: Session, bundle: Bundle, plans: Sequence[Path] = ()) 
     if plans:
         from .plan_tools import tools_of
 
-        tools = [one for plan in plans for one in tools_of(session, plan)]
+        tools = [tool for plan in plans for tool in tools_of(session, plan)]
     else:
-        with suppress(
-            AIPError, OSError
-        ):  # A policy must load while the registry's journal is locked or damaged.
+        # A policy must still load if the registry's journal is locked or damaged.
+        with suppress(AIPError, OSError):
             for name, deployed in deployed_types(stores.REGISTRY.at(session.home)).items():
                 tools += [
-                    KnownTool((plain_type(name),), *one) for one in deployed.manifest["capabilities"].items()
+                    KnownTool((plain_type(name),), *pair)
+                    for pair in deployed.manifest["capabilities"].items()
                 ]
     unchecked = [] if plans else unknown_server_tools(book, tools)
     warnings = [*dict.fromkeys(unknown_names(book, tools, unchecked))]
@@ -172,7 +172,7 @@ def refuse_unknown_names(warnings: Sequence[str], plans: Sequence[Path]) -> None
 
 @contextmanager
 def rejections_shown(session: Session) -> Iterator[None]:
-    """Print all problems of a rejected policy. The error itself names only the first."""
+    """Print the remaining problems if a policy is rejected in this block. The error itself names only the first."""
     from ...governance.policy.decision import BundleRejected
 
     try:
@@ -186,7 +186,7 @@ def rejections_shown(session: Session) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class LoadedPolicy:
-    """A policy that an engine has loaded."""
+    """A policy bundle together with the engine that has loaded it."""
 
     bundle: Bundle
     engine: PolicyEngine
@@ -197,8 +197,8 @@ class LoadedPolicy:
         from ...governance.policy.engine import decide
         from ...governance.policy.spellings import decide_tool
 
-        found = decide_tool(self.bundle, document, lambda one: decide(self.engine, one, id=id))
-        decision: dict[str, Any] = msgspec.to_builtins(found)
+        result = decide_tool(self.bundle, document, lambda doc: decide(self.engine, doc, id=id))
+        decision: dict[str, Any] = msgspec.to_builtins(result)
         return decision
 
 
@@ -219,7 +219,7 @@ def run_tests_of(bundle: Bundle) -> tuple[str, list[TestResult]]:
 
 
 def _is_reference_only() -> bool:
-    """Whether the home of the running command rules regorus out. A caller outside of commands has no home."""
+    """Return whether aip.yaml allows only the reference engine, not regorus. Outside of a command, return False."""
     from ...governance.policy.rollout import is_reference_only
 
     return click.get_current_context(silent=True) is not None and is_reference_only(current_session().home)
@@ -245,10 +245,10 @@ def _load_engine(bundle: Bundle, *, tests: bool) -> LocalEngine:
 
 
 def _prepare(session: Session, bundle: Bundle, *, compare: bool) -> Prepared:
-    """Take a policy through the load gate, on the engines that aip.yaml names.
+    """Run a policy through the checks that precede its activation, on the engines that aip.yaml selects.
 
-    The comparison takes most of the time. For rules on the shipped Rego, which the reference engine is known to compile, it only
-    chooses the engine, and so it is left to the reload.
+    Comparing the two engines takes most of the time. If the policy only adds rules to AIP's default Rego, which the reference
+    engine is known to compile, the comparison only selects the engine, so it is left to `aip policy reload`.
     """
     from ...governance.policy import rollout
     from ...governance.policy.engine import RegorusEngine
@@ -326,10 +326,10 @@ def check(
     plans: tuple[Path, ...],
     compare: bool,
 ) -> None:
-    """Check a policy as a platform does before it uses one.
+    """Check a policy as a platform does before activating it.
 
-    Checks the layout, limits, signature, syntax, functions and tests. For a policy with Rego of its own, it also checks that the
-    fast engine decides like the reference engine. Exit code 3 if the policy is invalid, 8 if its signature is.
+    Checks the layout, limits, signature, syntax, functions and tests. For a policy with its own Rego, it also checks that the
+    fast engine decides like the reference engine. Exit code 3 if the policy is invalid, and 8 if its signature is invalid.
     """
     bundle = read_bundle(path, config)
     signed_by = _verify_signature(bundle, trust) if trust else ""
@@ -362,7 +362,7 @@ def check(
 
 
 def _verify_signature(bundle: Bundle, key: Path) -> str:
-    """The id of the key that signed the policy. Raises `Corrupt` if it is not this key."""
+    """Verify the policy's signature with the public key, and return the key's id. Raises `Corrupt` if that fails."""
     from ...governance.policy.decision import BundleRejected
     from ...governance.policy.signature import Trust, verify
     from ...storage.crypto.key_pair import name_of
@@ -414,7 +414,7 @@ def explain(
     config: Path | None,
     by_code: bool,
 ) -> None:
-    """Decide about one input, and show the rules that decided it."""
+    """Evaluate the policy on one input, and show the decision and the rules behind it."""
     from ...governance.policy.input import plain, read_input
 
     if [path, from_audit, call].count(None) != 2:
@@ -428,9 +428,9 @@ def explain(
         document = input_of_call(session, bundle, call, arguments or "{}", untrusted)
     else:
         document = _recorded_input(session, from_audit) if from_audit else _read_input(str(path))
-    given = plain(read_input(document))
-    decision = load(bundle).decide(given, id=from_audit or "")
-    show_value(session, {**decision, "input": given}, lambda: _show_decision(session, decision))
+    policy_input = plain(read_input(document))
+    decision = load(bundle).decide(policy_input, id=from_audit or "")
+    show_value(session, {**decision, "input": policy_input}, lambda: _show_decision(session, decision))
     click.get_current_context().exit(
         ExitCode.DENIED_OR_HELD if by_code and not decision["allow"] else ExitCode.OK
     )
@@ -448,7 +448,7 @@ def _read_input(path: str) -> Any:
 
 
 def _recorded_input(session: Session, wanted: str) -> Any:
-    """The input of a decision in the audit log, by the number of its entry or by the decision's id."""
+    """Return the input of a decision recorded in the audit log, by entry number or decision id."""
     from ...governance.audit import entries
     from ...governance.audit.erasure import Disclosure
 
@@ -467,7 +467,7 @@ def _recorded_input(session: Session, wanted: str) -> Any:
 
 
 def _show_decision(session: Session, decision: dict[str, Any]) -> None:
-    is_held = any("rule" in one for one in decision["obligations"])
+    is_held = any("rule" in item for item in decision["obligations"])
     session.write("allow after an approval" if is_held else "allow" if decision["allow"] else "deny")
     for reason in decision["reasons"]:
         place = f"  {reason['file']}:{reason['line']}" if reason["file"] else ""

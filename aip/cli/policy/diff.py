@@ -1,10 +1,10 @@
 """`aip policy diff OLD NEW`: finds decisions that differ between two policies.
 
-Comparing the text does not help: a rule that moved changes nothing, while one number may allow an action. Both policies
-therefore decide the same inputs: recorded ones, or generated ones with values that either policy mentions. If no decision
-differs, that is evidence and no proof, so the number of inputs is printed.
+A textual diff does not help: moving a rule changes nothing, while changing one number may allow an action. So both policies are
+evaluated on the same inputs, either recorded or generated from values that the policies mention. Finding no difference is
+evidence, not proof, so the number of inputs is printed.
 
-Inputs have the results of conditions, and no arguments. So the rules on arguments are compared as they are written.
+Inputs contain the results of conditions but not the call's arguments, so rules on arguments are compared as written.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ from ..framework.output import show_value
 from ..framework.session import Session
 from .check import INPUT_BYTES_MAX, PATH, load, logged, read_bundle, remembered
 
-INPUTS_MAX = 100_000  # An engine takes minutes for them.
-CHANGES_KEPT_MAX = 1_000  # With their inputs; the counts include all.
-SEVERITY = ("opened", "closed", "obliges_otherwise", "says_otherwise")  # The most severe change first.
-SHOWN_MAX = 10  # `-o json` has all that are kept.
+INPUTS_MAX = 100_000  # An engine needs minutes for this many inputs.
+CHANGES_KEPT_MAX = 1_000  # The most changes kept with their inputs. The counts include all changes.
+# The kinds of change, most severe first.
+SEVERITY = ("opened", "closed", "obliges_otherwise", "says_otherwise")
+SHOWN_MAX = 10  # `-o json` prints all changes that were kept.
 
 
 @click.command(
@@ -75,7 +76,7 @@ def diff(
     if given is not None:
         inputs: Iterable[Any] = documents(given)
     else:
-        # Half of them with values from each policy, since a role may occur in one only.
+        # Generate half of the inputs from each policy, since a role may occur in only one of them.
         pools = zip(*(generate(side.bundle, seed) for side in (before, after)), strict=True)
         inputs = islice(chain.from_iterable(pools), count)
     counts, changes = compare(before, after, inputs)
@@ -90,7 +91,7 @@ def diff(
 
 
 def written_rules(data: Any) -> dict[Any, str]:
-    """Each rule for each of its capabilities, and each entry of `untrusted`, by a key that ignores order and spacing."""
+    """Describe each (rule, capability) pair and each `untrusted` entry, under keys that ignore order and whitespace."""
     import msgspec
 
     from ...governance.policy.rules import RuleBook
@@ -99,9 +100,9 @@ def written_rules(data: Any) -> dict[Any, str]:
     def shape(node: Node) -> tuple[Any, ...]:
         return node.kind, node.name, node.variable, *map(shape, node.children)
 
-    book, found = RuleBook(data), dict[Any, str]()
+    book, entries = RuleBook(data), dict[Any, str]()
     for rule in book.rules:
-        conditions = {key: one for key, one in (("when", rule.when), ("unless", rule.unless)) if one}
+        conditions = {key: expr for key, expr in (("when", rule.when), ("unless", rule.unless)) if expr}
         then = {
             "approval": f" by {', '.join(sorted(rule.approvers))} within {rule.expires}"
             + (", not by its requester" if rule.exclude_requester else ""),
@@ -110,19 +111,19 @@ def written_rules(data: Any) -> dict[Any, str]:
         outcome = (
             rule.then + then.get(rule.then, "") + logged(rule.mode) + remembered(msgspec.to_builtins(rule))
         )
-        words = "".join(f" {key} {' '.join(one.split())}" for key, one in conditions.items())
-        shapes = tuple((key, shape(parse(one))) for key, one in conditions.items())
-        found |= {(pattern, outcome, shapes): f"{pattern}: {outcome}{words}" for pattern in rule.capability}
+        words = "".join(f" {key} {' '.join(expr.split())}" for key, expr in conditions.items())
+        shapes = tuple((key, shape(parse(expr))) for key, expr in conditions.items())
+        entries |= {(pattern, outcome, shapes): f"{pattern}: {outcome}{words}" for pattern in rule.capability}
     for name in ("sources", "trusted", "writes", "reads", "approvers"):
-        found |= {(name, one): f"untrusted.{name}: {one}" for one in getattr(book.untrusted, name)}
+        entries |= {(name, item): f"untrusted.{name}: {item}" for item in getattr(book.untrusted, name)}
     for kind, fields in book.untrusted.known.items():
-        found |= {(kind, one, "known"): f"untrusted.known.{kind}: {one}" for one in fields}
+        entries |= {(kind, field, "known"): f"untrusted.known.{kind}: {field}" for field in fields}
     treatment = book.untrusted.then + logged(book.untrusted.mode)
-    return found | {treatment: f"untrusted: {treatment}"}
+    return entries | {treatment: f"untrusted: {treatment}"}
 
 
 def compare(before: Any, after: Any, inputs: Iterable[Any]) -> tuple[Counter[str], list[dict[str, Any]]]:
-    """The number of changes by kind, and the first changes with their inputs, the most severe first."""
+    """Evaluate both policies on the inputs. Return the counts by kind of change, and the first changes, worst first."""
     counts: Counter[str] = Counter()
     changes: list[dict[str, Any]] = []
     for document in inputs:
@@ -131,11 +132,11 @@ def compare(before: Any, after: Any, inputs: Iterable[Any]) -> tuple[Counter[str
         counts[kind] += 1
         if kind != "same" and len(changes) < CHANGES_KEPT_MAX:
             changes.append({"change": kind, "input": document, "old": old, "new": new})
-    return counts, sorted(changes, key=lambda one: SEVERITY.index(one["change"]))
+    return counts, sorted(changes, key=lambda item: SEVERITY.index(item["change"]))
 
 
 def change(old: dict[str, Any], new: dict[str, Any]) -> str:
-    """The most severe change between two decisions, or "same"."""
+    """Return the most severe kind of difference between two decisions, or "same"."""
     if old["allow"] != new["allow"]:
         return "opened" if new["allow"] else "closed"
     if old["obligations"] != new["obligations"]:
@@ -145,7 +146,7 @@ def change(old: dict[str, Any], new: dict[str, Any]) -> str:
 
 
 def documents(path: Path) -> Iterator[Any]:
-    """The input documents in a file with one a line."""
+    """Yield the input documents from a file that has one JSON document per line."""
     try:
         with path.open("rb") as file:
             for number in range(1, INPUTS_MAX + 1):
@@ -161,7 +162,7 @@ def documents(path: Path) -> Iterator[Any]:
 
 
 def _document(line: bytes, place: str) -> Any:
-    """The document with all fields, as a platform passes it."""
+    """Parse an input document and fill in its missing fields, as a platform would pass it to the policy."""
     from ...governance.policy.input import plain, read_input
 
     try:
@@ -175,16 +176,16 @@ def _document(line: bytes, place: str) -> Any:
 def _show(
     session: Session, counts: Counter[str], changes: list[dict[str, Any]], rules: list[dict[str, str]]
 ) -> None:
-    for one in rules:
-        session.write(text.line(f"{one['change']:7}  {one['rule']}"))
-    asked = text.count(counts.total(), "input")
+    for rule in rules:
+        session.write(text.line(f"{rule['change']:7}  {rule['rule']}"))
+    total = text.count(counts.total(), "input")
     if counts["same"] == counts.total():
-        session.write(f"no {'other ' if rules else ''}decision differs on {asked}")
+        session.write(f"no {'other ' if rules else ''}decision differs on {total}")
         return
     kinds = ", ".join(
         f"{number} {kind.replace('_', ' ')}" for kind, number in counts.most_common() if kind != "same"
     )
-    session.write(f"{kinds}, of {asked}")
+    session.write(f"{kinds}, of {total}")
     for item in changes[:SHOWN_MAX]:
         session.write(text.line(f"{item['change'].replace('_', ' ')}: {text.compact_json(item['input'])}"))
         for side in ("old", "new"):

@@ -1,4 +1,4 @@
-"""`aip policy draft`: a commented rules.yaml for the tools of a plan."""
+"""`aip policy draft`: generates a commented rules.yaml for the tools of a plan."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aip.actors.guard.rule_names import KnownTool
 
 DOC_CHARS_MAX = 100
-LIMIT = 500  # An example.
+LIMIT = 500  # The example amount in drafted rules.
 _PLAIN = re.compile(r"[A-Za-z_][\w.-]*\Z", re.ASCII)
 _AMOUNT = re.compile(r"(^|_)(amount|usd|eur|gbp|chf|cents|price|cost|total)($|_)")
 _TEXT = re.compile(
@@ -37,9 +37,10 @@ _TIME = re.compile(r"(^|_)(date|day|time|timezone)($|_)")
 )
 @click.argument("path", metavar="PLAN", type=click.Path(path_type=Path))
 def draft(session: Session, path: Path) -> None:
-    """Write a first rules.yaml for the tools of a plan, to read and edit.
+    """Print a draft rules.yaml for the tools of a plan, for you to review and edit.
 
-    It imports the plan's agents and starts its MCP servers. All its rules only log, and whatever would allow more is a comment.
+    The command imports the plan's agents and starts its MCP servers. All drafted rules only log, and any entry that would allow
+    more is commented out.
     """
     from .plan_tools import tools_of
 
@@ -48,13 +49,13 @@ def draft(session: Session, path: Path) -> None:
 
 
 def lines_of(plan: str, tools: Sequence[KnownTool]) -> Iterator[str]:
-    served = [one for one in tools if one.names[0].startswith("tools.")]
-    reads = [one for one in served if _hints(one).get("readOnlyHint") and not one.described.get("effect")]
+    served = [tool for tool in tools if tool.names[0].startswith("tools.")]
+    reads = [tool for tool in served if _hints(tool).get("readOnlyHint") and not tool.described.get("effect")]
     writes = [
-        one
-        for one in tools
-        if one not in reads
-        and (one in served or one.described.get("effect") or one.described.get("approval"))
+        tool
+        for tool in tools
+        if tool not in reads
+        and (tool in served or tool.described.get("effect") or tool.described.get("approval"))
     ]
     yield f"# A draft for {_comment(plan)}. It only logs: `aip audit query --kind rule.logged` shows what it would do."
     yield "# Edit it, add `rules: rules.yaml` to the plan, run `aip plan check`, and remove each `mode: log` that you agree with."
@@ -62,7 +63,7 @@ def lines_of(plan: str, tools: Sequence[KnownTool]) -> Iterator[str]:
     if reads:
         yield "  # Their servers say that these tools only read. List those that you believe, and none that fetches a URL."
         yield "  # reads:"
-        yield from (f"  #   - {_word(_pattern(one))}" for one in reads)
+        yield from (f"  #   - {_word(_pattern(tool))}" for tool in reads)
     yield "  # Fields that no stranger can write. An argument with the role `contact` may have their values."
     yield "  # known: {contact: [tools.mail.search_contacts.result.email]}"
     yield "rules:" if writes else "rules: []  # The plan has no effect and no MCP tool that writes."
@@ -72,7 +73,7 @@ def lines_of(plan: str, tools: Sequence[KnownTool]) -> Iterator[str]:
 
 def _rules_of(tool: KnownTool, name: str) -> Iterator[str]:
     pattern, arguments = _word(_pattern(tool)), tool.arguments or {}
-    amount = next((one for one, schema in arguments.items() if _is_amount(one, schema)), "")
+    amount = next((arg for arg, schema in arguments.items() if _is_amount(arg, schema)), "")
     required = (tool.described.get("input") or {}).get("required", ())
     yield f"\n  # {_comment(_pattern(tool))}: {_comment(tool.described.get('doc', ''))}".rstrip(": ")
     yield from (f"  - name: {name}", f"    capability: {pattern}")
@@ -88,7 +89,7 @@ def _rules_of(tool: KnownTool, name: str) -> Iterator[str]:
             "    when: total > 10",
         )
     yield from ("    then: approval", "    mode: log")
-    roles = ", ".join(f"{_word(one)}: {_role(one)}" for one in arguments)
+    roles = ", ".join(f"{_word(arg)}: {_role(arg)}" for arg in arguments)
     if "typed" in map(_role, arguments):
         yield "  # After untrusted text, this would pass a call without an approval if the person has typed its values:"
         yield f"  # - {{capability: {pattern}, origin: {{{roles}}}, then: allow}}"
@@ -106,13 +107,15 @@ def _hints(tool: KnownTool) -> Mapping[str, Any]:
 
 def _is_amount(name: str, schema: Any) -> bool:
     kinds = (
-        (one.get("type") for one in (schema, *schema.get("anyOf", ())) if isinstance(one, dict))
+        (part.get("type") for part in (schema, *schema.get("anyOf", ())) if isinstance(part, dict))
         if isinstance(schema, dict)
         else ()
     )
     is_plain = name.isascii() and name.isidentifier()
     return (
-        is_plain and bool(_AMOUNT.search(name.lower())) and any(one in ("number", "integer") for one in kinds)
+        is_plain
+        and bool(_AMOUNT.search(name.lower()))
+        and any(kind in ("number", "integer") for kind in kinds)
     )
 
 
@@ -121,7 +124,7 @@ def _role(name: str) -> str:
 
 
 def _word(name: str) -> str:
-    """A name of a server's choice stays one value of YAML."""
+    """Quote a name if necessary, so that whatever an MCP server has chosen stays a single YAML string."""
     is_plain = _PLAIN.match(name) and name.lower() not in (
         "y",
         "n",
@@ -137,5 +140,5 @@ def _word(name: str) -> str:
 
 
 def _comment(said: str) -> str:
-    line = " ".join("".join(one if one.isprintable() else " " for one in said).split())
+    line = " ".join("".join(char if char.isprintable() else " " for char in said).split())
     return line if len(line) <= DOC_CHARS_MAX else f"{line[:DOC_CHARS_MAX].rpartition(' ')[0]} ..."

@@ -1,4 +1,4 @@
-"""The tools of a plan, for the commands that write and check rules."""
+"""Lists the tools of a plan, for the commands that draft and check rules."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from ..plan.check import manifests, parse_file
 
 
 def tools_of(session: Session, path: Path) -> list[KnownTool]:
-    """It imports the plan's agents, and starts its MCP servers to ask for their tools. A server that fails is reported."""
-    plan, found = parse_file(path), list[KnownTool]()
+    """Return a plan's tools, by importing its agents and starting its MCP servers. A failing server is only reported."""
+    plan, tools = parse_file(path), list[KnownTool]()
     for name, manifest in manifests(plan, path, session.client).items():
         agent, capabilities = plan.agents[name], manifest["capabilities"]
         if agent.use == TOOL_SERVER:
@@ -26,9 +26,9 @@ def tools_of(session: Session, path: Path) -> list[KnownTool]:
                 capabilities = asyncio.run(_listed({**agent.config, "folder": path.absolute().parent}))
             except AIPError as error:
                 session.say(text.line(f"warning: the tools of {name} are not known: {error.message}"))
-                capabilities = {one: {} for one in agent.config.get("allow", ()) if "*" not in one}
-        found += [KnownTool((name, manifest["type"]), *one) for one in capabilities.items()]
-    return found
+                capabilities = {tool: {} for tool in agent.config.get("allow", ()) if "*" not in tool}
+        tools += [KnownTool((name, manifest["type"]), *pair) for pair in capabilities.items()]
+    return tools
 
 
 async def _listed(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -37,15 +37,15 @@ async def _listed(given: Mapping[str, Any]) -> dict[str, Any]:
 
     config = ServerConfig.model_validate(given)
     if config.login == PERSONAL:
-        raise Unavailable("it takes personal logins")
+        raise Unavailable("the server needs personal logins")
     connection = await (link := Link(config)).connected()
     try:
         described = connection.catalogue.described()["capabilities"]
         effects = {
-            name: config.has_effects(one["tool"], connection.catalogue.own_name)
-            for name, one in described.items()
+            name: config.has_effects(tool["tool"], connection.catalogue.own_name)
+            for name, tool in described.items()
         }
-        return {name: one | {"effect": effects[name]} for name, one in described.items()}
+        return {name: tool | {"effect": effects[name]} for name, tool in described.items()}
     finally:
         await connection.close()
-        del link  # Until here: a link without a reference ends its server.
+        del link  # Keep `link` alive until here, since an unreferenced link stops its server.

@@ -1,4 +1,4 @@
-"""`aip policy build | key | sign | reload | rollback | show`: packs and signs policies, and brings them into force."""
+"""`aip policy build | key | sign | reload | rollback | show`: packs, signs, activates and rolls back policies."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def _read_private_key(path: Path) -> PrivateKey:
     from ...governance.policy.signature import algorithm_of
 
     try:
-        found = serialization.load_pem_private_key(path.read_bytes(), password=None)
+        private_key = serialization.load_pem_private_key(path.read_bytes(), password=None)
     except OSError as error:
         raise NotFound(
             f"cannot read {path}: {error.strerror}", hint="`aip policy key FILE` creates one"
@@ -110,8 +110,8 @@ def _read_private_key(path: Path) -> PrivateKey:
         raise UsageError(
             f"{path} is not a usable private key: {error}", hint="use a PEM file without a passphrase"
         ) from error
-    algorithm_of(found)  # type: ignore[arg-type]  # Raises for other kinds of keys.
-    return found  # type: ignore[return-value]
+    algorithm_of(private_key)  # type: ignore[arg-type]  # Raises for other kinds of keys.
+    return private_key  # type: ignore[return-value]
 
 
 @click.command(
@@ -128,9 +128,9 @@ def _read_private_key(path: Path) -> PrivateKey:
 @CONFIG
 @PLANS
 def reload(session: Session, path: Path | None, config: Path | None, plans: tuple[Path, ...]) -> None:
-    """Bring a policy into force. If it is invalid, the current one stays.
+    """Activate a policy. If it is invalid, the current policy stays active.
 
-    DIR is a bundle, or a rules.yaml or its folder.
+    DIR is a policy bundle, a rules.yaml, or a folder that contains a rules.yaml.
     """
     from aip.actors.guard.rule_conditions import check_conditions
 
@@ -160,7 +160,7 @@ def reload(session: Session, path: Path | None, config: Path | None, plans: tupl
 
 @click.command("rollback", cls=Command, examples="aip policy rollback")
 def rollback(session: Session) -> None:
-    """Bring the previous policy back into force; repeat it for the one before."""
+    """Reactivate the previous policy. Repeat the command to go back further."""
     from ...governance.policy import rollout
 
     version = rollout.roll_back(session.home)
@@ -179,7 +179,7 @@ def rollback(session: Session) -> None:
 )
 @click.option("--schema", is_flag=True, help="Print the JSON Schema of a policy's input instead.")
 def show(session: Session, schema: bool) -> None:
-    """Show the policy in force, and those that a rollback can restore."""
+    """Show the active policy, and the earlier policies that a rollback can restore."""
     from ...governance.policy import opa_client, rollout
     from ...governance.policy.input import SCHEMA
 
@@ -188,10 +188,10 @@ def show(session: Session, schema: bool) -> None:
         return
     versions = rollout.load_versions(rollout.folder(session.home))
     trust = rollout.trusted_keys(session.home)
-    found = rollout.active_bundle(session.home)
+    active = rollout.active_bundle(session.home)
     state = {
-        "in_force": describe(found) if found else None,
-        "shipped": describe(read_bundle(rollout.shipped(), None)) if not found else None,
+        "in_force": describe(active) if active else None,
+        "shipped": describe(read_bundle(rollout.shipped(), None)) if not active else None,
         "good": [version.revision for version in versions.good],
         "failed": versions.failed.revision if versions.failed else None,
         "activations": versions.number,
@@ -202,11 +202,11 @@ def show(session: Session, schema: bool) -> None:
 
 
 def _show_state(session: Session, state: dict[str, Any]) -> None:
-    found = state["in_force"] or state["shipped"]
+    policy = state["in_force"] or state["shipped"]
     origin = "in force" if state["in_force"] else "in force; it is the policy that AIP ships"
-    session.write(text.line(f"{found['revision']}  {origin}"))
-    session.write(text.line(f"mode    {found['mode'] or 'custom'}"))
-    signed = f"signed by {found['signed_by']}" if found["signed_by"] else "not signed"
+    session.write(text.line(f"{policy['revision']}  {origin}"))
+    session.write(text.line(f"mode    {policy['mode'] or 'custom'}"))
+    signed = f"signed by {policy['signed_by']}" if policy["signed_by"] else "not signed"
     keys = state["trusted_keys"]
     required = (
         "no signature is required"
@@ -214,7 +214,7 @@ def _show_state(session: Session, state: dict[str, Any]) -> None:
         else f"a signature by one of these keys is required: {', '.join(keys) or 'none'}"
     )
     session.write(text.line(f"signed  {signed}; {required}"))
-    show_rules(session, found)
+    show_rules(session, policy)
     if state["opa_server"]:
         session.write(text.line(f"effects also need the approval of the OPA server {state['opa_server']}"))
     for revision in state["good"]:

@@ -1,6 +1,6 @@
-"""`aip policy serve`: answers OPA's REST API with the policy in force, for programs that use an OPA server.
+"""`aip policy serve`: serves OPA's REST API with the active policy, for programs that expect an OPA server.
 
-It reads AIP_HOME, so it works without a running platform.
+The command reads the policy from the data directory, so it works without a running platform.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
     from ...protocols.opa.server import PolicyFollower
 
-PORT = 8181  # OPA's default.
-CONNECTIONS_MAX = 512  # Twice the queue of the engine; further requests would be answered with 503.
-SHUTDOWN_S = 10  # The limit of one request.
+PORT = 8181  # OPA's default port.
+CONNECTIONS_MAX = 512  # Twice the engine's queue length; further requests would get a 503 anyway.
+SHUTDOWN_S = 10  # The same as the time limit of one request.
 
 
 @click.command(
@@ -57,10 +57,10 @@ SHUTDOWN_S = 10  # The limit of one request.
     "--log-decisions", is_flag=True, help="Print each decision with its input, as JSON on one line."
 )
 def serve(session: Session, host: str, port: int, secret_name: str, log_decisions: bool) -> None:
-    """Serve OPA's REST API with the policy in force, until Ctrl-C.
+    """Serve OPA's REST API with the active policy, until Ctrl-C.
 
-    A newer policy is served as soon as it is in force. The token is sent unencrypted: on other interfaces than loopback put a TLS
-    proxy in front.
+    A new policy is served as soon as it is activated. The token is sent unencrypted, so put a TLS proxy in front if you listen
+    on anything but loopback.
     """
     import asyncio
 
@@ -69,20 +69,22 @@ def serve(session: Session, host: str, port: int, secret_name: str, log_decision
     from ...protocols.opa.server import PolicyFollower
 
     token = secret.resolve(secret.PREFIX + secret_name, session.home)
-    found = PolicyFollower(session.home, {"id": "aip"})
+    follower = PolicyFollower(session.home, {"id": "aip"})
 
     async def decided(event: dict[str, Any]) -> None:
         if log_decisions:
             session.write(json.dumps(event))
 
-    application = app(found.server, token=token, decided=decided)
+    application = app(follower.server, token=token, decided=decided)
     with listen(host, port) as server, contextlib.suppress(KeyboardInterrupt):
-        session.say(text.line(f"{found.bundle.revision} at {url_of(server)}, with the token {secret_name}"))
-        asyncio.run(run(application, found, server))
+        session.say(
+            text.line(f"{follower.bundle.revision} at {url_of(server)}, with the token {secret_name}")
+        )
+        asyncio.run(run(application, follower, server))
 
 
 async def run(application: Starlette, found: PolicyFollower, listener: socket.socket) -> None:
-    """Serve until a signal, or until the policy in force cannot be served."""
+    """Serve requests until a signal arrives, or until the active policy can no longer be served."""
     import asyncio
 
     server = http_server(application, SHUTDOWN_S, lifespan="on", limit_concurrency=CONNECTIONS_MAX)

@@ -9,7 +9,7 @@ remove     aip run rm
 trace      aip run trace
 replay     aip run replay
 follow     follows a run until it ends, for `aip submit`
-view       the values of a run's JSON; `screen` draws them
+view       parses a run's JSON into typed values, which `screen` draws
 """
 
 import click
@@ -41,5 +41,5 @@ COMMANDS = {
 def run() -> None:
     """Inspect and remove runs: list, show, events, files, documents, trace, diff, replay, rm.
 
-    RUN is an id, the beginning of one, or `last`.
+    RUN is a run id, a prefix of an id, or `last`.
     """

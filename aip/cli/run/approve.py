@@ -1,4 +1,4 @@
-"""`aip approve`: the list of what waits for a person, and their decisions (docs/guides/approvals.md)."""
+"""`aip approve`: lists the approvals and questions that wait for a person, and decides them (docs/guides/approvals.md)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 ROWS_SHOWN = 100
-IDS_SHOWN = 5  # Of failed messages.
+IDS_SHOWN = 5  # The most ids printed for a group of failed messages.
 
 
 @click.command(
@@ -93,8 +93,8 @@ def approve(
 ) -> None:
     """List your pending approvals, or approve or deny one.
 
-    ID is from the list. The id of a run, a service or a message is enough if it awaits only one approval. The question of
-    an agent takes an answer.
+    ID comes from the list. The id of a run, a service or a message is enough if it awaits only one approval. An agent's
+    question is answered with --answer.
     """
     if address is None and (deny or comment or changes or totals or answer is not None):
         raise UsageError("a decision needs an ID", hint="`aip approve` lists your pending approvals")
@@ -103,7 +103,8 @@ def approve(
             raise UsageError(f"--{flag} only applies to the list", hint="decide each approval by its ID")
     with session.platform() as platform:
         if address is None:
-            is_table = session.format is Format.TABLE  # A script may decide each row that it gets.
+            # Only tables are truncated, since a script may need every row.
+            is_table = session.format is Format.TABLE
             most = limit or (ROWS_SHOWN if is_table else None)
             wanted: Any = {
                 "all": of_all or "event" in kinds,
@@ -113,7 +114,7 @@ def approve(
             }
             rows = platform.approvals(
                 failed=is_table and not kinds,
-                **{name: one for name, one in wanted.items() if one or name == "all"},
+                **{name: value for name, value in wanted.items() if value or name == "all"},
             )
             _list(session, rows[:most])
             if is_table and most and len(rows) > most:
@@ -184,7 +185,8 @@ def _decide(
     if typed is not None and not takes_answer:
         raise UsageError(f"{name} asks for a decision", hint="leave out --answer")
     more: dict[str, Any] = {"arguments": corrected(row["arguments"], changes)} if changes else {}
-    if row.get("totals") and not row["message"]:  # The view of a run has the totals that were asked.
+    # A run's view has the totals as first requested, so fetch the current totals.
+    if row.get("totals") and not row["message"]:
         row = next(iter(platform.approvals(all=True, id=row["id"])), row)
     is_news = _has_grown(session, row, totals, deny)
     if is_news or (address.task is None and row["kind"] == "approval" and (row["agent"] or row["message"])):
@@ -205,7 +207,10 @@ def _decide(
 
 
 def _has_grown(session: Session, row: Json, seen: Sequence[float], deny: bool) -> bool:
-    """Whether a total is above what the person has seen. Without a terminal to ask them, it raises `UsageError`, or warns."""
+    """Return whether a rule's running total has grown beyond what the approver saw, so that they must confirm again.
+
+    Without a terminal, raise `UsageError` instead, or only warn if no total is binding and `--total` was not given.
+    """
     from ..framework.question import can_ask
 
     totals = () if deny else row.get("totals", ())
@@ -214,8 +219,8 @@ def _has_grown(session: Session, row: Json, seen: Sequence[float], deny: bool) -
             f"--total is given {text.count(len(seen), 'time')}, and this decision has {text.count(len(totals), 'sum')}",
             hint="give it once for each sum of a call that you approve, in the order of its `totals`",
         )
-    known = seen or [total["asked_total"] for total in totals]
-    if all(total["total"] <= most for total, most in zip(totals, known, strict=True)):
+    accepted = seen or [total["asked_total"] for total in totals]
+    if all(total["total"] <= most for total, most in zip(totals, accepted, strict=True)):
         return False
     if can_ask(session):
         return True
@@ -234,7 +239,10 @@ def _has_grown(session: Session, row: Json, seen: Sequence[float], deny: bool) -
 
 
 def _find(session: Session, platform: PlatformAPI, address: RunAddress) -> Json:
-    """The approval or question that was named, or the only one of the run or message. Several are listed, with a `UsageError`."""
+    """Return the named approval or question, or the only pending one of a run or message.
+
+    If there are several, list them and raise `UsageError`.
+    """
     if is_of_message(address.run):
         id = f"{address.run}/{address.task}" if address.task else address.run
         held = [
@@ -278,7 +286,7 @@ def _only(session: Session, work: str, rows: Sequence[Json]) -> Json:
 
 
 def _confirm(session: Session, row: Json, deny: bool) -> None:
-    """Show a call that was not named by its id, since it may be another than the person has seen."""
+    """Show a pending call and ask for confirmation, since it may differ from the call that the user last saw."""
     from ..framework.question import can_ask
 
     if session.format is Format.TABLE:

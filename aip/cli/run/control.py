@@ -1,4 +1,4 @@
-"""`aip cancel | pause | resume | retry`: a person's actions on a run."""
+"""`aip cancel | pause | resume | retry`: the commands that control a run."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ CODE = click.option(
 
 
 def _act(address: RunAddress, action: Callable[[PlatformAPI, str], str]) -> None:
-    """Perform an action on a run, and print what it returned and the run's state."""
+    """Apply an action to a run, and print the action's message. JSON output also includes the run's state."""
     session = current_session()
     with session.platform() as platform:
         run_id = address.find(platform)
@@ -55,8 +55,9 @@ def _act(address: RunAddress, action: Callable[[PlatformAPI, str], str]) -> None
 def cancel(address: RunAddress, reason: str) -> None:
     """Cancel a run and stop its agents.
 
-    Durable work that has begun runs its `finally` blocks first; then come the plan's compensations and `finally`. The run is
-    `compensating` meanwhile, and `aip run show` says what it waits for. `aip kill run/RUN` ends it without any of these.
+    Durable work that has started runs its `finally` blocks first, followed by the plan's compensations and `finally` tasks.
+    Meanwhile the run is `compensating`, and `aip run show` prints what it is waiting for. `aip kill run/RUN` ends a run without
+    any of this.
     """
 
     def action(platform: PlatformAPI, run_id: str) -> str:
@@ -126,8 +127,8 @@ def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: boo
 
     In a for_each task, only unfinished items run again; if all have finished, every item does.
 
-    The task keeps its records, and only --fresh repeats an effect. For a plan with aip/v1 a terminal asks which of the two you
-    want; without a terminal or a flag its effects are repeated, and a warning lists them.
+    The task keeps its recorded steps, and only --fresh repeats an effect. For an aip/v1 plan, a terminal prompts you to keep or
+    repeat the effects; without a terminal or a flag they are repeated, and a warning lists them.
     """
     from ...client.interface import is_kept_by_default
 
@@ -140,23 +141,28 @@ def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: boo
             return
         is_confirmed = False
         if not (keep or fresh) and can_ask(session):
-            with suppress(NotFound):  # An older gateway cannot list them.
-                made = platform.retry_effects(run_id, task, all=each)
-                if made["total"] and not made.get("keeps_by_default"):
-                    keep, is_confirmed = _asks_to_keep(session, made), True
+            with suppress(NotFound):  # An older gateway cannot list a retry's effects.
+                effects = platform.retry_effects(run_id, task, all=each)
+                if effects["total"] and not effects.get("keeps_by_default"):
+                    keep, is_confirmed = _asks_to_keep(session, effects), True
         with session.saying_warnings("aip.retry", is_silent=is_confirmed):
-            made = platform.retry(
+            effects = platform.retry(
                 run_id, task, all=each, current_code=code == CURRENT, fresh=fresh, keep=keep
             )
         view = platform.run(run_id)
-    keep = keep or is_kept_by_default(made, fresh)
+    keep = keep or is_kept_by_default(effects, fresh)
     items = view["tasks"][task].get("items") or {}
     done = f"{task} and the tasks that depend on it run again"
     done += f", except {text.count(items['kept'], 'finished item')}" if items.get("kept") else ""
-    if made["total"] and (keep or fresh):
-        done += f", and {'keep' if keep else 'repeat'} {text.count(made['total'], 'effect')}"
+    if effects["total"] and (keep or fresh):
+        done += f", and {'keep' if keep else 'repeat'} {text.count(effects['total'], 'effect')}"
     done += f". Next: aip logs -f {run_id}"
-    result = {"run": run_id, "done": done, "state": view.get("state"), "kept" if keep else "repeated": made}
+    result = {
+        "run": run_id,
+        "done": done,
+        "state": view.get("state"),
+        "kept" if keep else "repeated": effects,
+    }
     show_value(session, result, lambda: session.say(f"{run_id}: {done}"))
 
 
@@ -174,7 +180,7 @@ def _show_effects(session: Session, made: RetryEffects) -> None:
 
 
 def _asks_to_keep(session: Session, made: RetryEffects) -> bool:
-    """Whether the person keeps the records or repeats the effects. Raises `click.Abort` if they choose neither."""
+    """Prompt the user: return True to keep the recorded effects, or False to repeat them. Raises `click.Abort` on stop."""
     _show_effects(session, made)
     if made["why_not_kept"]:
         click.confirm("Repeat these effects?", abort=True, err=True)

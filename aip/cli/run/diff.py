@@ -28,8 +28,8 @@ from ..framework.exit_code import ExitCode
 from ..framework.output import Column, Row, show_rows, show_value
 from ..framework.session import Json, Session
 
-DIFFERENCES_MAX = 20  # Of one value.
-DEPTH_MAX = 64  # The limit of a payload (`Limits.payload_depth_max`).
+DIFFERENCES_MAX = 20  # The most differences reported for one value.
+DEPTH_MAX = 64  # The nesting limit of a payload (`Limits.payload_depth_max`).
 CELL_CHARS_MAX = 120
 
 MISSING: Any = object()
@@ -38,9 +38,9 @@ Open = Callable[[Any], Any]
 
 
 def differences(a: Any, b: Any, path: str = "$", depth: int = 0) -> Iterator[dict[str, Any]]:
-    """The differences between two JSON values, from the outside in.
+    """Yield the differences between two JSON values, descending into objects and lists.
 
-    Each has `path`, and `a` and `b` if that side has a value there.
+    Each difference has a `path`, plus `a` and `b` for each side that has a value at that path.
     """
     if depth < DEPTH_MAX and isinstance(a, Mapping) and isinstance(b, Mapping):
         for key in [*a, *(key for key in b if key not in a)]:
@@ -49,11 +49,11 @@ def differences(a: Any, b: Any, path: str = "$", depth: int = 0) -> Iterator[dic
         for index, (left, right) in enumerate(zip_longest(a, b, fillvalue=MISSING)):
             yield from differences(left, right, f"{path}[{index}]", depth + 1)
     elif digest(a) != digest(b):
-        yield {name: one for name, one in (("path", path), ("a", a), ("b", b)) if one is not MISSING}
+        yield {name: value for name, value in (("path", path), ("a", a), ("b", b)) if value is not MISSING}
 
 
 def digest(value: Any) -> str:
-    """SHA-256 of the value as canonical JSON, "" for `MISSING`. 1 and 1.0 differ; the order of keys does not matter."""
+    """Return the SHA-256 of a value as canonical JSON, or "" for `MISSING`. 1 and 1.0 differ; key order is ignored."""
     if value is MISSING:
         return ""
     data = json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False, default=repr)
@@ -62,18 +62,18 @@ def digest(value: Any) -> str:
 
 @dataclass(slots=True)
 class TaskRecord:
-    """A task of a run, in its last generation, as its journal records it."""
+    """The state of one task of a run, rebuilt from the journal. After a retry, only the latest generation counts."""
 
     state: str = "pending"
     attempts: int = 0
     began_s: float | None = None
     ended_s: float | None = None
     spent: dict[str, int] = field(default_factory=dict)
-    # By unit: the hash of the last attempt's arguments.
+    # The hash of the last attempt's arguments, by unit (the item of a `for_each`).
     arguments: dict[int, str] = field(default_factory=dict)
-    values: dict[int, Any] = field(default_factory=dict)  # By unit.
-    decision: Any = None  # Of a gate.
-    tallies: dict[int, Any] = field(default_factory=dict)  # Of a vote, by item.
+    values: dict[int, Any] = field(default_factory=dict)  # The task's results, by unit.
+    decision: Any = None  # The decision, if the task is a gate.
+    tallies: dict[int, Any] = field(default_factory=dict)  # The tallies by item, if the task is a vote.
 
     @property
     def took_s(self) -> float | None:
@@ -97,7 +97,7 @@ class TaskRecord:
 
 @dataclass(slots=True)
 class RunRecord:
-    """A run, as its journal records it."""
+    """The state of a run, rebuilt from its journal."""
 
     run: str = ""
     plan_digest: str = ""
@@ -107,7 +107,8 @@ class RunRecord:
     finished_s: float | None = None
     outputs: Any = None
     spent: dict[str, int] = field(default_factory=dict)
-    tasks: dict[str, TaskRecord] = field(default_factory=dict)  # In the order in which they ended.
+    # Ordered by the time at which each task ended.
+    tasks: dict[str, TaskRecord] = field(default_factory=dict)
 
     def to_json(self) -> dict[str, Any]:
         took_s = None
@@ -123,60 +124,65 @@ class RunRecord:
 
 
 def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
-    """The state of a run after all events of its journal."""
-    found = RunRecord(run_id)
-    charged_ahead: dict[str, Counter[str]] = defaultdict(Counter)  # By task; its next reports have it too.
-    running: dict[int, tuple[str, int]] = {}  # By lease: the task and its unit.
+    """Apply all events of a run's journal, and return the resulting state."""
+    record = RunRecord(run_id)
+    # Spending already counted, by task, which later attempt reports will include again.
+    charged_ahead: dict[str, Counter[str]] = defaultdict(Counter)
+    running: dict[int, tuple[str, int]] = {}  # The task and unit of each running attempt, by lease.
     for event in events:
         match event["event"]:
             case "run_accepted":
-                found.plan_digest, found.inputs = event["plan_digest"], event["inputs"]
-                found.accepted_s = event["at_s"]
+                record.plan_digest, record.inputs = event["plan_digest"], event["inputs"]
+                record.accepted_s = event["at_s"]
             case "run_moved":
-                found.state = event["state"]
+                record.state = event["state"]
             case "run_finished":
-                found.state, found.outputs, found.finished_s = event["state"], event["outputs"], event["at_s"]
+                record.state, record.outputs, record.finished_s = (
+                    event["state"],
+                    event["outputs"],
+                    event["at_s"],
+                )
             case "task_ready" | "map_expanded":
-                found.tasks[event["task"]] = TaskRecord("ready")  # Replaces an earlier generation.
+                record.tasks[event["task"]] = TaskRecord("ready")  # Replaces an earlier generation.
             case "run_retried" if event.get("only_failed"):
                 # Finished items are kept; results of the others are overwritten.
-                old = found.tasks[event["task"]]
+                old = record.tasks[event["task"]]
                 new = TaskRecord("ready", arguments=old.arguments, values=old.values, tallies=old.tallies)
-                found.tasks[event["task"]] = new
+                record.tasks[event["task"]] = new
             case "attempt_started":
-                task = found.tasks.setdefault(event["task"], TaskRecord())
+                task = record.tasks.setdefault(event["task"], TaskRecord())
                 running[event["lease"]] = (event["task"], event["unit"])
                 task.state, task.attempts = "running", task.attempts + 1
                 task.began_s = event["at_s"] if task.began_s is None else task.began_s
                 task.arguments[event["unit"]] = event["arguments_sha256"]
             case "attempt_succeeded" | "attempt_failed":
                 name, unit = running.pop(event["lease"], ("", 0))
-                if name in found.tasks:
+                if name in record.tasks:
                     if "value" in event:
-                        found.tasks[name].values[unit] = event["value"]
+                        record.tasks[name].values[unit] = event["value"]
                     reported = Counter(event.get("spent") or {})
-                    _add_spending(found, found.tasks[name], reported - charged_ahead[name])
+                    _add_spending(record, record.tasks[name], reported - charged_ahead[name])
                     charged_ahead[name] -= reported
             case "calls_charged":
-                task = found.tasks.get(event.get("task", ""), TaskRecord())
-                _add_spending(found, task, event["spent"])
+                task = record.tasks.get(event.get("task", ""), TaskRecord())
+                _add_spending(record, task, event["spent"])
                 if event.get("in_report"):
                     charged_ahead[event["task"]].update(event["spent"])
             case "attempt_fenced":
                 name, _ = running.pop(event["lease"], ("", 0))
                 charged_ahead.pop(name, None)
-                found.tasks[name].attempts -= 1  # A crash of the platform does not count as an attempt.
+                record.tasks[name].attempts -= 1  # A crash of the platform does not count as an attempt.
             case "gate_decided":
-                found.tasks[event["task"]].decision = event["decision"]
+                record.tasks[event["task"]].decision = event["decision"]
             case "vote_tallied":
-                tally = event["tally"]  # It has to be comparable, even if another version of AIP wrote it.
+                tally = event["tally"]  # The tally must be comparable even if another AIP version wrote it.
                 plain = tally if isinstance(tally, Mapping | list) else repr(tally)
-                found.tasks[event["task"]].tallies[event["item"]] = plain
+                record.tasks[event["task"]].tallies[event["item"]] = plain
             case "task_ended" | "task_skipped":
-                task = found.tasks.pop(event["task"], TaskRecord())
+                task = record.tasks.pop(event["task"], TaskRecord())
                 task.state, task.ended_s = event.get("state", "skipped"), event["at_s"]
-                found.tasks[event["task"]] = task
-    return found
+                record.tasks[event["task"]] = task
+    return record
 
 
 def _add_spending(found: RunRecord, task: TaskRecord, spent: dict[str, int]) -> None:
@@ -186,7 +192,7 @@ def _add_spending(found: RunRecord, task: TaskRecord, spent: dict[str, int]) -> 
 
 
 def compare(a: RunRecord, b: RunRecord, opened: Open = lambda value: value) -> dict[str, Any]:
-    """The comparison as JSON. `opened` returns the content of an artifact's reference, and any other value unchanged."""
+    """Compare two runs and return the result as JSON. `opened` resolves an artifact reference to its content."""
     tasks = [_task(name, a.tasks.get(name), b.tasks.get(name), opened) for name in {**a.tasks, **b.tasks}]
     same_outputs = digest(a.outputs) == digest(b.outputs)
     same = a.state == b.state and same_outputs and all(task["same"] for task in tasks)
@@ -204,8 +210,8 @@ def compare(a: RunRecord, b: RunRecord, opened: Open = lambda value: value) -> d
 
 def _values(a: Any, b: Any, opened: Open) -> dict[str, Any]:
     same = digest(a) == digest(b)
-    some = [] if same else list(islice(differences(opened(a), opened(b)), DIFFERENCES_MAX))
-    return {"same": same, "differences": some}
+    diffs = [] if same else list(islice(differences(opened(a), opened(b)), DIFFERENCES_MAX))
+    return {"same": same, "differences": diffs}
 
 
 def _task(name: str, a: TaskRecord | None, b: TaskRecord | None, opened: Open) -> dict[str, Any]:
@@ -223,10 +229,10 @@ def _task(name: str, a: TaskRecord | None, b: TaskRecord | None, opened: Open) -
 
 
 def _first_divergence(a: RunRecord, b: RunRecord, tasks: list[dict[str, Any]]) -> dict[str, Any] | None:
-    """The first task, in the order in which A's ended, with another outcome.
+    """Return the first task whose outcome differs, in the order in which A's tasks ended, with the likely reason.
 
-    Its dependencies had equal outcomes, so it contains the cause: the agent if the arguments were equal, else the plan, its
-    inputs or its expressions.
+    That task's dependencies had equal outcomes, so the cause lies in the task: in the agent if the arguments were equal, and
+    otherwise in the plan, its inputs or its expressions.
     """
     for task in tasks:
         if task["same"]:
@@ -258,20 +264,20 @@ def _first_divergence(a: RunRecord, b: RunRecord, tasks: list[dict[str, Any]]) -
 def diff(session: Session, a: RunAddress, b: RunAddress) -> None:
     """Compare two runs: their plans, inputs, and the outcome of each task.
 
-    Exit code 0 if the outcomes are the same, else 1. Attempts, durations and spending are shown but do not count.
+    Exit code 0 if the outcomes are the same, otherwise 1. Attempts, durations and spending are shown but not compared.
     """
-    with session.runs() as known:
-        left, right = (fold(run, known.events(run)) for run in (one.find(known) for one in (a, b)))
-        found = compare(left, right, opener(session.home))
-    show_value(session, found, lambda: show(session, found))
-    if not found["same_outcome"]:
+    with session.runs() as runs:
+        left, right = (fold(run, runs.events(run)) for run in (address.find(runs) for address in (a, b)))
+        comparison = compare(left, right, opener(session.home))
+    show_value(session, comparison, lambda: show(session, comparison))
+    if not comparison["same_outcome"]:
         click.get_current_context().exit(ExitCode.FAILED)
 
 
 def opener(home: Home) -> Open:
-    """A function that returns the content of an artifact's reference.
+    """Return a function that resolves an artifact reference to its content.
 
-    The reference of a deleted artifact is returned unchanged.
+    Other values, and references to deleted artifacts, are returned unchanged.
     """
     from ...orchestration.artifact import ArtifactRef, ArtifactStore
     from ...runtime import codec
@@ -284,7 +290,7 @@ def opener(home: Home) -> Open:
         try:
             return codec.decode(store.get(ArtifactRef(value["sha256"], value["size_bytes"])))
         except AIPError:
-            return value  # Deleted, or a value of an agent that looks like a reference.
+            return value  # The artifact was deleted, or an agent's value only looks like a reference.
 
     return opened
 
@@ -312,12 +318,12 @@ def show(session: Session, found: Json) -> None:
 
 
 def difference_lines(found: Iterable[Json]) -> Iterator[str]:
-    for one in found:
+    for item in found:
         left, right = (
-            text.line(text.compact_json(one[side]), CELL_CHARS_MAX) if side in one else "nothing"
+            text.line(text.compact_json(item[side]), CELL_CHARS_MAX) if side in item else "nothing"
             for side in "ab"
         )
-        yield text.line(f"{one['path']}  {left} | {right}")
+        yield text.line(f"{item['path']}  {left} | {right}")
 
 
 def _spent(spent: Mapping[str, int]) -> str:

@@ -1,11 +1,11 @@
-"""Follows a run until it ends, or waits for a person or for calls: `aip submit`.
+"""Follows a run for `aip submit`, until the run ends, waits for a person, or starts serving calls.
 
-On a terminal the run is drawn live, elsewhere each change is a line. The first Ctrl-C cancels the run and waits until it has
-ended. The second one leaves at once, and the cancellation continues.
+On a terminal the run is drawn live; otherwise each change is printed as a line. The first Ctrl-C cancels the run and waits
+until it has ended. A second Ctrl-C exits immediately, and the cancellation continues.
 
-A pool whose cells cannot start (an environment that fails to install, a node without memory) leaves a run waiting in silence:
-its supervisor retries, and only the audit log records the failures. `StartFailureWatch` reads that log meanwhile and prints a
-warning when the same failure occurs a second time, since a single one usually resolves itself.
+If a pool's cells cannot start (an environment fails to install, a node has no memory), the run waits silently: the supervisor
+retries, and only the audit log records the failures. `StartFailureWatch` therefore reads that log, and prints a warning when
+the same failure occurs a second time, since a single failure usually resolves itself.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ if TYPE_CHECKING:
     from ...client.interface import RunReader, RunWatcher
 
 FRAMES_PER_S = 8
-TAIL_LINES = 8  # The end of a failed task's log; `aip logs` has all of it.
-FAILED_TASKS_SHOWN_MAX = 3  # Most of them have one cause; `aip run show` has all.
-POLL_EVERY_S = 1.0  # A start takes about a second.
-WARNINGS_MAX = 20  # Of failures that differ from each other.
-# Ids, addresses and times, which differ between repeated failures.
+TAIL_LINES = 8  # The number of log lines shown for a failed task; `aip logs` prints all.
+FAILED_TASKS_SHOWN_MAX = 3  # Failed tasks usually share one cause; `aip run show` lists them all.
+POLL_EVERY_S = 1.0  # Starting a process takes about a second.
+WARNINGS_MAX = 20  # The most warnings printed about distinct start failures.
+# Matches ids, addresses and times, which differ between repeats of the same failure.
 _CHANGING = re.compile(r"\b[0-9a-f]{8,}\b|\d+")
 
 
 def follow(
     session: Session, platform: RunWatcher, run_id: str, first: Callable[[], None] = lambda: None
 ) -> ExitCode:
-    """Follow the run after `first`, print its outcome, and return the exit code."""
+    """Call `first`, follow the run, print its outcome, and return the exit code."""
     try:
         first()
         show_progress(session, platform, run_id)
@@ -71,7 +71,7 @@ def show_progress(session: Session, platform: RunWatcher, run_id: str) -> None:
 
 
 def changes(old: RunView | None, new: RunView) -> list[str]:
-    """The changes between two views, as lines of a log."""
+    """Describe the changes between two views of a run as log lines."""
     before = {task.name: task for task in old.tasks} if old else {}
     lines: list[str] = []
     for task in new.tasks:
@@ -82,11 +82,11 @@ def changes(old: RunView | None, new: RunView) -> list[str]:
             lines.append(
                 f"{task.name} {task.done}/{task.total}" + (f", {task.failed} failed" if task.failed else "")
             )
-    asked = {gate.task for gate in old.gates} if old else set()
+    open_gates = {gate.task for gate in old.gates} if old else set()
     lines += [
         f"{gate.task} asks: {text.line(gate.question)} ({gate.command(new.run_id)})"
         for gate in new.gates
-        if gate.task not in asked
+        if gate.task not in open_gates
     ]
     if old is None or old.state != new.state:
         lines.append(f"run {new.run_id} {new.state}" + (f": {text.line(new.reason)}" if new.reason else ""))
@@ -112,7 +112,7 @@ def _state_change(task: TaskView) -> str:
 
 @contextmanager
 def _display(session: Session) -> Iterator[Callable[[RunView], None]]:
-    """A function that shows the next view: as a line for each change, or live."""
+    """Yield a function that displays each new view of the run: live on a terminal, otherwise as one line per change."""
     latest: RunView | None = None
     is_live = session.live
 
@@ -133,7 +133,7 @@ def _display(session: Session) -> Iterator[Callable[[RunView], None]]:
     from .screen import RunScreen
 
     def frame() -> RunScreen | Text:
-        """Another thread draws several times a second, so that clocks tick between changes."""
+        """Build the current frame. A background thread calls this several times a second, so that clocks keep ticking."""
         return RunScreen(latest, session.clock()) if latest else Text("waiting for the run", "dim")
 
     with Live(
@@ -145,7 +145,7 @@ def _display(session: Session) -> Iterator[Callable[[RunView], None]]:
         redirect_stderr=False,
     ) as live:
         yield show
-        live.refresh()  # Draws the last view, which may be newer than the last frame.
+        live.refresh()  # Draw the final view, which may be newer than the last frame.
 
 
 # The outcome ----------------------------------------------------------------------------------------------------------
@@ -170,7 +170,7 @@ def explain(session: Session, runs: RunReader, view: RunView) -> None:
     failed = view.failed_tasks[:FAILED_TASKS_SHOWN_MAX]
     for task in failed:
         tail = deque(runs.logs(view.run_id, task.name), TAIL_LINES)
-        session.say(_failed_task(session, view, task, [log_line(one, with_source=False) for one in tail]))
+        session.say(_failed_task(session, view, task, [log_line(entry, with_source=False) for entry in tail]))
     run_id = view.run_id
     if len(view.failed_tasks) > len(failed):
         rest = len(view.failed_tasks) - len(failed)
@@ -203,7 +203,7 @@ def explain(session: Session, runs: RunReader, view: RunView) -> None:
 
 
 def _failed_task(session: Session, view: RunView, task: TaskView, tail: list[str]) -> Text:
-    """The error of a failed task: the attempt, the place in the user's code, the input, the end of its log, and the next step."""
+    """Format a failed task's error with its attempt, source location, input, last log lines and the next command."""
     from rich.text import Text
 
     error = task.error or {}
@@ -228,7 +228,7 @@ def _failed_task(session: Session, view: RunView, task: TaskView, tail: list[str
         lines.append("\n  hint   ", "dim").append(text.block(hint, 800))
     address = f"{view.run_id}/{task.name}"
     again = f"aip retry {address}"
-    if details.get("location"):  # An error in the agent's code: the same code would fail again.
+    if details.get("location"):  # The error is in the agent's code, so the same code would fail again.
         again = "aip submit PLAN" if session.is_remote else f"{again} --code current"
     return lines.append("\n  next   ", "dim").append(f"aip logs {address}   or, after a fix:   {again}")
 
@@ -249,7 +249,7 @@ def _attempts(task: TaskView, details: Mapping[str, Any]) -> str:
 
 
 class StartFailures:
-    """Decides which failed starts in the audit log are worth a warning."""
+    """Selects the failed process starts in the audit log that deserve a warning: those of this run that repeat."""
 
     def __init__(self, run_id: str, pools: Iterable[str]) -> None:
         names = "|".join(re.escape(pool) for pool in sorted(pools))
@@ -258,7 +258,7 @@ class StartFailures:
         self._warned = 0
 
     def warnings(self, entries: Iterable[Json]) -> list[str]:
-        """The warnings for new entries of the log."""
+        """Return the warnings to print for new audit entries."""
         lines = []
         for entry in entries:
             subject = str(entry["subject"])
@@ -274,9 +274,9 @@ class StartFailures:
 
 
 class StartFailureWatch:
-    """Prints warnings about processes of a run that do not start, from a thread of its own: `with StartFailureWatch(...)`.
+    """A context manager whose background thread prints warnings about a run's processes that fail to start.
 
-    `log` is a reader that was opened before the run was submitted, since a pool may fail before the run has an id.
+    `log` must be opened before the run is submitted, since a pool may fail before the run has an id.
     """
 
     def __init__(self, session: Session, run_id: str, log: LogReader) -> None:
@@ -301,5 +301,5 @@ class StartFailureWatch:
                     self._session.say(line)
         except NotFound:
             return  # The run is on another machine, and so is its audit log.
-        except AIPError as error:  # An unreadable log must not end the run.
+        except AIPError as error:  # An unreadable log must not interrupt following the run.
             self._session.say(f"cannot watch for failed starts: {error.message}")

@@ -1,4 +1,4 @@
-"""`aip run documents`, and the same report at a submission: how the folders of `knowledge` and `skills` are read."""
+"""Reports how a run's `knowledge` and `skills` folders were indexed, for `aip run documents` and `aip submit`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ..framework.session import Session
 if TYPE_CHECKING:
     from ...client.interface import PlatformAPI
 
-BEGIN_S_MAX = 5.0  # A run may wait for room.
+BEGIN_S_MAX = 5.0  # How long to wait for a run to start; it may be queued for free slots.
 BEGIN_WITH_FOLDERS_S_MAX = 30.0
 POLL_S = 0.05
 WAIT_S_MAX = 3_600.0
@@ -48,7 +48,7 @@ def show_indexing(session: Session, platform: PlatformAPI, run_id: str) -> None:
 )
 @click.argument("address", metavar="RUN", type=RUN)
 def documents(session: Session, address: RunAddress) -> None:
-    """Show what a service or an unfinished run has read of its knowledge and skills, and each file or page that is left out."""
+    """Show what a service or unfinished run has indexed of its knowledge and skills, and each skipped file or page."""
     with session.platform() as platform:
         run_id = address.find(platform)
         if not (folders := _folders(platform, run_id, BEGIN_WITH_FOLDERS_S_MAX)):
@@ -66,9 +66,9 @@ def documents(session: Session, address: RunAddress) -> None:
 
 
 def _folders(platform: PlatformAPI, run_id: str, wait_s: float) -> Mapping[str, str] | None:
-    """The addresses of a run's folders by their names; None if it has not begun."""
+    """Return the agent address of each of a run's folders, by name, or None if the run does not start within `wait_s`."""
     until_s = time.monotonic() + wait_s
-    # Only a view from the run's own process names the folders.
+    # Only a view produced by the run's own process lists the folders, and only such a view has the key "fsyncs".
     while "fsyncs" not in (view := platform.run(run_id)):
         if view["state"] not in ("accepted", "running", "serving"):
             return {}
@@ -79,7 +79,7 @@ def _folders(platform: PlatformAPI, run_id: str, wait_s: float) -> Mapping[str, 
 
 
 def _has_folders(platform: PlatformAPI, run_id: str) -> bool:
-    """False too behind a gateway, where that is not known."""
+    """Return whether a run has knowledge or skills folders. Through a gateway this is unknown, and the result is False."""
     from aip.actors.records.run_spec import read_spec
 
     home = getattr(platform, "home", None)
@@ -99,7 +99,7 @@ def _report(session: Session, platform: PlatformAPI, name: str, address: str) ->
 
 def _print(write: Callable[[str], None], report: Mapping[str, Any]) -> None:
     for line in (
-        *(f"warning: {one}" for one in report["warnings"]),
+        *(f"warning: {warning}" for warning in report["warnings"]),
         f"{report['name']}: {report['summary']}",
     ):
         write(text.line(line, text.BLOCK_CHARS_MAX))

@@ -24,15 +24,16 @@ from ..framework.session import Session, person
 @click.argument("address", metavar="RUN", type=RUN)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation on a terminal.")
 def rm(session: Session, address: RunAddress, yes: bool) -> None:
-    """Remove a run that has ended, with the runs that it has started.
+    """Remove a finished run, together with the runs that it started.
 
-    Its journal, logs, results, transcripts and agents' states are deleted, and its idempotency key is free again. Its entries
-    in the audit log stay. Starts the platform if none is running.
+    The run's journal, logs, results, transcripts and agent states are deleted, and its idempotency key can be reused. Its audit
+    log entries are kept. Starts the platform if none is running.
     """
-    with session.runs() as known:  # Before a start, after which a schedule's run may be the last.
-        run = address.find(known)
-    asked = f"Remove {run}, with its results and the runs that it has started?"
-    if not yes and can_ask(session) and not click.confirm(asked, err=True):
+    # Resolve `last` before starting a platform, whose schedules could add a newer run.
+    with session.runs() as runs:
+        run = address.find(runs)
+    question = f"Remove {run}, with its results and the runs that it has started?"
+    if not yes and can_ask(session) and not click.confirm(question, err=True):
         raise UsageError("nothing was removed", hint="answer y to confirm, or add --yes")
     with session.started_local_platform() as platform:
         removed = platform.get(platform.orchestrator.remove_run(run, person()))

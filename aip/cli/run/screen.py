@@ -1,6 +1,6 @@
-"""Draws a run on a terminal, from a `RunView` and the time of day.
+"""Draws a run on a terminal, from a `RunView` and the current time.
 
-`RunScreen` reads the terminal's width, height and character set for each frame, so it follows a change of the window's size. A
+`RunScreen` reads the terminal's width, height and character set for each frame, so it adapts when the window is resized. A
 frame is one rich renderable of limited height, which is replaced in place without scrolling or flicker.
 
     market-report  r-01jd…                         running  0:42  3/7 tasks
@@ -26,13 +26,13 @@ from rich.text import Text
 from ..framework import text
 from .view import BudgetView, GateView, RunView, TaskView
 
-LINES_MAX = 200  # Of a frame that is printed once and may scroll.
+LINES_MAX = 200  # The height of a frame that is printed once and so may scroll.
 BAR_CELLS = 16
 NAME_CELLS_MAX = 28
 GATES_SHOWN_MAX = 2
 BUDGETS_SHOWN_MAX = 3
-TASKS_SHOWN_MIN = 3  # Even on a low terminal.
-MARGIN_LINES = 8  # For the title, the count of other tasks, gates, budgets, and the cursor.
+TASKS_SHOWN_MIN = 3  # At least this many tasks are shown, even in a short terminal window.
+MARGIN_LINES = 8  # Lines reserved for the title, the count of hidden tasks, gates, budgets and the cursor.
 STATES_WITH_REASON = ("paused", "held", "cancelled", "killed")
 
 STATE_STYLES = {
@@ -67,11 +67,11 @@ _URGENCY = ("failed", "waiting", "running", "ready", "cancelled", "succeeded", "
 
 @dataclass(frozen=True, slots=True)
 class RunScreen:
-    """One frame."""
+    """A rich renderable that draws one frame of a run's progress."""
 
     view: RunView
     now_s: float
-    height: int | None = None  # None: the terminal's height.
+    height: int | None = None  # None means the terminal's height.
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         height = self.height or options.height or console.height
@@ -82,16 +82,16 @@ class RunScreen:
 
 
 def frame(view: RunView, now_s: float, width: int, height: int, ascii_only: bool) -> Iterator[Text]:
-    """The lines of a frame, not yet cut to the width."""
-    shown = select_tasks(view.tasks, max(height - MARGIN_LINES, TASKS_SHOWN_MIN))
+    """Yield the lines of one frame, not yet truncated to the terminal's width."""
+    visible = select_tasks(view.tasks, max(height - MARGIN_LINES, TASKS_SHOWN_MIN))
     name_cells = min(
-        max((cell_len(task.name) for task in shown), default=1), NAME_CELLS_MAX, max(width // 3, 8)
+        max((cell_len(task.name) for task in visible), default=1), NAME_CELLS_MAX, max(width // 3, 8)
     )
     yield title(view, now_s)
-    for task in shown:
+    for task in visible:
         yield task_line(task, now_s, name_cells, ascii_only)
-    if len(shown) < len(view.tasks):
-        yield other_tasks(view.tasks, shown)
+    if len(visible) < len(view.tasks):
+        yield other_tasks(view.tasks, visible)
     for gate in view.gates[:GATES_SHOWN_MAX]:
         yield gate_line(view.run_id, gate, ascii_only)
     for budget in view.budget[:BUDGETS_SHOWN_MAX]:
@@ -115,7 +115,7 @@ def title(view: RunView, now_s: float) -> Text:
 
 
 def select_tasks(tasks: tuple[TaskView, ...], lines_max: int) -> list[TaskView]:
-    """The tasks to show, in the plan's order: all if they fit, else the most urgent."""
+    """Return the tasks to show, in the plan's order: all of them if they fit, otherwise the most urgent."""
     if len(tasks) <= lines_max:
         return list(tasks)
     urgency = {state: index for index, state in enumerate(_URGENCY)}
@@ -137,7 +137,7 @@ def task_line(task: TaskView, now_s: float, name_cells: int, ascii_only: bool) -
 
 
 def task_details(task: TaskView, ascii_only: bool) -> Text:
-    """The text on the right of a task: its progress, its error, or its agent."""
+    """Return the text to the right of a task's name: its progress, its error, or its agent."""
     line = Text()
     if task.total is not None:
         line.append_text(bar(task.done, task.failed, task.total, ascii_only)).append(
@@ -161,7 +161,7 @@ def task_details(task: TaskView, ascii_only: bool) -> Text:
 
 
 def bar(done: int, failed: int, total: int, ascii_only: bool, cells: int = BAR_CELLS) -> Text:
-    """A progress bar. Failures take at least one cell, so that they are always visible."""
+    """Draw a progress bar. Failures take at least one character, so that they are always visible."""
     full, empty = ("#", ".") if ascii_only else ("█", "░")
     whole = max(total, 1)
     bad = min(max(round(cells * failed / whole), 1 if failed else 0), cells)
@@ -187,7 +187,7 @@ def gate_line(run_id: str, gate: GateView, ascii_only: bool) -> Text:
 def budget_line(budget: BudgetView, ascii_only: bool) -> Text:
     name = text.unit_name(budget.unit)
     spent = text.amount(budget.unit, budget.spent)
-    if "." in budget.unit:  # Its sum is not the run's.
+    if "." in budget.unit:  # A scoped limit, such as per person or day, does not apply to the run's total.
         return Text(f"{name} at most {text.amount(budget.unit, budget.limit or 0)}", "dim")
     if budget.limit is None:
         return Text(f"{name} {spent} spent")

@@ -1,4 +1,4 @@
-"""`aip run list | show | events | files` and `aip logs`: runs as they are known, with or without a running platform."""
+"""`aip run list | show | events | files` and `aip logs`: inspect runs, with or without a running platform."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ..framework.output import Column, Row, show_rows, show_value
 from ..framework.session import Format, Session
 from .view import check_task, log_line
 
-VALUE_CHARS_MAX = 4_000  # Of an input or output on a terminal; `-o json` has more.
+VALUE_CHARS_MAX = 4_000  # The most characters shown of an input or output; `-o json` prints more.
 STATES = tuple(state.value for state in RunState)
 
 
@@ -68,8 +68,8 @@ def list_runs(session: Session, states: tuple[str, ...], search: str, by: str, l
     from ...orchestration.stored_runs.listing import run_list
 
     wanted = RunFilter(frozenset(states), search, by)
-    with session.runs() as known:
-        runs, total = run_list(known).page(wanted, limit)
+    with session.runs() as reader:
+        runs, total = run_list(reader).page(wanted, limit)
     show_rows(session, runs, RUN_COLUMNS, nothing="no runs; start one: aip submit plan.yaml")
     if total > limit:
         session.say(f"{total - limit} older runs are not listed; -n {total} lists all")
@@ -86,14 +86,14 @@ def list_runs(session: Session, states: tuple[str, ...], search: str, by: str, l
 )
 @click.argument("address", metavar="RUN[/TASK]", type=RUN_OR_TASK)
 def show(session: Session, address: RunAddress) -> None:
-    """Show a run: its tasks, its spending, and the errors of failed tasks; or one task with its input and output.
+    """Show a run with its tasks, spending and errors, or a single task with its input and output.
 
     For a for_each task, the first failed item is shown.
     """
-    with session.runs() as known:
-        json = known.run(address.find(known))
+    with session.runs() as runs:
+        json = runs.run(address.find(runs))
         if address.task is not None:
-            task = known.task(str(json["run"]), check_task(json, address.task))
+            task = runs.task(str(json["run"]), check_task(json, address.task))
             show_value(session, task, lambda: session.write("\n".join(task_lines(task))))
             return
 
@@ -106,20 +106,20 @@ def show(session: Session, address: RunAddress) -> None:
             if json.get("moved_by") == BY_KILL_ORDER:
                 view = replace(view, moved_by=BY_KILL_ORDER)
             session.out.print(RunScreen(view, session.clock(), height=LINES_MAX), soft_wrap=False)
-            explain(session, known, view)
+            explain(session, runs, view)
 
         show_value(session, json, render)
 
 
 def task_lines(task: Mapping[str, Any]) -> Iterator[str]:
-    """The attempts of a task, the source of its error, and the beginning of its input and output."""
+    """Yield lines that describe a task: its attempts, the source code at its error, and its truncated input and output."""
     yield text.line(f"task     {task['task']}" + (f", item {task['unit']}" if task["units"] > 1 else ""))
-    for one in task["attempts"]:
-        error = one["error"] or {}
-        ended = one["finished_at_s"]
-        took = "" if ended is None else text.duration(ended - one["started_at_s"])
-        told = (str(one["attempt"]), one["state"], one["agent"], took, error.get("message", ""))
-        yield text.line(f"attempt  {'  '.join(filter(None, told))}")
+    for attempt in task["attempts"]:
+        error = attempt["error"] or {}
+        ended = attempt["finished_at_s"]
+        took = "" if ended is None else text.duration(ended - attempt["started_at_s"])
+        parts = (str(attempt["attempt"]), attempt["state"], attempt["agent"], took, error.get("message", ""))
+        yield text.line(f"attempt  {'  '.join(filter(None, parts))}")
     if source := task["source"]:
         yield text.line(f"source   {source['file']}:{source['line']}")
         for number, line in enumerate(source["lines"], source["first"]):
@@ -141,9 +141,9 @@ def task_lines(task: Mapping[str, Any]) -> Iterator[str]:
 @click.option("-f", "--follow", is_flag=True, help="Continue until the run ends.")
 @click.option("--after", type=click.IntRange(0), default=0, help="Skip this many events at the beginning.")
 def events(session: Session, address: RunAddress, follow: bool, after: int) -> None:
-    """Print the journal of a run, one event a line."""
-    with session.runs() as known:
-        _show_lines(session, known.events(address.find(known), after, follow=follow), event_line, follow)
+    """Print the journal of a run, one event per line."""
+    with session.runs() as runs:
+        _show_lines(session, runs.events(address.find(runs), after, follow=follow), event_line, follow)
 
 
 def _show_lines(session: Session, rows: Iterable[Row], line: Callable[[Row], str], follow: bool) -> None:
@@ -155,7 +155,7 @@ def _show_lines(session: Session, rows: Iterable[Row], line: Callable[[Row], str
 
 
 def event_line(event: Mapping[str, Any]) -> str:
-    """The time and the kind of an event, and its other fields as `key=value`."""
+    """Format a journal event as its time and kind, followed by its other fields as `key=value`."""
     skipped = ("event", "at_s", "index", "plan_source")
     rest = " ".join(
         f"{key}={value if isinstance(value, str) else text.compact_json(value)}"
@@ -177,11 +177,11 @@ def event_line(event: Mapping[str, Any]) -> str:
 @click.option("-f", "--follow", is_flag=True, help="Continue until the run ends.")
 def logs(session: Session, address: RunAddress, follow: bool) -> None:
     """Print the logs of a run's agents."""
-    with session.runs() as known:
-        run_id = address.find(known)
+    with session.runs() as runs:
+        run_id = address.find(runs)
         if address.task is not None:
-            check_task(known.run(run_id), address.task)
-        _show_lines(session, known.logs(run_id, address.task, follow=follow), log_line, follow)
+            check_task(runs.run(run_id), address.task)
+        _show_lines(session, runs.logs(run_id, address.task, follow=follow), log_line, follow)
 
 
 FILE_COLUMNS = (
@@ -210,21 +210,21 @@ def files(session: Session, address: RunAddress, folder: Path | None) -> None:
 
     These are the results of tasks with `output: {files: FIELD}` in the plan.
     """
-    with session.runs() as known:
-        found = known.files(address.find(known))
+    with session.runs() as runs:
+        contents = runs.files(address.find(runs))
     if folder is not None:
-        save_files(session, found, folder)
+        save_files(session, contents, folder)
         return
-    rows = [{"name": name, "size_bytes": len(content.encode())} for name, content in found.items()]
+    rows = [{"name": name, "size_bytes": len(content.encode())} for name, content in contents.items()]
     nothing = "no task of this run has returned files; see output.files in a plan"
     show_rows(session, rows, FILE_COLUMNS, nothing=nothing)
 
 
 def save_files(session: Session, found: Mapping[str, str], folder: Path) -> None:
-    """Write files into a folder, and overwrite those of the same name."""
+    """Write a run's output files into a folder, overwriting files of the same name."""
     from ...orchestration.run_values import FILE_NAME
 
-    for name in found:  # Checked again, since the platform behind a gateway may not be trusted.
+    for name in found:  # Validate the names again, since a remote platform may not be trustworthy.
         if not FILE_NAME.match(name):
             raise InvalidPayload(f"{text.line(name)!r} is not a valid name of a file")
     try:

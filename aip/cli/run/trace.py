@@ -1,4 +1,4 @@
-"""`aip run trace`: the causes and effects in a run, as a tree, as JSON, or as OpenTelemetry spans."""
+"""`aip run trace`: shows the causal tree of a run as text, as JSON, or as OpenTelemetry spans."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 OTLP = "otlp-json"
 NO_MESSAGES = "single messages are missing: the audit log has no `messages` entries of this run"
-# Of the spans. OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES add to it.
+# The spans' resource attributes. OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES add to them.
 RESOURCE: dict[str, str | bool | int | float] = {"service.name": "aip", "service.version": VERSION}
 
 
@@ -47,9 +47,9 @@ RESOURCE: dict[str, str | bool | int | float] = {"service.name": "aip", "service
 def trace(session: Session, address: RunAddress, send: bool, content: bool) -> None:
     """Show a run as a tree of causes: tasks, attempts, messages, effects, refusals and spending.
 
-    The tree is made from the run's journal and the audit log. Spans follow OpenTelemetry's conventions for generative AI. Their
-    ids are derived from the run's id, so exporting them twice creates no duplicates. Steps of durable work come from its
-    transcripts.
+    The tree is built from the run's journal and the audit log. Spans follow OpenTelemetry's conventions for generative AI.
+    Their ids are derived from the run's id, so exporting them twice creates no duplicates. The steps of durable work come from
+    its transcripts.
     """
     is_otlp = chosen_output() == OTLP
     if content and not (send or is_otlp):
@@ -57,21 +57,21 @@ def trace(session: Session, address: RunAddress, send: bool, content: bool) -> N
             "--content only applies to spans",
             hint=f"add --export or -o {OTLP}; to read them: aip transcript list",
         )
-    with session.runs() as known:
-        run_id = address.find(known)
-        found = read_trace(session, run_id, known.run(run_id), known.events(run_id))
+    with session.runs() as runs:
+        run_id = address.find(runs)
+        tree = read_trace(session, run_id, runs.run(run_id), runs.events(run_id))
     if send:
-        _export(session, found, content)
+        _export(session, tree, content)
     elif is_otlp:
         from ...telemetry.otel import otlp_document
 
-        session.write(text.pretty_json(otlp_document(_spans(session, found, content), RESOURCE, VERSION)))
+        session.write(text.pretty_json(otlp_document(_spans(session, tree, content), RESOURCE, VERSION)))
     else:
-        _show(session, found)
+        _show(session, tree)
 
 
 def read_trace(session: Session, run_id: str, view: Json, events: Iterator[Json]) -> Trace:
-    """Without an audit log the trace is made from the run's journal alone."""
+    """Build a run's trace from its journal and the audit log, or from the journal alone if there is no audit log."""
     from ...governance.audit.erasure import Disclosure
     from ...governance.audit.lookup import about_run
     from ...governance.audit.segments import log_path
@@ -125,7 +125,7 @@ def _show(session: Session, found: Trace) -> None:
 
 
 def lines(node: Node, now_s: float, depth: int = 0) -> Iterator[str]:
-    """The tree, a line for each node, with effects indented below their cause."""
+    """Yield one line per node of the tree, with children indented below the node that caused them."""
     yield "  " * depth + line(node, now_s)
     for child in node.children:
         yield from lines(child, now_s, depth + 1)

@@ -1,7 +1,7 @@
-"""The view of a run as typed values, read from the JSON of `aip.orchestration.run_view`.
+"""Parses the JSON view of a run, as produced by `aip.orchestration.run_view`, into typed values.
 
-Only this module of the command line knows the names of that JSON. It may come from a platform of another version, so a missing
-field is empty and an unknown one is ignored.
+This is the only CLI module that depends on that JSON's field names. The JSON may come from a platform of another version, so
+missing fields default to empty values and unknown fields are ignored.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ..framework import text
 
 Json = Mapping[str, Any]
 
-# Errors of tasks that a cancellation or a kill ended.
+# The error codes of tasks that were ended by a cancellation or a kill order.
 INTERRUPTED = ("undelivered.cancelled", "refused.killed")
 TERMINAL_TASKS = frozenset({"succeeded", "failed", "skipped", "cancelled"})
 
@@ -32,7 +32,7 @@ class TaskView:
     attempts: int = 0
     started_at_s: float | None = None
     finished_at_s: float | None = None
-    total: int | None = None  # Items of a `for_each`; None for a plain task, or as long as it is unknown.
+    total: int | None = None  # The number of `for_each` items; None for a plain task, or while still unknown.
     done: int = 0
     failed: int = 0
     # The agent's progress message, the decision of a gate or vote, or why the task was skipped.
@@ -56,15 +56,15 @@ class GateView:
     task: str
     question: str
     approvers: tuple[str, ...] = ()
-    takes_answer: bool = False  # It is the question of an agent.
-    doubt: str = ""  # It waits for the outcome of this effect.
+    takes_answer: bool = False  # Whether this is an agent's question rather than an approval.
+    doubt: str = ""  # The id of the effect in doubt that the task waits for, if any.
 
     @property
     def council(self) -> str:
         return council_of(self.approvers)
 
     def command(self, run_id: str) -> str:
-        """The command with which a person goes on."""
+        """Return the command that a person should run to unblock this gate."""
         if self.doubt:
             from ...runtime.waits import how_to_resolve
 
@@ -86,7 +86,7 @@ class RunView:
     plan: str
     state: str
     reason: str = ""
-    moved_by: str = ""  # Not in the JSON: read from the journal where it matters (`last_moved_by`).
+    moved_by: str = ""  # The cause of the last state change. Not in the JSON; see `last_moved_by`.
     submitted_by: str = ""
     started_at_s: float | None = None
     finished_at_s: float | None = None
@@ -96,9 +96,9 @@ class RunView:
     error: Json | None = None
     outputs: Any = None
     in_flight: int = 0
-    slots: str = ""  # What it waits for or pays on nodes of a kind.
-    waiting: tuple[str, ...] = ()  # A line for each model or tool server that calls wait for.
-    serves: tuple[str, ...] = ()  # Of a service: the names under which others call its agents.
+    slots: str = ""  # Describes the node slots that the run is waiting or paying for.
+    waiting: tuple[str, ...] = ()  # One line for each model or tool server with queued calls.
+    serves: tuple[str, ...] = ()  # For a service, the names under which its agents can be called.
 
     @property
     def terminal(self) -> bool:
@@ -106,7 +106,7 @@ class RunView:
 
     @property
     def at_rest(self) -> bool:
-        """Whether nothing happens until a person acts."""
+        """Whether the run has ended, or will make no progress until someone acts or calls it."""
         return (
             self.terminal
             or self.state in ("held", "serving")
@@ -120,7 +120,7 @@ class RunView:
 
     @property
     def failed_tasks(self) -> list[TaskView]:
-        """Tasks that failed by themselves, not by a cancellation or a kill."""
+        """The tasks that failed on their own, rather than because of a cancellation or a kill order."""
         ignored = INTERRUPTED if self.state in ("cancelled", "killed") else ()
         return [
             task
@@ -139,14 +139,14 @@ class RunView:
 
     @property
     def lacking_unit(self) -> str:
-        """The unit of the budget to raise: the one that the reason of the pause names, else the first."""
-        units = [text.unit_name(one.unit) for one in self.budget]
+        """The budget unit that needs raising: the unit named in the pause reason, or else the first."""
+        units = [text.unit_name(budget.unit) for budget in self.budget]
         named = [text.unit_name(word) for word in self.reason.split()]
-        return next((one for one in units if one in named), units[0] if units else "UNIT")
+        return next((unit for unit in units if unit in named), units[0] if units else "UNIT")
 
 
 def read(view: Json) -> RunView:
-    """The values of a run's JSON."""
+    """Parse the JSON view of a run into a `RunView`."""
     critical = {str(step.get("task")) for step in view.get("critical_path") or ()}
     spend = view.get("spend") or {}
     spent, reserved, limits = (spend.get(name) or {} for name in ("spent", "reserved", "limits"))
@@ -224,7 +224,7 @@ def _task_text(task: Json, progress: Json) -> str:
 
 
 def _ballots(votes: Json) -> str:
-    """The decisions of a vote on many items, the most frequent first."""
+    """Summarize the decisions of a vote on many items, most frequent first."""
     counts = dict(votes.get("decisions") or {})
     counts |= {name: votes[name] for name in ("others", "undecided") if votes.get(name)}
     return ", ".join(f"{count} {decision}" for decision, count in counts.items())
@@ -234,7 +234,7 @@ _DECIDED = {"approve": "approved", "deny": "denied"}
 
 
 def check_task(view: Json, task: str) -> str:
-    """The task's name. Raises `UsageError` with the names of the run's tasks if there is none of this name."""
+    """Return `task` if the run has a task of that name. Otherwise raise `UsageError` with the run's task names."""
     names = list(view.get("tasks") or {})
     if task in names:
         return task
@@ -242,13 +242,13 @@ def check_task(view: Json, task: str) -> str:
 
 
 def last_moved_by(events: Iterable[Json]) -> str:
-    """The cause of the last change of a run's state, a person or "budget" if the budget ran out."""
+    """Return who caused the run's last state change: a person, or "budget" if the budget ran out."""
     moves = deque((event for event in events if event.get("event") == "run_moved"), 1)
     return str(moves[0].get("by", "")) if moves else ""
 
 
 def log_line(entry: Json, *, with_source: bool = True) -> str:
-    """A line of an agent's log: its time, its level, its task or agent, and the text."""
+    """Format an agent's log entry as one line: time, level, task or agent, and text."""
     at_s = entry.get("at")
     when = text.clock_time(at_s) if isinstance(at_s, int | float) else " " * 8
     source = f"{entry.get('task') or entry.get('agent') or '':<16} " if with_source else ""

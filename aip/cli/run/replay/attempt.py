@@ -1,14 +1,14 @@
 """Finds one attempt of a run in its journal, and replays it in this process.
 
-The agent runs on the platform of `aip.testing`, with the code that the run was submitted with, at its own address and under its
-own idempotency key. Effects are answered from the record of the checkpoint shard; an effect that is not on record is refused
-(`NotReplayed`). The other agents of the plan run too and answer again, except AIP's own (models, tool servers): these reach
-outside, and refuse. Durable work gets the answers of models, tools and other agents from its transcript instead, as long as that
-is kept; its own capabilities run again.
+The agent runs on the in-process platform of `aip.testing`, with the code that the run was submitted with, and with its original
+address and idempotency key. Effects return the results recorded in the checkpoint shard; an unrecorded effect is refused
+(`NotReplayed`). The plan's other agents run again too, except AIP's built-in agents (models, tool servers), which would contact
+outside systems and so refuse every call. Durable work instead gets the answers of models, tools and other agents from its
+transcript, if that still exists; the agent's own capabilities run again.
 
-The code runs in a confined thread, so what it does without `ctx.effect` is blocked (`confined`). Not restored are the
-agent's memory (it starts from its last recorded checkpoint, which may be later than the attempt), the time of day, the budget,
-and without a transcript the former answers of other agents.
+The code runs in a sandboxed thread, which blocks I/O outside of `ctx.effect` (`confined`). A replay does not restore the
+agent's state (it starts from its last checkpoint, which may be newer than the attempt), the time of day, the budget, or,
+without a transcript, the original answers of other agents.
 """
 
 from __future__ import annotations
@@ -64,15 +64,16 @@ from ....testing.transcripts import other_end
 from .debugger import Debugger
 from .journal import StoredRun, arguments_hash, recorded_effects
 
-AIP_PREFIX = "aip."  # Of the entries of AIP's own agents: models and tool servers, which reach outside.
-CALL_TIMEOUT_S = 3_600.0  # For an attempt without a timeout of its own.
-COPIED_BYTES_MAX = 2**30  # Of a data folder.
+# The entry prefix of built-in agents, such as models and tool servers, which contact outside systems.
+AIP_PREFIX = "aip."
+CALL_TIMEOUT_S = 3_600.0  # Applies to an attempt that has no timeout of its own.
+COPIED_BYTES_MAX = 2**30  # The largest agent data folder that a replay copies.
 DEBUG_TIMEOUT_S = 24 * 3_600.0
 
 
 @dataclass(slots=True)
 class Attempt:
-    """An attempt as the journal records it."""
+    """One attempt at a task, rebuilt from the run's journal."""
 
     task: str
     unit: int
@@ -86,7 +87,7 @@ class Attempt:
     arguments: Any
     idempotency_key: str
     timeout_s: float | None
-    answers: Mapping[str, Any]  # To the agent's questions.
+    answers: Mapping[str, Any]  # The recorded answers to the agent's questions.
     value: Any = None
     error: ErrorRecord | None = None
     ended: bool = False
@@ -97,14 +98,17 @@ class Attempt:
 
 
 def outcome(value: Any, error: ErrorRecord | None) -> dict[str, Any]:
-    """The outcome of an attempt as it is compared: without the place where an error was raised."""
+    """Return an attempt's outcome in comparable form, which leaves out an error's source location."""
     if error is None:
         return {"state": "succeeded", "value": value}
     return {"state": "failed", "code": error.code, "message": error.message}
 
 
 def find_attempt(stored: StoredRun, task: str, unit: int | None, number: int | None) -> Attempt:
-    """Find an attempt of the task's last generation. By default that of the first failed unit, and its last one."""
+    """Find an attempt of the task's latest generation. The default is the last attempt of the unit that failed last.
+
+    If no unit has failed, the first unit is used.
+    """
     run = RunMachine(stored.plan, load=stored.load, rng=random.Random(0)).run
     chosen = _chosen(stored, task, unit, number)
     scopes = Scopes(run, stored.load, DEFAULT_LIMITS)
@@ -126,7 +130,7 @@ def find_attempt(stored: StoredRun, task: str, unit: int | None, number: int | N
 
 
 def _chosen(stored: StoredRun, task: str, unit: int | None, number: int | None) -> Any:
-    """The event of the attempt. Raises `UsageError` that lists the existing units or attempts."""
+    """Return the selected attempt's `AttemptStarted` event, or raise a `UsageError` listing the valid units or attempts."""
     started: list[ev.AttemptStarted] = []
     failed: set[int] = set()
     for _, event in stored.events:
@@ -142,15 +146,17 @@ def _chosen(stored: StoredRun, task: str, unit: int | None, number: int | None) 
             hint=f"the journal shows why: aip run replay {stored.run}",
         )
     if unit is None:
-        unit = next((one.unit for one in reversed(started) if one.lease in failed), started[0].unit)
-    of_unit = [one for one in started if one.unit == unit]
-    found = [one for one in of_unit if number in (None, one.attempt)]
-    if not found:
-        there = sorted({one.attempt for one in of_unit} if of_unit else {one.unit for one in started})
+        unit = next((start.unit for start in reversed(started) if start.lease in failed), started[0].unit)
+    of_unit = [start for start in started if start.unit == unit]
+    matches = [start for start in of_unit if number in (None, start.attempt)]
+    if not matches:
+        existing = sorted(
+            {start.attempt for start in of_unit} if of_unit else {start.unit for start in started}
+        )
         what = "attempts" if of_unit else "units"
-        some = ", ".join(map(str, there[:12])) + (", …" if len(there) > 12 else "")
-        raise UsageError(f"{task} has no such {what.removesuffix('s')}", hint=f"its {what} are {some}")
-    return found[-1]
+        listing = ", ".join(map(str, existing[:12])) + (", …" if len(existing) > 12 else "")
+        raise UsageError(f"{task} has no such {what.removesuffix('s')}", hint=f"its {what} are {listing}")
+    return matches[-1]
 
 
 def _prepared(
@@ -164,7 +170,7 @@ def _prepared(
             hint=f"find the first wrong event: aip run replay {stored.run}",
         )
     capability = str(task.spec.capability)
-    agent = task.spec.agent_of(event.unit) or _able(stored, capability)
+    agent = task.spec.agent_of(event.unit) or _agent_with(stored, capability)
     kind = stored.spec.types[agent]
     entry, place = entries(stored)[kind]
     if entry.startswith(AIP_PREFIX):
@@ -188,8 +194,8 @@ def _prepared(
     )
 
 
-def _able(stored: StoredRun, capability: str) -> str:
-    """An agent of the plan with this capability, for a task whose agent the registry had found."""
+def _agent_with(stored: StoredRun, capability: str) -> str:
+    """Return an agent of the plan that has this capability, for a task whose agent was chosen through the registry."""
     able = {
         kind
         for use in stored.spec.pools
@@ -206,7 +212,10 @@ def _able(stored: StoredRun, capability: str) -> str:
 
 
 def entries(stored: StoredRun) -> dict[str, tuple[str, Path]]:
-    """The entry of each type, and the folder of its code. The folder is relative to the home, which may have moved."""
+    """Return the `module:Class` entry and the code folder of each agent type of a run.
+
+    Folders are resolved against the current data directory, which may have moved since the run.
+    """
     return {
         kind: (entry, kept_copy(stored.home.code / Path(use.spec.code_root).name))
         for use in stored.spec.pools
@@ -230,12 +239,12 @@ class OutsideAgent(Agent):
 
 
 class RecordedEffects:
-    """`Checkpoints` that return the recorded state and effects. New state stays in memory."""
+    """A `Checkpoints` implementation that returns recorded agent state and effect results. New state stays in memory."""
 
     def __init__(self, inner: Checkpoints, recorded: CheckpointTable, aliases: Mapping[str, str]) -> None:
         self._inner = inner
         self._recorded = recorded
-        self._aliases = aliases  # The address that each agent had, by its name in the plan.
+        self._aliases = aliases  # Maps a plan name's address to the address that the agent had in the run.
         self.answered: list[str] = []
         self.refused: list[str] = []
 
@@ -254,10 +263,10 @@ class RecordedEffects:
     async def begin_effect(
         self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
     ) -> EffectGrant:
-        known = self._aliases.get(agent, agent)
-        if last := self._recorded.incarnation(known):
-            # As the agent's last incarnation would ask again: the effect is done, or its outcome is unknown.
-            grant, _ = self._recorded.decide_begin(known, last, key, False)
+        address = self._aliases.get(agent, agent)
+        if last := self._recorded.incarnation(address):
+            # Query as the agent's last incarnation, to learn whether the effect is done or in doubt.
+            grant, _ = self._recorded.decide_begin(address, last, key, False)
             if grant.status != "go":
                 self.answered.append(key)
                 return grant
@@ -265,7 +274,7 @@ class RecordedEffects:
         raise NotReplayed(f"effect {key!r} is not on record, and a replay performs no effects")
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
-        raise AssertionError("an effect of a replay has begun")
+        raise AssertionError("a replay must never begin an effect")
 
     async def count_tries(self, agent: str, incarnation: int, key: str, at_least: int) -> int:
         return await self._inner.count_tries(agent, incarnation, key, at_least)
@@ -273,16 +282,16 @@ class RecordedEffects:
 
 @contextlib.contextmanager
 def importable(folder: Path) -> Iterator[None]:
-    """Put the run's code first on the import path, and remove its modules again at the end. Writes no bytecode.
+    """Temporarily put the run's code first on the import path, and unload its modules afterwards. Writes no bytecode.
 
-    Modules of the same names from elsewhere (`agents` is also the name of a package) are hidden meanwhile.
+    Already imported modules with the same names are hidden meanwhile, since `agents`, for example, is also a PyPI package.
     """
     if not folder.is_dir():
         raise NotFound(f"the code of this run is gone: {folder}", hint="submit the plan again")
     written, sys.dont_write_bytecode = sys.dont_write_bytecode, True
     sys.path.insert(0, str(folder))
-    own = {entry.name.removesuffix(".py") for entry in (*folder.iterdir(), *folder.glob("src/*"))}
-    aside = {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in own}
+    names = {entry.name.removesuffix(".py") for entry in (*folder.iterdir(), *folder.glob("src/*"))}
+    aside = {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in names}
     try:
         yield
     finally:
@@ -297,7 +306,7 @@ def importable(folder: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def plan_environment(stored: StoredRun) -> Iterator[None]:
-    """Give this process the variables and the working folder of the run's agents meanwhile."""
+    """Temporarily give this process the environment variables and working folder of the run's agents."""
     fields = next((use.spec.environment for use in stored.spec.pools if use.spec.environment), None)
     with contextlib.ExitStack() as stack:
         if fields:
@@ -309,7 +318,7 @@ def plan_environment(stored: StoredRun) -> Iterator[None]:
 
 
 def _copied_data(stored: StoredRun, kind: str, scratch: Path) -> Callable[[], Path] | None:
-    """Copy the data folder of a type, if it has one: a replay must not change it."""
+    """Copy an agent type's data folder so that a replay cannot change it. Return a getter for the copy, or None."""
     name = next(use.spec.data for use in stored.spec.pools if kind in use.spec.types)
     if not name:
         return None
@@ -320,15 +329,16 @@ def _copied_data(stored: StoredRun, kind: str, scratch: Path) -> Callable[[], Pa
                 f"{folder} has more than {COPIED_BYTES_MAX >> 30} GiB, the most that a replay copies",
                 hint="save the work as a test: aip transcript test ID",
             )
-        for root, _, names in os.walk(folder):  # `copytree` copies attributes, which seccomp refuses.
+        # `copytree` would copy file attributes, which seccomp refuses.
+        for root, _, names in os.walk(folder):
             (place := copy / Path(root).relative_to(folder)).mkdir()
-            for file in filter(Path.is_file, (Path(root, one) for one in names)):
+            for file in filter(Path.is_file, (Path(root, child) for child in names)):
                 shutil.copyfile(file, place / file.name)
     return lambda: copy
 
 
 def agent_types(stored: StoredRun, scratch: Path) -> list[AgentType]:
-    """The run's agent types, under the types of their addresses and under their names in the plan."""
+    """Return the run's agent types, each registered under both its type name and its name in the plan."""
     configs = {kind: config for use in stored.spec.pools for kind, config in use.spec.configs.items()}
     code = entries(stored)
     called = {**{kind: kind for kind in code}, **stored.spec.types}
@@ -359,7 +369,7 @@ class Replayed:
     effects_answered: list[str] = field(default_factory=list)
     effects_refused: list[str] = field(default_factory=list)
     transcript: str = ""
-    parted: list[str] = field(default_factory=list)  # From the transcript.
+    parted: list[str] = field(default_factory=list)  # Where the replay departed from the transcript.
     blocked: list[str] = field(default_factory=list)
 
     @property
@@ -370,7 +380,10 @@ class Replayed:
 def confined(
     replay: Callable[[list[str]], Coroutine[Any, Any, Replayed]], allows_side_effects: bool
 ) -> Replayed:
-    """Run a replay without network, programs and writes. It gets the list that its blocked attempts are added to."""
+    """Run a replay in a sandbox that blocks network access, subprocesses and file writes, unless side effects are allowed.
+
+    `replay` receives the list to which blocked operations are appended.
+    """
     if allows_side_effects:
         return asyncio.run(replay([]))
     from aip.actors.sandboxed import host_features
@@ -398,7 +411,7 @@ def confined(
 
 
 def _transcript(stored: StoredRun, attempt: Attempt, name: str) -> Mapping[str, Any] | None:
-    """The transcript of the attempt with this name, if its capability is durable and the transcript is still kept."""
+    """Return the transcript of the named attempt, or None if the capability is not durable or the transcript is gone."""
     reader = transcript_reader(stored.home, now=time.time())
     before: str | None = ""
     while before is not None:
@@ -406,17 +419,17 @@ def _transcript(stored: StoredRun, attempt: Attempt, name: str) -> Mapping[str, 
         for row in page["transcripts"]:
             if row["capability"] == attempt.capability and row["agent"] == attempt.agent:
                 attempts = reader.transcript(row["id"])["attempts"]
-                if any(one["name"] == name for one in attempts):
+                if any(entry["name"] == name for entry in attempts):
                     return reader.transcript(row["id"], whole=True)
         before = page["next"]
     return None
 
 
 def _player(saved: Mapping[str, Any], attempt: Attempt, name: str) -> Player:
-    """Plays the steps that this attempt had. Own capabilities run again, unless they were refused."""
-    numbers = [one["number"] for one in saved["attempts"] if one["name"] == name]
-    steps = [one for one in saved["steps"] if one["attempt"] in numbers or not one["dropped"]]
-    denied = {one["key"] for one in steps if (one["error"] or {}).get("code", "").startswith(Refused.code)}
+    """Return a player for this attempt's recorded steps. The agent's own capabilities run again, unless they were refused."""
+    numbers = [entry["number"] for entry in saved["attempts"] if entry["name"] == name]
+    steps = [step for step in saved["steps"] if step["attempt"] in numbers or not step["dropped"]]
+    denied = {step["key"] for step in steps if (step["error"] or {}).get("code", "").startswith(Refused.code)}
 
     def is_live(asked: Asked) -> bool:
         is_own = asked.kind == "call" and asked.is_exact and asked.target == attempt.address
@@ -448,14 +461,14 @@ async def replay_attempt(
 
 
 def _credential(saved: Mapping[str, Any]) -> str:
-    """That of the transcript's person. Roles and attributes are not on record."""
+    """Issue a test credential for the transcript's person. It lacks roles and attributes, which are not recorded."""
     until_s = time.time() + DEBUG_TIMEOUT_S
     claims = Claims(saved["person"], project=project_of(saved["address"]), expires_at=until_s)
     return testing.CREDENTIALS.issue(claims) if claims.person else ""
 
 
 def agent_of_transcript(stored: StoredRun, saved: Mapping[str, Any], hint: str) -> tuple[str, Path]:
-    """The address of a transcript's agent in the run's newest version, and the folder of its code."""
+    """Return the address of a transcript's agent in the run's newest version, and the folder of its code."""
     kind = stored.spec.types.get(saved["agent"]) or type_of(saved["address"])
     entry, code = entries(stored).get(kind, (AIP_PREFIX, Path()))
     if entry.startswith(AIP_PREFIX):
@@ -466,15 +479,15 @@ def agent_of_transcript(stored: StoredRun, saved: Mapping[str, Any], hint: str) 
 async def replay_transcript(
     stored: StoredRun, saved: Mapping[str, Any], address: str, debugger: Debugger | None, blocked: list[str]
 ) -> Replayed:
-    """Make a recorded call again. Of its tools those run that ran without a person, and are no effects."""
+    """Repeat a recorded call. The agent's own tools run again only if they needed no person and are not effects."""
     entry, code = entries(stored)[type_of(address)]
     kind = AgentType("", entry, str(code)).load()
-    steps = [one for one in saved["steps"] if not one["dropped"]]
+    steps = [step for step in saved["steps"] if not step["dropped"]]
     ran = {
-        one["key"]
-        for one in steps
-        if (one["state"] == "succeeded" and one["tries"] == 1)
-        or (one["error"] and "traceback" in one["error"]["details"] and not one["approvals"])
+        step["key"]
+        for step in steps
+        if (step["state"] == "succeeded" and step["tries"] == 1)
+        or (step["error"] and "traceback" in step["error"]["details"] and not step["approvals"])
     }
 
     def is_live(asked: Asked) -> bool:
@@ -514,7 +527,7 @@ class _Call(NamedTuple):
     fields: Mapping[str, Any]
     timeout_s: float | None
     answers: Mapping[str, Any]
-    approves: bool = True  # A replay performs no effect, so an approval that the work had needs no person.
+    approves: bool = True  # A replay performs no effects, so approvals are granted automatically.
 
 
 async def _call_again(

@@ -1,4 +1,4 @@
-"""The command `aip run replay`, and its output."""
+"""Defines the command `aip run replay` and formats its output."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def replay(
 ) -> None:
     """Replay a run from its journal, or one attempt of a task in this process.
 
-    For a run: print every event with its changes, and verify the stored state (exit code 8 if it differs). For a task: call
-    its agent again with the original code and arguments (exit code 1 if the outcome differs). No `ctx.effect` is performed,
-    and the code has no network, starts no program and changes no file.
+    For a run: print every event with its changes, and verify the stored state (exit code 8 if it differs). For a task: call its
+    agent again with the original code and arguments (exit code 1 if the outcome differs). No `ctx.effect` is performed, and the
+    code cannot use the network, start programs or change files.
     """
-    with session.runs() as known:
-        run_id = address.find(known)
+    with session.runs() as runs:
+        run_id = address.find(runs)
         if address.task is None:
             if debug or number is not None:
                 raise UsageError(
@@ -59,7 +59,7 @@ def replay(
             _replay_run(session, run_id)
             return
         task, _, unit = address.task.partition("/")
-        check_task(known.run(run_id), task)
+        check_task(runs.run(run_id), task)
     if debug and session.machine:
         raise UsageError("--pdb is interactive and cannot print JSON", hint="leave out -o")
     if unit and not unit.isdecimal():
@@ -75,7 +75,7 @@ def replay(
         where = "at its first line" if attempt.error is None else "where it raises"
         session.say(f"{attempt.address} {attempt.capability}, attempt {attempt.number}: pdb stops {where}")
         debugger = Debugger(at_entry=attempt.error is None)
-    # Output of the agent goes to stderr, to keep stdout for the result. The debugger needs both.
+    # Redirect the agent's prints to stderr, to keep stdout for the result. The debugger needs the real stdout.
     output = contextlib.nullcontext() if debug else contextlib.redirect_stdout(sys.stderr)
     with output, importable(attempt.code), plan_environment(stored):
         replayed = confined(partial(replay_attempt, stored, attempt, debugger), allow_side_effects)
@@ -96,26 +96,28 @@ def say_blocked(session: Session, attempts: list[str]) -> None:
 
     if attempts:
         session.say(
-            "\n".join([*(f"blocked: {text.line(one)}" for one in attempts), f"  next  {BLOCKED_HINT}"])
+            "\n".join(
+                [*(f"blocked: {text.line(attempt)}" for attempt in attempts), f"  next  {BLOCKED_HINT}"]
+            )
         )
 
 
 def _replay_run(session: Session, run_id: str) -> None:
     from .journal import JournalReplay, StoredRun, replay_run
 
-    found = replay_run(StoredRun.read(session.home, run_id))
+    replayed = replay_run(StoredRun.read(session.home, run_id))
     if session.format is Format.NDJSON:
-        for step in found.steps:
+        for step in replayed.steps:
             session.write(text.compact_json(step))
     else:
-        fields = {slot: getattr(found, slot) for slot in JournalReplay.__slots__}
-        result = {"run": run_id, "verified": not found.problems, **fields}
-        show_value(session, result, lambda: _show_run(session, found))
-    if found.problems:
+        fields = {slot: getattr(replayed, slot) for slot in JournalReplay.__slots__}
+        result = {"run": run_id, "verified": not replayed.problems, **fields}
+        show_value(session, result, lambda: _show_run(session, replayed))
+    if replayed.problems:
         raise Corrupt(
             f"the journal of {run_id} does not give the stored state",
             hint="compare the run's folder with a backup; `aip audit verify` checks the audit log",
-            problems=found.problems[:DIFFERENCES_MAX],
+            problems=replayed.problems[:DIFFERENCES_MAX],
         )
 
 
@@ -140,7 +142,7 @@ def _show_run(session: Session, found: JournalReplay) -> None:
 
 
 def _as_json(run: str, attempt: Attempt, replayed: Replayed, same: bool) -> dict[str, Any]:
-    found = [] if same else list(differences(attempt.outcome, replayed.outcome))[:DIFFERENCES_MAX]
+    diffs = [] if same else list(differences(attempt.outcome, replayed.outcome))[:DIFFERENCES_MAX]
     details = {"details": replayed.error.details} if replayed.error is not None else {}
     return {
         "run": run,
@@ -154,7 +156,7 @@ def _as_json(run: str, attempt: Attempt, replayed: Replayed, same: bool) -> dict
         "same": same,
         "recorded": attempt.outcome,
         "replayed": {**replayed.outcome, **details},
-        "differences": found,
+        "differences": diffs,
         "effects_answered": replayed.effects_answered,
         "effects_refused": replayed.effects_refused,
         "transcript": replayed.transcript or None,

@@ -1,4 +1,4 @@
-"""The debugger of a replay."""
+"""Attaches pdb to an agent during a replay."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from ....runtime.waits import WAITS
 
 
 class Debugger:
-    """Starts pdb in an agent: at the first line of its author's code, or where that raises."""
+    """Starts pdb in a replayed agent, either at the first line of the user's code or where that code raises."""
 
     def __init__(self, *, at_entry: bool) -> None:
         self._at_entry = at_entry
-        self.left = False  # Whether the person quit the debugger.
+        self.left = False  # Whether the user quit the debugger.
         self.stopped = False
 
     def attach(self, kind: type[Agent]) -> None:
-        """Watch all capabilities, since a model goes on after the exception of a tool."""
+        """Wrap every capability, not just the called one, since a model loop catches the exceptions of its tools."""
         for spec in kind.capabilities.values():
-            spec.timeout_s = None  # It would expire while a person debugs.
+            spec.timeout_s = None  # A timeout would expire while the user is debugging.
         for name, how in {
             "handle": "async",
-            **{one.method: one.kind for one in kind.capabilities.values()},
+            **{cap.method: cap.kind for cap in kind.capabilities.values()},
         }.items():
             setattr(kind, name, self._watched(getattr(kind, name), how))
 
@@ -65,7 +65,7 @@ class Debugger:
             # A synchronous capability runs in a thread, where signal handlers cannot be set.
             debugger = pdb.Pdb(skip=["aip.*"], nosigint=True)
             debugger.reset()
-            sys.settrace(debugger.trace_dispatch)  # Stops in the next frame, which is the capability's.
+            sys.settrace(debugger.trace_dispatch)  # This stops in the next frame, which is the capability's.
         try:
             yield
         except bdb.BdbQuit:

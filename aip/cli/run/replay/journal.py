@@ -1,9 +1,9 @@
 """Replays a run from its journal, event by event, and verifies the stored state.
 
-Verified: each event can follow the one before it; the arguments of each attempt, evaluated again, have the recorded hash; an
-ended run has nothing left to do; the journal gives the stored view.
+The replay verifies that each event is a valid successor of the previous one, that the re-evaluated arguments of each attempt
+have the recorded hash, that an ended run has nothing left to do, and that the journal yields the stored view.
 
-Not verified: the answers of agents. `attempt` calls an agent again.
+It does not verify the agents' answers; `attempt.py` calls an agent again for that.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ from ..diff import DIFFERENCES_MAX, difference_lines, differences
 
 # Keys of the view that describe the run's process, and are not in the journal.
 NOT_IN_JOURNAL = frozenset({"version", "fsyncs", "plan_file", "stale_reports"})
-ARTIFACTS_MAX = 256  # Kept in memory.
+ARTIFACTS_MAX = 256  # The most artifacts cached in memory.
 
 
 @dataclass(slots=True)
 class StoredRun:
-    """The files of a run: its plan, the events of its journal with their indexes, and its last view. They are only read."""
+    """A read-only snapshot of a run's files: its plan, its journal events with their indexes, and its last stored view."""
 
     home: Home
     run: str
@@ -68,14 +68,14 @@ class StoredRun:
         view = json.loads(read_file(last)) if last.exists() else None
         store = ArtifactStore(home.artifacts)
         load = functools.lru_cache(maxsize=ARTIFACTS_MAX)(lambda ref: codec.decode(store.get(ref)))
-        # Parsed under the original file name, since positions in errors are compared too.
+        # Parse under the original file name, since source positions in errors are compared too.
         return cls(
             home, run, spec, parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), events, view, load
         )
 
 
 def recorded_effects(home: Home) -> CheckpointTable:
-    """The state of the checkpoint shard, from its journal."""
+    """Rebuild the checkpoint table, with agents' states and effect results, from the shard's journal."""
     state = ShardState()
     state_journal.replay(open_copy(stores.CHECKPOINTS.at(home), FORM), state)
     return state.table
@@ -83,43 +83,43 @@ def recorded_effects(home: Home) -> CheckpointTable:
 
 @dataclass(slots=True)
 class JournalReplay:
-    """The result of a replay. `problems` is empty if the journal gives the stored state."""
+    """The result of replaying a journal. `problems` is empty if the journal yields the stored state."""
 
     steps: list[dict[str, Any]] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     arguments_checked: int = 0
-    arguments_gone: int = 0  # They need artifacts that the run has released.
+    arguments_gone: int = 0  # Attempts left unchecked, because their arguments need deleted artifacts.
     view_compared: bool = False
-    # The first steps of a platform that resumes the run now.
+    # The first events that a platform would produce if it resumed the run.
     would_do: list[str] = field(default_factory=list)
 
 
 def replay_run(stored: StoredRun) -> JournalReplay:
-    """Apply all events of the journal and verify the result. Raises `Corrupt` at an event that cannot follow."""
-    found = JournalReplay()
+    """Apply all events of the journal and verify the result. Raises `Corrupt` at an event that is invalid in its place."""
+    result = JournalReplay()
     machine = RunMachine(stored.plan, load=stored.load, rng=random.Random(0))
     run = machine.run
     scopes = Scopes(run, stored.load, DEFAULT_LIMITS)
     for index, event in stored.events:
         task = _task_of(run, event)
-        before = _standing(run, event, task)
+        before = _states(run, event, task)
         run.apply(event)
         step = {"index": index, "at_s": event.at_s, "event": _tag(event), **_about(event, task)}
-        after = _standing(run, event, task)
+        after = _states(run, event, task)
         step["changes"] = [
             f"{who} {before[who]} -> {now}" for who, now in after.items() if before[who] != now
         ]
-        step["then"] = _then(run, event, task)
-        found.steps.append(step)
+        step["then"] = _consequence(run, event, task)
+        result.steps.append(step)
         if task is not None and step["event"] == "run_retried":
             for again in task.downstream():
                 scopes.forget(again)
         if isinstance(event, AttemptStarted):
-            _check_arguments(found, index, scopes, run.tasks[event.task], event)
-    shown = {**view(machine), "outputs": machine.outputs() if str(run.state) == "succeeded" else None}
-    _check_view(found, stored.view, shown)
-    _check_end(found, stored)
-    return found
+            _check_arguments(result, index, scopes, run.tasks[event.task], event)
+    folded = {**view(machine), "outputs": machine.outputs() if str(run.state) == "succeeded" else None}
+    _check_view(result, stored.view, folded)
+    _check_end(result, stored)
+    return result
 
 
 def _task_of(run: Run, event: AnyEvent) -> TaskRun | None:
@@ -129,10 +129,10 @@ def _task_of(run: Run, event: AnyEvent) -> TaskRun | None:
     return run.tasks.get(name or "")
 
 
-def _standing(run: Run, event: AnyEvent, task: TaskRun | None) -> dict[str, str]:
-    """The states that an event may change: the run's and its task's, and after a retry those of all dependent tasks."""
+def _states(run: Run, event: AnyEvent, task: TaskRun | None) -> dict[str, str]:
+    """Return the states that an event may change: the run's, its task's, and for a retry those of all dependent tasks."""
     moved = [] if task is None else task.downstream() if _tag(event) == "run_retried" else [task]
-    return {"run": str(run.state or "new"), **{one.name: str(one.state) for one in moved}}
+    return {"run": str(run.state or "new"), **{other.name: str(other.state) for other in moved}}
 
 
 def _tag(event: AnyEvent) -> str:
@@ -144,14 +144,14 @@ def _about(event: AnyEvent, task: TaskRun | None) -> dict[str, Any]:
     return {**({"task": task.name} if task is not None else {}), **fields}
 
 
-def _then(run: Run, event: AnyEvent, task: TaskRun | None) -> str:
-    """The consequence of an event, in a few words."""
-    teller = _CONSEQUENCES.get(_tag(event))
-    return teller(run, event, task) if teller is not None else ""
+def _consequence(run: Run, event: AnyEvent, task: TaskRun | None) -> str:
+    """Describe the consequence of an event in a few words."""
+    describe = _CONSEQUENCES.get(_tag(event))
+    return describe(run, event, task) if describe is not None else ""
 
 
 def _released(run: Run, event: Any, task: TaskRun) -> str:
-    free = [one.name for one in task.dependants if not one.open_needs and str(one.state) == "pending"]
+    free = [other.name for other in task.dependants if not other.open_needs and str(other.state) == "pending"]
     why = event.error.message if getattr(event, "error", None) is not None else getattr(event, "reason", "")
     return "; ".join(part for part in (why, f"can start now: {', '.join(free)}" if free else "") if part)
 
@@ -217,13 +217,13 @@ _CONSEQUENCES: dict[str, Callable[[Run, Any, Any], str]] = {
         "the platform lost the attempt, and starts it again under the same idempotency key"
     ),
 }
-"""The consequence of each event that does not explain itself."""
+"""Functions that describe the consequence of an event, by event type."""
 
 
 def _check_arguments(found: JournalReplay, index: int, scopes: Scopes, task: TaskRun, event: Any) -> None:
     """Evaluate the arguments of an attempt again, and compare them with the hash in the journal."""
     try:
-        given = task.spec.arguments.evaluate(scopes.unit(task, event.unit, event.attempt))
+        arguments = task.spec.arguments.evaluate(scopes.unit(task, event.unit, event.attempt))
     except NotFound:
         found.arguments_gone += 1
         return
@@ -231,31 +231,31 @@ def _check_arguments(found: JournalReplay, index: int, scopes: Scopes, task: Tas
         found.problems.append(f"event {index}: cannot evaluate the arguments of {task.name}: {error.message}")
         return
     found.arguments_checked += 1
-    if arguments_hash(given) != event.arguments_sha256:
+    if arguments_hash(arguments) != event.arguments_sha256:
         found.problems.append(f"event {index}: the arguments of {task.name} differ from those that were sent")
 
 
 def arguments_hash(arguments: Any) -> bytes:
-    """The hash of arguments in `AttemptStarted`."""
+    """Hash a call's arguments in the same way as `AttemptStarted.arguments_sha256`."""
     return hashlib.sha256(encoded_arguments(arguments)).digest()
 
 
 def _check_view(found: JournalReplay, stored: Mapping[str, Any] | None, folded: Mapping[str, Any]) -> None:
-    """Compare the stored view with that of the journal. A key that an older AIP did not write is no difference."""
+    """Compare the stored view with the view rebuilt from the journal. Keys that an older AIP did not write are ignored."""
     if stored is None:
         return
     found.view_compared = True
     now = json.loads(json.dumps(folded, default=str))
     for key in stored.keys() - NOT_IN_JOURNAL:
-        for one in differences(stored[key], now.get(key), f"view.{key}"):
-            if "a" in one:
-                found.problems.append(next(difference_lines([one])))
+        for diff in differences(stored[key], now.get(key), f"view.{key}"):
+            if "a" in diff:
+                found.problems.append(next(difference_lines([diff])))
                 if len(found.problems) >= DIFFERENCES_MAX:
                     return
 
 
 def _check_end(found: JournalReplay, stored: StoredRun) -> None:
-    """Resume the run like a platform, at the time of its last event. An ended run must have no further events."""
+    """Simulate resuming the run at the time of its last event, and check that an ended run produces no further events."""
     events = [event for _, event in stored.events]
     machine, step = RunMachine.recover(
         stored.plan, events, events[-1].at_s, load=stored.load, rng=random.Random(0)

@@ -34,9 +34,9 @@ from .command import say_blocked
 def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool) -> None:
     """Run a recorded call or chat turn again in this process, with the newest submitted code.
 
-    Models, other agents and effects answer from the record. The agent's other tools run again, on a copy of its data folder.
-    The code has no network, starts no program and changes no other file; a tool that tries gets its recorded result.
-    The exit code is 1 if the agent departs from the record.
+    Models, other agents and effects return their recorded results. The agent's other tools run again, on a copy of its data
+    folder. The code cannot use the network, start programs or change other files; a tool that tries gets its recorded result
+    instead. The exit code is 1 if the agent departs from the record.
     """
     from ...framework.transcripts import find_transcript, transcripts_of
     from .attempt import agent_of_transcript, confined, importable, plan_environment, replay_transcript
@@ -83,5 +83,5 @@ def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool
         click.get_current_context().exit(ExitCode.FAILED)
 
 
-def _has_raised(one: Json) -> bool:
-    return bool(one["error"] and "traceback" in one["error"]["details"])
+def _has_raised(record: Json) -> bool:
+    return bool(record["error"] and "traceback" in record["error"]["details"])

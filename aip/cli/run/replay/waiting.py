@@ -1,8 +1,10 @@
-"""Plays the waiting work of a service back with one version of its code. `client/deployment/update_check.py` starts this program.
+"""Replays a service's waiting durable work against a given code version, to check that the work could resume on it.
 
-The real recorder gets the stored entries, so its verdict is the one that the platform would reach. A playback ends at the first
-call or effect that has no outcome on record, and skips sleeps to get there. Only the functions of new steps and of nodes run, and
-only while records are left. The code runs confined, as in `aip run replay`.
+`client/deployment/update_check.py` starts this module as a program.
+
+The stored entries are fed to the real recorder, so the verdict is the one that the platform would reach. A playback skips
+sleeps, and ends at the first call or effect that has no recorded outcome. Only the functions of new steps and of nodes are
+executed, and only while recorded steps remain. The code runs in a sandbox, as in `aip run replay`.
 """
 
 from __future__ import annotations
@@ -56,12 +58,12 @@ WORK_TIMEOUT_S = 20.0
 
 
 class _StoredSteps:
-    """`Steps` that give one work its entries, and keep nothing."""
+    """A `Steps` store that serves the recorded entries of one piece of work, and discards all writes."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
-        self.failure = ""  # A step has failed for this reason, so the records after it are not checked.
-        self.watch = self._make  # The recorder calls this in place of making a step.
+        self.failure = ""  # Why a step failed, if one did. The records after that step are not checked.
+        self.watch = self._make  # The recorder calls this instead of executing a step.
 
     async def open(self, work: Work, first: bytes = b"") -> tuple[int, Sequence[bytes]]:
         return self._log.attempt + 1, self._log.entries
@@ -85,7 +87,7 @@ class _StoredSteps:
 
 
 class _Playback:
-    """`running` has the addresses that the records name, and `version` the code."""
+    """Replays waiting work. `running` supplies the addresses that the records use, and `version` supplies the code."""
 
     def __init__(self, running: StoredRun, version: StoredRun) -> None:
         self._running, self._version = running, version
@@ -93,7 +95,10 @@ class _Playback:
         self._code = entries(version)
 
     def _name_of(self, log: Log) -> str:
-        """The plan's name for the agent of a work. The address of a standing agent lacks it, and may have an older type."""
+        """Return the plan's name for the agent of a piece of work.
+
+        The address of an agent outside of runs does not contain that name, and may use an older type.
+        """
         types, address = self._running.spec.types, log.work.agent
         alike = (name for name, kind in types.items() if plain_type(kind) == plain_type(address))
         return name_in_plan(address) or next(alike, "")
@@ -103,9 +108,12 @@ class _Playback:
         return any(use.spec.is_sandboxed and kind in use.spec.types for use in self._version.spec.pools)
 
     def _kinds(self, log: Log, scratch: Path) -> list[AgentType]:
-        """The agents of the version under the recorded types. Beside a sandbox, no unconfined code of the plan runs."""
+        """Return the new version's agents under the recorded type names.
+
+        If the work is sandboxed, the plan's unsandboxed agents are stubbed, because that playback is not confined.
+        """
         spec, is_sandboxed = self._version.spec, self.is_sandboxed(log)
-        known = {kind.name: kind for kind in agent_types(self._version, scratch)}
+        by_name = {kind.name: kind for kind in agent_types(self._version, scratch)}
         names = {kind: name for name, kind in self._running.spec.types.items()}
         names[type_of(log.work.agent)] = self._name_of(log)
         kinds = []
@@ -116,7 +124,7 @@ class _Playback:
                 if (pool.is_sandboxed and is_sandboxed) or pool.types[new] in LLM_AGENTS:
                     kind = AgentType(recorded, pool.types[new], config=pool.configs.get(new, {}))
                 elif not is_sandboxed:
-                    kind = replace(known[new], name=recorded)
+                    kind = replace(by_name[new], name=recorded)
             kinds.append(kind)
         return kinds
 
@@ -159,7 +167,7 @@ class _Playback:
 
 
 def main() -> None:
-    """Read a `Request` from the standard input, and write one line of JSON for each `Verdict`."""
+    """Read a `Request` from stdin, and write each `Verdict` to stdout as one line of JSON."""
     request = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=Request)
     results = os.fdopen(os.dup(1), "wb", buffering=0)
     os.dup2(2, 1)  # The agents' own output must not mix with the verdicts.
@@ -179,10 +187,8 @@ def main() -> None:
     with contextlib.ExitStack() as importing, plan_environment(version):
         for folder in playback.code_folders():
             importing.enter_context(importable(folder))
-        for is_sandboxed in (
-            True,
-            False,
-        ):  # A sandbox confines its code itself, and is a program that has to start.
+        # A sandbox confines its own code, and must be allowed to start as a subprocess.
+        for is_sandboxed in (True, False):
             if chosen := [log for log in logs if playback.is_sandboxed(log) is is_sandboxed]:
                 confined(functools.partial(play, chosen), allows_side_effects=is_sandboxed)
 
