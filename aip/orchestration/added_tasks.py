@@ -3,13 +3,13 @@
     plan:     P ──► D            P's agent adds X, and Y which needs X
     then:     P ──► D
               X ──► D
-              X ──► Y ──► D      tasks that wait for P also wait for what P has added, and see it as `tasks.P.added`
+              X ──► Y ──► D      tasks that wait for P also wait for P's added tasks, and see them as `tasks.P.added`
 
-So no task of the plan has to know names that only a run has, and a failure of an added task affects D by the same rule as a
-failure of P itself (`when`). An added task may need P, other tasks of the plan, and what P has added before, but nothing that
-waits for P. An attempt that is repeated, after a crash or as a retry, adds its tasks again: the same name with the same content
-from the same task is ignored. When a person's retry runs P again, what P had added is withdrawn, since P may add something else:
-the withdrawn task stays in the order as skipped, under a name that frees its own.
+The plan therefore never names a task that exists only in one run, and the failure of an added task affects D by the same rule
+as a failure of P itself (`when`). An added task may depend on P, on other tasks of the plan and on tasks that P added earlier,
+but not on a task that waits for P. An attempt that is repeated after a crash or as a retry adds its tasks again, so a task with
+the same name, content and adder is ignored. When a person retries P, the tasks that P had added are withdrawn, since P may add
+different ones. A withdrawn task stays in the run as skipped, and is renamed so that its name can be used again.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ class GrowingRun(Protocol):
 
 
 def not_yet_added(run: GrowingRun, adder: TaskRun, source: bytes) -> bytes | None:
-    """The new part of what `adder` adds; None if it has added all of it before. Raises `PlanInvalid`, `UsageError`."""
-    mine = {one.name: one for one in adder.added}
+    """Return the encoded tasks in `source` that `adder` has not added yet, or None. Raises `PlanInvalid`, `UsageError`."""
+    added = {task.name: task for task in adder.added}
     new = {}
     for name, entry in added_entries(source).items():
-        if name not in mine:
+        if name not in added:
             new[name] = entry
-        elif json.loads(mine[name].source) != entry:
+        elif json.loads(added[name].source) != entry:
             raise UsageError(
                 f"{adder.name} has added a task {name!r} before, with other content",
                 hint="derive what an attempt adds from its arguments only, or give the new task another name",
             )
     if not new:
         return None
-    most = run.plan.limits.dynamic_tasks
-    if run.added_count + len(new) > most:
+    limit = run.plan.limits.dynamic_tasks
+    if run.added_count + len(new) > limit:
         raise UsageError(
-            f"{run.added_count} tasks were added to this run, and {len(new)} more would exceed the plan's limit of {most}",
+            f"{run.added_count} tasks were added to this run, and {len(new)} more would exceed the plan's limit of {limit}",
             hint="raise limits.dynamic_tasks in the plan",
         )
     taken = next((name for name in new if name in run.tasks), None)
@@ -60,16 +60,16 @@ def not_yet_added(run: GrowingRun, adder: TaskRun, source: bytes) -> bytes | Non
 
 
 def added_specs(run: GrowingRun, adder: TaskRun, source: bytes) -> dict[str, TaskSpec]:
-    """The tasks that `adder` adds. Raises `PlanInvalid`, `UsageError`."""
-    known = {**run.plan.tasks, **{one.name: one.spec for one in adder.added}}
-    found = parse_added(source, run.plan, {**known, adder.name: adder.spec}, adder.name)
-    waiting = {one.name for one in downstream([adder]) if one is not adder}
-    waiting -= {one.name for one in adder.added}
-    for spec in found.values():
+    """Parse and check the tasks that `adder` adds to the run. Raises `PlanInvalid`, `UsageError`."""
+    known = {**run.plan.tasks, **{task.name: task.spec for task in adder.added}}
+    specs = parse_added(source, run.plan, {**known, adder.name: adder.spec}, adder.name)
+    waiting = {task.name for task in downstream([adder]) if task is not adder}
+    waiting -= {task.name for task in adder.added}
+    for spec in specs.values():
         for need in spec.needs:
             if need in waiting:
                 raise UsageError(
                     f"{spec.name} cannot wait for {need}: {need} waits for {adder.name}, and so for all that it adds",
                     hint=f"remove {need} from the needs and expressions of {spec.name}",
                 )
-    return found
+    return specs

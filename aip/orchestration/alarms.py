@@ -1,12 +1,12 @@
-"""The alarms of a run: when its machine looks at which task again, and the one timer that its shell keeps for all of them.
+"""The alarms of a run: the times at which its state machine must check a task again. All alarms share one timer.
 
-    alarms.set(at_s, task, unit)    look at this task, or at this delayed unit of it, at that time
-    alarms.want(at_s)               wake the machine then; what is due follows from the run's state
-    alarms.timer()                  the time for the shell's timer, if that has to ring earlier than it was told
-    alarms.due(now_s)               what has to be looked at now
-    alarms.rang()                   the timer has rung, and whoever needs another one wants it again
+    alarms.set(at_s, task, unit)    check this task, or this delayed unit of it, at that time
+    alarms.want(at_s)               wake the machine at that time; the run's state shows what is due
+    alarms.timer()                  the new time for the timer, if it must fire earlier than it is set to
+    alarms.due(now_s)               the tasks to check now
+    alarms.rang()                   the timer has fired; callers that still need it call `want` again
 
-A timer too many does no harm. An alarm of an earlier generation of a task, or of a task that has left the run, is dropped.
+An extra wake-up is harmless. An alarm is dropped if its task has left the run or has a newer generation.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from ..errors import ErrorRecord, Sleeping
 from .run_tasks import TaskRun
 
 NO_UNIT = -1
-# The clock of the agent's node may be behind: its sleep is then not over when it is due here.
+# The agent's clock may be behind, so that its sleep is not yet over when the alarm fires here.
 SLEEP_S_MIN = 1.0
-SLEEP_S_MAX = 367 * 86_400.0  # A day more than `ctx.sleep` takes, for a clock that is ahead.
+SLEEP_S_MAX = 367 * 86_400.0  # A day more than `ctx.sleep` allows, in case the agent's clock is ahead.
 
 
 class Alarms:
     __slots__ = ("_heap", "_order", "_timer_at_s", "_wanted_at_s")
 
     def __init__(self, order: Sequence[TaskRun]) -> None:
-        """`order` has the run's tasks by number. It may grow and shrink."""
+        """`order` lists the run's tasks by task number. The caller may add and remove tasks later."""
         self._order = order
         self._heap: list[tuple[float, int, int, int]] = []  # (when, task, generation, unit)
         self._timer_at_s = inf
@@ -50,7 +50,7 @@ class Alarms:
         return self._timer_at_s
 
     def due(self, now_s: float) -> Iterator[tuple[TaskRun, int]]:
-        """Tasks with the unit that was named, or `NO_UNIT`. New alarms may be set meanwhile."""
+        """Yield (task, unit or `NO_UNIT`) for each due alarm. New alarms may be set during the iteration."""
         while self._heap and self._heap[0][0] <= now_s:
             _, number, generation, unit = heappop(self._heap)
             if number < len(self._order) and self._order[number].generation == generation:
@@ -62,7 +62,7 @@ class Alarms:
 
 
 def wakes_at_s(error: ErrorRecord, now_s: float) -> float | None:
-    """When to repeat an attempt whose work sleeps; None for any other error."""
+    """Return the wake-up time in a `Sleeping` error, or None for any other error."""
     until_s = error.details.get("until_s")
     if (
         error.code != Sleeping.code

@@ -4,7 +4,8 @@
     refs/RUN              which objects a run needs: lines "+ sha256" and "- sha256", and notes "= …;"; only ever appended
     temp/                 files that are being written or deleted
 
-In a sealed home (`aip/storage/at_rest`) an object is sealed. Its name stays, so that who guesses a whole content can confirm it.
+In an encrypted data directory (`aip/storage/at_rest`), objects are encrypted. An object's name is still the hash of its plain
+content, so anyone who guesses the complete content can confirm the guess.
 
 Guarantees. When `put` returns, the object is complete and durable (temporary file, fsync, rename). `get` returns exactly the
 content that the reference names, or raises `Corrupt`. An object that a run needs is never deleted. Others are kept for `grace_s`
@@ -38,7 +39,7 @@ from ..storage.at_rest.sealing import OVERHEAD_BYTES
 
 # Objects are read whole; larger data belongs in files that are passed by their path.
 ARTIFACT_BYTES_MAX = 256 * 2**20
-# Between `put` and `hold` there is one write of a journal; an hour is longer than any delay.
+# Only one journal write lies between `put` and `hold`, so an hour covers any delay.
 GRACE_S = 3_600.0
 
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
@@ -76,7 +77,7 @@ class Collected:
 
 
 def held(lines: Iterable[str]) -> set[str]:
-    """The digests that the lines of a refs file add up to. Incomplete lines are ignored."""
+    """Return the digests that a run still holds, given the lines of its refs file. Incomplete lines are ignored."""
     digests: set[str] = set()
     for line in lines:
         sign, _, digest = line.rstrip("\n").partition(" ")
@@ -92,9 +93,9 @@ def held(lines: Iterable[str]) -> set[str]:
 def unreferenced(
     objects: Iterable[StoredObject], holds: Iterable[set[str]], now_s: float, grace_s: float
 ) -> list[StoredObject]:
-    """The objects that no run needs and whose grace period is over."""
+    """Return the objects that no run needs and whose grace period is over."""
     in_use: set[str] = set().union(*holds)
-    return [one for one in objects if one.sha256 not in in_use and now_s - one.touched_s > grace_s]
+    return [obj for obj in objects if obj.sha256 not in in_use and now_s - obj.touched_s > grace_s]
 
 
 class ArtifactStore:
@@ -119,18 +120,18 @@ class ArtifactStore:
         return self.put_all([data])[0]
 
     def put_all(self, objects: Sequence[bytes]) -> list[ArtifactRef]:
-        """As `put` for each, with one sync of each folder."""
+        """Store several objects as `put` does, but sync each folder only once."""
         refs = list(map(ArtifactRef.of, objects))
         for ref, data in zip(refs, objects, strict=True):
             if not self.renew(ref.sha256):
                 self._write(self._path(ref.sha256), data)
-        # Also for an object that exists: the process that wrote it may not have synced yet.
+        # Sync even if the object already existed, since the process that wrote it may not have synced yet.
         for folder in {self._objects, *(self._path(ref.sha256).parent for ref in refs)}:
             sync_folder(folder)
         return refs
 
     def get(self, ref: ArtifactRef) -> bytes:
-        """The content. Raises `NotFound` if it was deleted, `Corrupt` if the file has other content than `ref` names."""
+        """Return an object's content. Raises `NotFound` if it was deleted, `Corrupt` if it does not match `ref`."""
         path = self._path(ref.sha256)
         try:
             size_bytes = path.stat().st_size
@@ -151,15 +152,15 @@ class ArtifactStore:
         return data
 
     def read(self, sha256: str) -> bytes:
-        """As `get`, where the size is not known."""
+        """Return an object's content as `get` does, for callers that know only its digest."""
         size_bytes = self.size_of(sha256)
         try:
             return self.get(ArtifactRef(sha256, size_bytes))
-        except Corrupt:  # It may be sealed.
+        except Corrupt:  # The file may be encrypted, and so larger than its content.
             return self.get(ArtifactRef(sha256, size_bytes - OVERHEAD_BYTES))
 
     def renew(self, sha256: str) -> bool:
-        """Begin an object's grace period again, if it exists."""
+        """Restart an object's grace period, and return whether the object exists."""
         try:
             os.utime(self._path(sha256))
         except FileNotFoundError:
@@ -173,11 +174,11 @@ class ArtifactStore:
         return self._path(ref.sha256).is_file()
 
     def hold(self, run: str, refs: Iterable[ArtifactRef], note: str = "") -> None:
-        """Keep these objects until `run` drops or releases them. A `note` is one line in ASCII, which is written after them."""
+        """Keep these objects until `run` drops or releases them. `note`, one ASCII line, is appended to the refs file too."""
         self._append(run, "+", refs, note)
 
     def notes_of(self, run: str) -> list[str]:
-        """The complete notes, which are durable when this returns: their writer may have died before its sync."""
+        """Return the complete notes in a run's refs file. Sync the file too, since the writer may have died before syncing."""
         lines = (line.removesuffix("\n") for line in self._lines(run))
         if notes := [line[2:-1] for line in lines if line.startswith("= ") and line.endswith(";")]:
             with self._refs_file(run).open("rb") as file:
@@ -185,14 +186,14 @@ class ArtifactStore:
         return notes
 
     def refs_bytes(self, run: str) -> int:
-        """The size of a run's refs file, which grows with each change."""
+        """Return the size of a run's refs file, which grows with each change."""
         try:
             return self._refs_file(run).stat().st_size
         except FileNotFoundError:
             return 0
 
     def held_at_s(self, run: str) -> float:
-        """When a run's holds last changed."""
+        """Return the time at which a run's refs file last changed."""
         return self._refs_file(run).stat().st_mtime
 
     def drop(self, run: str, refs: Iterable[ArtifactRef]) -> None:
@@ -207,7 +208,7 @@ class ArtifactStore:
         return held(self._lines(run))
 
     def dropped_by(self, run: str) -> set[str]:
-        """The objects that `run` has held, and no longer needs."""
+        """Return the digests of the objects that `run` once held and no longer needs."""
         lines = self._lines(run)
         return held(line for line in lines if line.startswith("+")) - held(lines)
 
@@ -219,14 +220,14 @@ class ArtifactStore:
             return []
 
     def touched_s(self, sha256: str) -> float:
-        """When an object was last stored or encrypted; 0 if it is deleted."""
+        """Return the time at which an object was last stored or encrypted, or 0 if it was deleted."""
         try:
             return self._path(sha256).stat().st_mtime
         except FileNotFoundError:
             return 0.0
 
     def size_of(self, sha256: str) -> int:
-        """The bytes of an object on disk; 0 if it is deleted."""
+        """Return an object's size on disk in bytes, or 0 if it was deleted."""
         try:
             return self._path(sha256).stat().st_size
         except FileNotFoundError:
@@ -243,15 +244,15 @@ class ArtifactStore:
         listed = list(self.objects())
         holds = list(map(self.held_by, self.holders()))
         gone = [
-            one
-            for one in unreferenced(listed, holds, now_s, grace_s)
-            if self._discard(one.sha256, now_s - grace_s)
+            obj
+            for obj in unreferenced(listed, holds, now_s, grace_s)
+            if self._discard(obj.sha256, now_s - grace_s)
         ]
         for path in self._temp.iterdir():
-            with contextlib.suppress(FileNotFoundError):  # A `put` that has just finished has moved it.
+            with contextlib.suppress(FileNotFoundError):  # A concurrent `put` may just have moved the file.
                 if path.stat().st_mtime < now_s - grace_s:
                     path.unlink()
-        return Collected(len(gone), sum(one.size_bytes for one in gone))
+        return Collected(len(gone), sum(obj.size_bytes for obj in gone))
 
     def discard(self, sha256: str, touched_before_s: float) -> bool:
         """Delete an object that no run needs, unless a `put` has renewed it."""
@@ -293,7 +294,7 @@ class ArtifactStore:
         lines = "".join(f"{sign} {self._checked(ref.sha256)}\n" for ref in refs)
         lines += (
             f"= {note};\n" if note else ""
-        )  # The semicolon tells it from a torn line that a later append has ended.
+        )  # The semicolon distinguishes a complete note from a torn line that a later append terminated.
         with path.open("ab+") as file:
             end = file.seek(0, os.SEEK_END)
             file.seek(max(end - 1, 0))

@@ -1,7 +1,7 @@
 """Circuit breakers: stop calling a capability that keeps failing, and test with a few calls whether it has recovered.
 
 The cell of the *sender* has one breaker for each (recipient type, capability). `CircuitBreaker` counts the answers in a sliding
-window and decides whether the next call may be made; `Breakers` holds those of one cell; `BreakerCheck` is their permit of the
+window and decides whether the next call may be made; `Breakers` holds those of one cell; `BreakerCheck` plugs them into the
 guard. The behaviour is that of resilience4j 2 (CircuitBreakerStateMachine and its tests), without its events, its time windows
 and its states for operators.
 
@@ -39,16 +39,16 @@ from ..runtime.outages import outside_cause
 if TYPE_CHECKING:
     from ..runtime.envelope import Envelope
 
-WINDOW_CALLS_MAX = 10_000  # One byte for each call; a larger window would react too late.
+WINDOW_CALLS_MAX = 10_000  # Each call takes one byte. A larger window would react too late.
 
 GROWTH_MAX = 10.0
-# Where the recipient is well and its model is down, probes cost little, and stalled messages wait for them.
+# The longest open time if only the recipient's model is down: probes then cost little, and stalled messages wait for them.
 OUTAGE_OPEN_S_MAX = 20.0
 STRAGGLER_SLACK_S = 0.001  # `now - duration_s` is the start of a call up to rounding errors.
 
 
-BREAKERS_MAX = 4_096  # (type, capability) pairs in one cell; about 1 KB each.
-EVICT_SCAN_MAX = 16  # How many circuits an eviction looks at to find a closed one.
+BREAKERS_MAX = 4_096  # The most circuits in one cell; each takes about 1 KB.
+EVICT_SCAN_MAX = 16  # The most circuits that an eviction scans to find a closed one.
 CALL = 0  # `Envelope.kind` of a call, the only kind whose answer can be counted.
 
 # An outcome is two bits, so that a window needs one byte for each call.
@@ -76,7 +76,7 @@ class Judgement(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class BreakerConfig:
-    """When a circuit opens, and how it closes again. It opens when a rate *reaches* its percentage.
+    """Settings for when a circuit opens and how it closes again. It opens when a rate *reaches* its percentage.
 
     `record` and `ignore` name families of errors by prefixes of their codes: `undelivered` includes `undelivered.deadline`. An
     error is ignored if `ignore` includes it, else it is a failure if `record` includes it, else a success, since the recipient
@@ -92,7 +92,7 @@ class BreakerConfig:
     open_s: float = 10.0
     open_growth: float = 2.0  # Multiplies the open time after each failed attempt to close again.
     open_max_s: float = 300.0
-    open_jitter: float = 0.2  # So that cells do not probe at the same moment.
+    open_jitter: float = 0.2  # Jitter keeps cells from probing at the same moment.
     half_open_calls: int = 3
     half_open_max_s: float = 120.0  # Twice the default deadline of a call. 0: no limit.
     record: tuple[str, ...] = ("agent.failed", "undelivered")
@@ -120,15 +120,17 @@ class BreakerConfig:
 
     def judge(self, error: AIPError) -> Judgement:
         families = _families(type(error))
-        own_code = error.details.get("code")  # For errors of an author whose class this cell does not know.
+        # A user-defined error whose class this cell lacks has its code in the details.
+        own_code = error.details.get("code")
         if isinstance(own_code, str):
             families |= _prefixes(own_code)
-        if not families.isdisjoint(self.ignore) or error.details.get("waited") is True:  # For a vendor.
+        # `waited` marks a call that failed while it waited for a vendor.
+        if not families.isdisjoint(self.ignore) or error.details.get("waited") is True:
             return Judgement.IGNORED
         return Judgement.SUCCESS if families.isdisjoint(self.record) else Judgement.FAILURE
 
     def open_time_s(self, attempt: int, rng: Random) -> float:
-        """How long the circuit stays open when it opens for the `attempt`th time in a row."""
+        """Return how long the circuit stays open when it opens for the `attempt`th time in a row."""
         backoff = Backoff(self.open_s, self.open_growth, self.open_max_s, self.open_jitter)
         return backoff.pause_s(max(attempt, 1), rng)
 
@@ -144,13 +146,13 @@ def _prefixes(code: str) -> frozenset[str]:
 
 
 def _families(kind: type[AIPError]) -> frozenset[str]:
-    """The families of a class: those of its code, and of its base classes' (platform.unavailable is `undelivered`)."""
+    """Return the code prefixes of an error class and its bases, so that platform.unavailable is also `undelivered`."""
     codes = (base.code for base in kind.__mro__ if issubclass(base, AIPError) and base is not AIPError)
     return frozenset().union(*map(_prefixes, codes))
 
 
 class CircuitBreaker:
-    """One circuit. `state` is that of the last call of a method."""
+    """One circuit breaker. `state` changes only when a method is called, not as time passes."""
 
     __slots__ = (
         "_config",
@@ -172,13 +174,13 @@ class CircuitBreaker:
     def __init__(self, name: str, config: BreakerConfig, rng: Random) -> None:
         self.name = name
         self.state = _CLOSED
-        self.attempts = 0  # How often it has opened since it was last closed.
+        self.attempts = 0  # How often the circuit has opened since it was last closed.
         self._config = config
         self._rng = rng
         self._slow_s = config.slow_s
         self._since = 0.0
-        self.lost_at = float("-inf")  # When it last counted a call whose process had ended.
-        self.due_at: float | None = None  # When OPEN or HALF_OPEN ends by itself.
+        self.lost_at = float("-inf")  # The time of the last counted `AgentLost` failure.
+        self.due_at: float | None = None  # The time at which OPEN or HALF_OPEN expires.
         self._permits = 0  # Probes that may still be sent.
         self._outstanding = 0  # Probes that are not answered yet.
         self._begin_window(config.window_calls)
@@ -186,7 +188,7 @@ class CircuitBreaker:
     # Before a call
 
     def try_acquire(self, now: float) -> bool:
-        """Whether a call may be made. If so, `record`, `ignore`, `settle` or `give_back` must follow."""
+        """Return whether a call may be made. If so, the caller must then call `record`, `ignore`, `settle` or `give_back`."""
         if self.state is _CLOSED:
             return True
         self._pass_time(now, asked=True)
@@ -198,7 +200,7 @@ class CircuitBreaker:
         return False
 
     def would_permit(self, now: float) -> bool:
-        """The result that `try_acquire` would return, without changing anything."""
+        """Return what `try_acquire` would return, without changing any state."""
         if self.state is _CLOSED:
             return True
         due = self.due_at is not None and now >= self.due_at
@@ -206,7 +208,7 @@ class CircuitBreaker:
             return not due and self._permits > 0
         return due
 
-    # After it
+    # After a call
 
     def give_back(self) -> None:
         """Free the permit of a call that was not made."""
@@ -231,7 +233,7 @@ class CircuitBreaker:
             self.give_back()
 
     def settle(self, now: float, duration_s: float, error: AIPError | None) -> None:
-        """Record or ignore an answer, as the configured families of errors say."""
+        """Record or ignore a call's outcome, depending on the configured error families."""
         judgement = Judgement.SUCCESS if error is None else self._config.judge(error)
         if judgement is Judgement.IGNORED:
             self.ignore(now, duration_s)
@@ -240,15 +242,15 @@ class CircuitBreaker:
             if self.state is _S.OPEN and self.due_at and error is not None and outside_cause(error):
                 self.due_at = min(self.due_at, now + OUTAGE_OPEN_S_MAX)
 
-    # For people
+    # Reporting
 
     @property
     def failure_percent(self) -> float | None:
-        """None if there were too few calls."""
+        """The failure rate of the window in percent, or None if it has too few calls."""
         window = self.window
         return 100 * window.failures / window.calls if window.calls >= self._minimum else None
 
-    # Inside
+    # Internals
 
     def _record_rest(self, now: float, duration_s: float, outcome: int) -> None:
         """Record anything but a fast success while CLOSED."""
@@ -304,11 +306,11 @@ class CircuitBreaker:
     def _begin_window(self, size: int) -> None:
         self.window = CountWindow(size)
         self.refused = 0
-        self._minimum = min(self._config.calls_min, size)  # From so many calls on, rates count.
+        self._minimum = min(self._config.calls_min, size)  # Rates are computed only from this many calls on.
 
 
 class CountWindow:
-    """Sums over the last `size` calls, which lie in a ring buffer with one byte for each."""
+    """Counts the failed and the slow calls among the last `size` calls, in a ring buffer with one byte per call."""
 
     __slots__ = ("_at", "_ring", "_size", "calls", "failures", "slow")
 
@@ -320,7 +322,7 @@ class CountWindow:
 
     def record(self, outcome: int) -> None:
         at = self._at
-        before = self._ring[at]  # 0, a fast success, until the ring is full.
+        before = self._ring[at]  # Unused slots hold 0, which means a fast success.
         if before != outcome:
             self._ring[at] = outcome
             self.failures += bool(outcome & FAILED) - bool(before & FAILED)
@@ -357,7 +359,7 @@ class Breakers:
         return self._breakers.get(key)
 
     def of(self, key: Key) -> CircuitBreaker:
-        """The circuit of `key`, created if there is none. It becomes the most recently used one."""
+        """Return the circuit for `key`, creating it if necessary, and mark it as most recently used."""
         breaker = self._breakers.get(key)
         if breaker is None:
             if len(self._breakers) >= self._limit:
@@ -376,9 +378,9 @@ class Breakers:
 
 
 class BreakerCheck:
-    """The breakers as a permit of the guard. It applies to calls only, since a tell has no answer.
+    """The guard's circuit breaker check. It applies only to calls, since a `tell` gets no answer.
 
-    The calls that were lost with one process count as one failure.
+    All calls that are lost when one process dies count as a single failure.
     """
 
     name = "breaker"
@@ -392,7 +394,7 @@ class BreakerCheck:
         breaker = self.breakers.find((type_of(envelope.recipient), envelope.capability))
         if breaker is None or breaker.state is _CLOSED or breaker.would_permit(now):
             return None
-        breaker.refused += 1  # A count for people; no decision depends on it.
+        breaker.refused += 1  # This count is only reported; no decision depends on it.
         return refusal(breaker, now)
 
     def take(self, envelope: Envelope, now: float) -> AIPError | None:
@@ -420,7 +422,7 @@ class BreakerCheck:
 
 
 def refusal(breaker: CircuitBreaker, now: float) -> CircuitOpen:
-    """Why this circuit refuses calls, and when to try again."""
+    """Return the `CircuitOpen` error for a refused call, with the time to wait before retrying."""
     wait_s = round(max(0.0, (breaker.due_at or now) - now), 3) if breaker.state is BreakerState.OPEN else None
     return CircuitOpen(
         f"circuit {breaker.name} is {breaker.state}",

@@ -22,11 +22,11 @@ than a limit allows. What was really spent is always charged in full. An account
 it, in any unit, until the limit is raised. Reports name the total spent so far, so a repeated or late one changes nothing. The
 same operations give the same ledger; `to_state` converts it to plain data, to compare two.
 
-Not guaranteed. The ledger does not notice that a holder is gone: its owner calls `lost`. Reserved and unused budget is missing
-elsewhere, so beyond what it needs at once no draw gets more than a quarter of what is left, and leases shrink as the budget runs
-out (guided self-scheduling: Polychronopoulos and Kuck, 1987).
+Not guaranteed. The ledger does not notice that a holder is gone: its owner must call `lost`. Budget that is reserved but unused
+is unavailable to others. So, beyond its immediate need, no draw gets more than a quarter of what is left, and leases shrink as
+the budget runs out (guided self-scheduling: Polychronopoulos and Kuck, 1987).
 
-A refusal is *returned* as `BudgetExceeded`, since running out of budget is no accident; only misuse raises (`NotFound`,
+A refusal is *returned* as `BudgetExceeded`, since running out of budget is expected. Only misuse raises (`NotFound`,
 `UsageError`).
 """
 
@@ -42,21 +42,21 @@ from ..errors import AIPError, BudgetExceeded, BudgetNotDrawn, Corrupt, NotFound
 if TYPE_CHECKING:
     from ..runtime.envelope import Envelope
 
-ACCOUNTS_MAX = 250_000  # Twice the items of the largest `for_each`.
+ACCOUNTS_MAX = 250_000  # Twice the most items that a `for_each` may have.
 RESERVATIONS_MAX = 250_000
-DEPTH_MAX = 16  # plan > task > agent, and room for agents that pass parts of their budget on.
+DEPTH_MAX = 16  # Allows plan/task/agent, plus levels for agents that delegate parts of their budget.
 UNITS_MAX = 16
 AMOUNT_MAX = 2**53 - 1  # Amounts are sent as JSON numbers, and some readers round larger ones.
 DRAW_SHARE = 4  # Beyond what it needs at once, a draw gets at most 1/4 of what is left.
 
 
-LEASES_MAX = 10_000  # Accounts that one cell spends from at the same time.
+LEASES_MAX = 10_000  # The most accounts that one cell may spend from at a time.
 LOW_WATER = 4  # A lease is enlarged when less than 1/4 of a chunk is left.
-SPENT_SHARE = 4  # A chunk grows to 1/4 of what the lease has spent,
-GROWTH_MAX = 64  # up to this many times its first size,
-# and never beyond 1/64 of what is left at the ledger, so that unused leases are not missed elsewhere.
+SPENT_SHARE = 4  # A lease's chunk grows to 1/4 of what the lease has spent.
+GROWTH_MAX = 64  # A chunk grows to at most this many times its initial size.
+# A chunk grows to at most 1/64 of what the ledger has left, so that unused leases do not starve other cells.
 LEFT_SHARE = 64
-CHUNK_OF_NEED = 4  # The chunk of a unit without a size of its own, as a multiple of the present need.
+CHUNK_OF_NEED = 4  # A unit that is not in `CHUNKS` is leased in this multiple of the current need.
 
 Amounts = Mapping[str, int]
 
@@ -71,16 +71,16 @@ CHUNKS: Amounts = {  # The first chunk of a lease: enough for an agent to work f
 RunsLow = Callable[[str], None]
 
 
-Path = list[tuple[str, "_Account"]]  # An account and all above it, the root last.
+Path = list[tuple[str, "_Account"]]  # An account and its ancestors, with the root last.
 
 
 def account_of(*names: str) -> str:
-    """The path of an account. Slashes inside the names become colons: `r-1/audit/greeter:ada`."""
+    """Join names into an account path. Slashes inside a name become colons: `r-1/audit/greeter:ada`."""
     return "/".join(name.replace("/", ":") for name in names)
 
 
 def task_of(account: str) -> str:
-    """The task, or agent of a service, that an account of a run belongs to."""
+    """Return the name of the task (or of the service's agent) that owns an account of a run."""
     return account.split("/")[1]
 
 
@@ -107,7 +107,7 @@ def positive(amounts: Amounts) -> dict[str, int]:
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """`amounts` is the total of all draws so far, `spent` what was reported of it."""
+    """Budget set aside for one holder. `amounts` is the total drawn so far, `spent` the total reported as spent."""
 
     id: str
     account: str
@@ -118,7 +118,7 @@ class Reservation:
 
 @dataclass(frozen=True, slots=True)
 class Statement:
-    """An account for people to read. `spent` and `reserved` include all accounts below it."""
+    """A report of one account. `spent` and `reserved` include all of its sub-accounts."""
 
     account: str
     limits: Amounts
@@ -144,7 +144,7 @@ class LeaseGrant:
 
     reservation: Reservation
     refusal: BudgetExceeded | None
-    left: Amounts = field(default_factory=dict)  # By unit with a limit: what could still be drawn.
+    left: Amounts = field(default_factory=dict)  # The amount that can still be drawn, for each limited unit.
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,13 +160,14 @@ class _Account:
     limits: dict[str, int]
     children: int = 0
     holds: int = 0  # Open reservations of this account, without those below it.
-    own: dict[str, int] = field(default_factory=dict)  # Spent here, or by closed children.
+    # The amounts spent by this account itself or by its closed children.
+    own: dict[str, int] = field(default_factory=dict)
     spent: dict[str, int] = field(default_factory=dict)
     reserved: dict[str, int] = field(default_factory=dict)
     overrun: dict[str, int] = field(default_factory=dict)
 
     def left(self, unit: str) -> int | None:
-        """The rest of the limit, negative if it is exceeded; None without a limit."""
+        """Return the remaining limit of a unit (negative if exceeded), or None if the unit has no limit."""
         limit = self.limits.get(unit)
         return None if limit is None else limit - self.spent.get(unit, 0) - self.reserved.get(unit, 0)
 
@@ -183,12 +184,12 @@ class _Hold:
 
 
 class Ledger:
-    """The accounts of one authority. It is not thread-safe: one actor owns it."""
+    """The authoritative record of a tree of budget accounts. It is not thread-safe: one actor owns it."""
 
     def __init__(self) -> None:
         self._accounts: dict[str, _Account] = {}
         self._holds: dict[str, _Hold] = {}
-        self._by_holder: dict[str, dict[str, None]] = {}  # Their reservations, the oldest first.
+        self._by_holder: dict[str, dict[str, None]] = {}  # Each holder's reservation ids, oldest first.
         self._units: set[str] = set()
         self._number = 0
         self.unsettled: dict[str, int] = {}  # Spending that open reservations have reported.
@@ -203,7 +204,8 @@ class Ledger:
             raise UsageError(f"account {account} is open already")
         if len(self._accounts) >= ACCOUNTS_MAX:
             raise UsageError(
-                f"{ACCOUNTS_MAX} accounts are open, the limit", hint="close those whose work has ended"
+                f"too many accounts are open: the limit is {ACCOUNTS_MAX}",
+                hint="close those whose work has ended",
             )
         parent = parent_of(account)
         if parent:
@@ -211,15 +213,15 @@ class Ledger:
         self._accounts[account] = _Account(dict(limits or {}))
 
     def part(self, account: str, part: str, limits: Amounts) -> None:
-        """Open `part` under `account`. If it is open already it must have the same limits; else raise `UsageError`."""
+        """Open the sub-account `part` of `account`. Raise `UsageError` if it is already open with different limits."""
         if parent_of(part) != account:
             raise UsageError(f"{part} is not a part of {account}")
-        known = self._accounts.get(part)
-        if known is None:
+        existing = self._accounts.get(part)
+        if existing is None:
             self.open(part, limits)
-        elif known.limits != dict(limits):
+        elif existing.limits != dict(limits):
             raise UsageError(
-                f"{part} was opened before with the limits {known.limits}, not {dict(limits)}",
+                f"{part} was opened before with the limits {existing.limits}, not {dict(limits)}",
                 hint="within one task a name stands for one part of the budget: choose another name for the new part",
             )
 
@@ -238,7 +240,7 @@ class Ledger:
             add(parent.own, node.spent)
 
     def limit(self, account: str, unit: str, amount: int) -> None:
-        """Change a limit while work goes on. It cannot become lower than what is spent and reserved."""
+        """Change a limit while the account is in use. It cannot be lowered below the amount spent and reserved."""
         node = self._account(account)
         self._admit({unit: amount})
         used = node.spent.get(unit, 0) + node.reserved.get(unit, 0)
@@ -249,7 +251,7 @@ class Ledger:
         node.limits[unit] = amount
 
     def replace_limits(self, account: str, limits: Amounts) -> None:
-        """Give an account other limits, whatever it has used. Above one of them it grants no more."""
+        """Replace an account's limits regardless of its usage. An account that exceeds a limit grants nothing more."""
         self._admit(limits)
         self._account(account).limits = dict(limits)
 
@@ -262,7 +264,7 @@ class Ledger:
         return iter(self._accounts)
 
     def available(self, account: str, unit: str) -> int | None:
-        """The amount that all limits up to the root allow to reserve now; None if the unit is not limited."""
+        """Return the amount that can be reserved under all limits up to the root, or None if the unit is unlimited."""
         room = [left for _, node in self._path(account) if (left := node.left(unit)) is not None]
         return max(0, min(room)) if room else None
 
@@ -275,7 +277,7 @@ class Ledger:
     def draw(
         self, account: str, wanted: Amounts, at_least: Amounts, *, into: str | None = None, holder: str = ""
     ) -> Reservation | BudgetExceeded:
-        """Reserve from `at_least` to `wanted` of each unit. `into`: enlarge this open reservation of the account."""
+        """Reserve between `at_least` and `wanted` of each unit. With `into`, enlarge that open reservation instead."""
         self._admit(at_least)
         self._admit(wanted)
         hold = None if into is None else self._hold(into)
@@ -302,8 +304,8 @@ class Ledger:
         The reservation exists even if nothing can be granted, because what was spent has to be counted somewhere.
         """
         account = request.account
-        mine = (id for id in self._by_holder.get(request.holder, ()) if self._holds[id].account == account)
-        id = next(mine, None) or self._open_hold(account, request.holder)
+        ids = (id for id in self._by_holder.get(request.holder, ()) if self._holds[id].account == account)
+        id = next(ids, None) or self._open_hold(account, request.holder)
         self.report(id, request.spent)
         answer = self.draw(account, request.wanted, request.at_least, into=id)
         # Every limited unit is included, even if the lease does not use it, because policies ask for it.
@@ -323,7 +325,7 @@ class Ledger:
         self._drop_hold(id, hold)
 
     def release(self, reservation: Reservation | str) -> None:
-        """Close a reservation of which no more was spent than was reported."""
+        """Close a reservation without charging more than was already reported."""
         self.settle(reservation, {})
 
     def lost(self, holder: str) -> None:
@@ -340,7 +342,7 @@ class Ledger:
     # State
 
     def to_state(self) -> dict[str, Any]:
-        """Plain data, without sums."""
+        """Return the ledger as plain data, without the derived totals."""
         return {
             "number": self._number,
             "accounts": [
@@ -365,20 +367,18 @@ class Ledger:
                 add(reserved[parent], reserved[name])
         for name, node in self._accounts.items():
             if positive(node.spent) != positive(spent[name]):
-                raise Corrupt(f"{name} has spent {node.spent}, but what lies below it sums to {spent[name]}")
+                raise Corrupt(f"{name} has spent {node.spent}, but its parts sum to {spent[name]}")
             if positive(node.reserved) != positive(reserved[name]):
-                raise Corrupt(
-                    f"{name} holds {node.reserved}, but what lies below it sums to {reserved[name]}"
-                )
+                raise Corrupt(f"{name} holds {node.reserved}, but its parts sum to {reserved[name]}")
             for unit, limit in node.limits.items():
                 used = node.spent.get(unit, 0) + node.reserved.get(unit, 0)
                 if used > limit + node.overrun.get(unit, 0):
                     raise Corrupt(f"{name} has used {used} {unit} of {limit} and no overrun explains it")
 
-    # Inside
+    # Internals
 
     def _grant(self, path: Path, wanted: Amounts, at_least: Amounts) -> dict[str, int] | BudgetExceeded:
-        """The amount of each unit that all limits of the path allow, without changing anything yet."""
+        """Compute how much of each unit all limits on the path allow, without changing the ledger."""
         for name, node in path:
             for unit in node.limits:
                 if (node.left(unit) or 0) < 0:
@@ -412,7 +412,7 @@ class Ledger:
         return node
 
     def _path(self, account: str) -> Path:
-        """From the account to its root."""
+        """Return the account and its ancestors, with the root last."""
         path = [(account, self._account(account))]
         while account := parent_of(account):
             path.append((account, self._accounts[account]))
@@ -445,9 +445,9 @@ class Ledger:
     def _drop_hold(self, id: str, hold: _Hold) -> None:
         self._accounts[hold.account].holds -= 1
         del self._holds[id]
-        mine = self._by_holder[hold.holder]
-        del mine[id]
-        if not mine:
+        held_ids = self._by_holder[hold.holder]
+        del held_ids[id]
+        if not held_ids:
             del self._by_holder[hold.holder]
 
     def _reservation(self, id: str, hold: _Hold) -> Reservation:
@@ -459,7 +459,9 @@ class Ledger:
         if not self._units.issuperset(amounts):
             units = self._units.union(amounts)
             if len(units) > UNITS_MAX:
-                raise UsageError(f"a budget can have {UNITS_MAX} units, not {', '.join(sorted(units))}")
+                raise UsageError(
+                    f"a budget can have at most {UNITS_MAX} units, not {', '.join(sorted(units))}"
+                )
             self._units = units
 
 
@@ -549,26 +551,27 @@ class BudgetLease:
         self._granted: dict[str, int] = {}
         self._spent: dict[str, int] = {}
         self._reported: dict[str, int] = {}
-        self._beside: Amounts = {}  # What was left at the ledger after the last grant.
-        self._low: dict[str, int] = {}  # Below these amounts it calls `runs_low`.
-        self._dry: set[str] = set()  # Units of which the ledger had nothing left; requested only when needed.
+        self._beside: Amounts = {}  # The amounts left at the ledger after the last grant.
+        self._low: dict[str, int] = {}  # The lease calls `runs_low` when it falls below these amounts.
+        # Units that the ledger has run out of; they are requested only on demand.
+        self._dry: set[str] = set()
 
     @property
     def has_unreported(self) -> bool:
-        """Whether it has spent something that the ledger does not know and no reservation covers (charged while closing)."""
+        """Whether the lease has spending that is unreported and not covered by a reservation (charged while closing)."""
         return not self._reservation and bool(self._asked or self._spent)
 
     @property
     def idle(self) -> bool:
-        """Whether it has neither reserved nor spent anything, and no request is under way."""
+        """Whether the lease has neither reserved nor spent anything, and has no request in flight."""
         return not (self._asked or self._spent or self._held)
 
     def left(self, unit: str) -> int:
-        """The amount that may be spent now; negative after a charge that exceeded it."""
+        """Return the amount of a unit that may be spent now. It is negative after a charge that exceeded the lease."""
         return self._granted.get(unit, 0) - self._spent.get(unit, 0) - self._held.get(unit, 0)
 
     def left_in_all(self) -> dict[str, int]:
-        """By limited unit: what this lease has, plus what was left at the ledger after the last grant."""
+        """Return, for each limited unit, this lease's balance plus the ledger's balance after the last grant."""
         granted, spent, held = self._granted, self._spent, self._held
         return {
             unit: beside + granted.get(unit, 0) - spent.get(unit, 0) - held.get(unit, 0)
@@ -576,13 +579,14 @@ class BudgetLease:
         }
 
     def spent_beside(self, amounts: Amounts) -> None:
-        """Note spending of the account that went past this lease, so that `left_in_all` knows of it."""
+        """Record spending of the account that bypassed this lease, so that `left_in_all` reflects it."""
         self._beside = {unit: max(0, left - amounts.get(unit, 0)) for unit, left in self._beside.items()}
 
     def covers(self, amounts: Amounts) -> bool:
         if self._closing:
             return False
-        for unit, amount in amounts.items():  # Called for every message: no generator, no further call.
+        # This runs for every message, so it avoids generators and calls.
+        for unit, amount in amounts.items():
             left = self._granted.get(unit, 0) - self._spent.get(unit, 0) - self._held.get(unit, 0)
             if left < amount:
                 return False
@@ -593,7 +597,7 @@ class BudgetLease:
         return self._put(self._spent, amounts)
 
     def unspend(self, amounts: Amounts) -> None:
-        """Undo a `spend` in the same step, because its cause did not happen. What was reported stays spent."""
+        """Undo a `spend` in the same step, because the paid action did not happen. Reported spending cannot be undone."""
         for unit, amount in amounts.items():
             if self._spent.get(unit, 0) - amount < self._reported.get(unit, 0):
                 raise UsageError(f"{amount} {unit} of {self.account} were not spent since the last report")
@@ -601,7 +605,7 @@ class BudgetLease:
             self._spent[unit] -= amount
 
     def hold(self, amounts: Amounts) -> BudgetNotDrawn | None:
-        """Set `amounts` aside for something whose price is known only afterwards, or nothing and return the reason."""
+        """Set `amounts` aside for work whose price is known only afterwards. If they do not fit, return the error instead."""
         return self._put(self._held, amounts)
 
     def _put(self, where: dict[str, int], amounts: Amounts) -> BudgetNotDrawn | None:
@@ -618,7 +622,7 @@ class BudgetLease:
         return None
 
     def unhold(self, amounts: Amounts) -> None:
-        """Free what was held. The actual price is a `charge` of its own, in the same step."""
+        """Free amounts that `hold` set aside. The caller must `charge` the actual price in the same step."""
         for unit, amount in amounts.items():
             left = self._held.get(unit, 0) - amount
             if left < 0:
@@ -634,7 +638,7 @@ class BudgetLease:
         add(self._spent, amounts)
 
     def request(self, need: Amounts | None = None) -> LeaseRequest | None:
-        """The request that covers `need` and the next chunk; None if nothing is needed or a request is under way."""
+        """Return a ledger request for `need` plus the next chunk, or None if none is needed or one is in flight."""
         if self._drawing or self._closing:
             return None
         need = need or {}
@@ -653,7 +657,7 @@ class BudgetLease:
         return LeaseRequest(self.account, self.holder, dict(self._spent), wanted, at_least)
 
     def _chunk(self, unit: str) -> int:
-        """The amount of a unit to have in advance; 0 if none is set."""
+        """Return the amount of a unit to lease in advance, or 0 if the unit has no chunk size."""
         least = self._chunks.get(unit, 0)
         left = self._beside.get(unit, AMOUNT_MAX)
         return max(
@@ -668,20 +672,22 @@ class BudgetLease:
         for unit, amount in grant.reservation.amounts.items():
             (self._dry.discard if amount > self._granted.get(unit, 0) else self._dry.add)(unit)
             self._granted[unit] = amount
-        # The ledger may know spending that this lease has lost.
+        # The ledger may have recorded spending that this lease has lost track of.
         for unit, amount in grant.reservation.spent.items():
             self._spent[unit] = max(self._spent.get(unit, 0), amount)
         self._low = {unit: self._chunk(unit) // LOW_WATER for unit in self._granted if unit not in self._dry}
         return grant.refusal
 
     def request_failed(self) -> None:
-        """The answer was lost, or the ledger could not be reached."""
+        """Allow a new request, because the answer to the last one was lost or the ledger was unreachable."""
         self._drawing = False
 
     def close(self) -> LeaseReturn | None:
-        """The final report for the ledger. None if there is nothing to close, a request is under way, or something is held.
+        """Return the final report for the ledger.
 
-        What is held was promised to a call that has not ended. Its holder closes the lease afterwards.
+        The result is None if there is no reservation, a request is in flight, or an amount is held.
+
+        A held amount belongs to an unfinished call, whose holder closes the lease afterwards.
         """
         if self._drawing or not self._reservation or self._held:
             return None
@@ -691,10 +697,10 @@ class BudgetLease:
         return LeaseReturn(self._reservation, dict(self._reported))
 
     def closed(self) -> None:
-        """The ledger has settled the reservation, now or before."""
+        """Reset the lease once the ledger has settled its reservation."""
         late = {unit: amount - self._reported.get(unit, 0) for unit, amount in self._spent.items()}
         self._empty()
-        add(self._spent, positive(late))  # Charged while closing: the next reservation begins with it.
+        add(self._spent, positive(late))  # Charges made while closing carry over to the next reservation.
 
 
 class BudgetLeases:
@@ -720,7 +726,8 @@ class BudgetLeases:
                 self.forget_idle()
             if len(self._leases) >= LEASES_MAX:
                 raise UsageError(
-                    f"this cell spends from {LEASES_MAX} accounts, the limit", hint="close idle leases"
+                    f"this cell spends from too many accounts: the limit is {LEASES_MAX}",
+                    hint="close idle leases",
                 )
             lease = self._leases[account] = BudgetLease(account, self._holder, self._chunks, self._runs_low)
         return lease
@@ -738,7 +745,7 @@ class BudgetLeases:
 
 
 class BudgetCheck:
-    """The budget as a permit of the guard: every message costs the account that it names `cost`.
+    """The guard's budget check. It charges `cost` to the account named in each message.
 
     If the lease does not cover it, the answer is `BudgetNotDrawn`: the cell sends `leases.of(account).request(cost)` to the
     ledger and asks the guard again; if the ledger refuses, its `BudgetExceeded` is the answer. A message that was sent stays
@@ -770,7 +777,7 @@ class BudgetCheck:
             self.leases.of(envelope.budget).unspend(self.cost)
 
     def settle(self, envelope: Envelope, now: float, duration_s: float, error: AIPError | None) -> None:
-        """A message that was sent stays paid."""
+        """Do nothing: a sent message stays paid for, whatever its outcome."""
 
 
 def not_drawn(account: str, amounts: Amounts) -> BudgetNotDrawn:

@@ -28,8 +28,8 @@ from ..base.formats.text_file import nearest
 from ..errors import UserError
 
 EXPRESSION_CHARS_MAX = 4_000  # Longer logic belongs in an agent, where it can be tested.
-NESTING_MAX = 32  # The library takes 96; a person reads less.
-TREE_DEPTH_MAX = 100  # A chain such as a && b && …: every walk over the tree is recursive.
+NESTING_MAX = 32  # The library accepts 96 levels, but that is too deep for a person to read.
+TREE_DEPTH_MAX = 100  # Limits chains such as a && b && …, since every walk over the tree is recursive.
 
 MACROS = frozenset({"all", "exists", "exists_one", "map", "filter"})
 CASES = frozenset({"lowerAscii", "upperAscii"})
@@ -73,9 +73,10 @@ _HABITS = {
 }
 
 
-WORK_MAX = 5_000_000  # Steps of one evaluation; a step of the library is about 0.2 us.
-SIZE_MAX = 2_000_000  # Values (and 64-character pieces of text) in any one result: what a cell can hold.
-CALL_STEPS = 20  # Of a function in Python (`cel_functions.py`).
+WORK_MAX = 5_000_000  # The most steps in one evaluation; a step of the library takes about 0.2 us.
+# The most values (or 64-character pieces of text) in a result, so that it fits in a cell.
+SIZE_MAX = 2_000_000
+CALL_STEPS = 20  # The cost in steps of calling a Python function (`cel_functions.py`).
 TEXT_PIECE = 64  # Characters of text that cost as much as one value.
 
 _INT_MIN, _INT_MAX = -(2**63), 2**63 - 1
@@ -87,9 +88,9 @@ class _ExpressionError(UserError):
     def __init__(
         self, problem: str, expression: str = "", at: int = 0, *, hint: str = "", **details: Any
     ) -> None:
-        shown = expression.strip() if len(expression) <= 120 else expression[:117].strip() + "..."
+        excerpt = expression.strip() if len(expression) <= 120 else expression[:117].strip() + "..."
         super().__init__(
-            f"{problem} in `{shown}`",
+            f"{problem} in `{excerpt}`",
             hint=hint,
             expression=expression,
             column=at + 1,
@@ -131,7 +132,7 @@ class Node:
     list, map               -               members; keys and values in turn
     call, method            of the function arguments; target, arguments
     macro                   of the macro    list, bodies (`variable` is bound in them)
-    has                     -               the field asked for
+    has                     -               the tested field
     unary, binary, choice   the sign        operands
     """
 
@@ -145,7 +146,7 @@ class Node:
 
 
 def parse(text: str) -> Node:
-    """The syntax tree of one expression. Raises `SyntaxProblem`."""
+    """Parse one expression into its syntax tree. Raises `SyntaxProblem`."""
     if len(text) > EXPRESSION_CHARS_MAX:
         raise SyntaxProblem(f"longer than {EXPRESSION_CHARS_MAX} characters", 0, "compute it in an agent")
     if not text.strip():
@@ -156,7 +157,7 @@ def parse(text: str) -> Node:
 
 
 def scan_end(text: str, start: int) -> int:
-    """The offset of the `}}` that closes the expression at `start`. Braces and quotes inside the expression are skipped."""
+    """Return the offset of the `}}` that closes the expression at `start`, skipping nested braces and strings."""
     depth = 0
     for _, sign, at in _tokens(text, start):
         if at - start > EXPRESSION_CHARS_MAX:
@@ -174,7 +175,7 @@ def scan_end(text: str, start: int) -> int:
 
 
 def path_of(node: Node, bound: frozenset[str]) -> FieldPath:
-    """`("tasks", "find", "output")` for `tasks.find.output` or `tasks["find"].output`; empty if the node is no plain path."""
+    """Return `("tasks", "find", "output")` for `tasks.find.output` or `tasks["find"].output`; `()` for a non-path."""
     names: list[str] = []
     while True:
         if node.kind == "field":
@@ -276,20 +277,20 @@ class _Parser:
                 return _node("list", "", self._list("]"), at, at)
             case "sign", "{":
                 return _node("map", "", self._list("}", of_pairs=True), at, at)
-        found = f"unexpected `{text[:40]}`" if text else "the expression ends too early"
-        raise SyntaxProblem(found, at, _HABITS.get(text, ""))
+        problem = f"unexpected `{text[:40]}`" if text else "the expression ends too early"
+        raise SyntaxProblem(problem, at, _HABITS.get(text, ""))
 
     def _list(self, close: str, *, of_pairs: bool = False) -> tuple[Node, ...]:
-        found: list[Node] = []
+        nodes: list[Node] = []
         while not self._accept(close):
-            found.append(self._expression())
+            nodes.append(self._expression())
             if of_pairs:
                 self._expect(":")
-                found.append(self._expression())
+                nodes.append(self._expression())
             if not self._accept(","):
                 self._expect(close)
                 break
-        return tuple(found)
+        return tuple(nodes)
 
     def _accept(self, sign: str) -> bool:
         kind, text, _ = self._tokens[self._next]
@@ -314,12 +315,12 @@ class _Parser:
 def _tokens(text: str, start: int) -> Iterator[tuple[str, str, int]]:
     """Yield (kind, text, offset) of each token. Lazy, so that text behind the end of an expression is never read."""
     while start < len(text):
-        found = TOKEN.match(text, start)
-        if found is None:
+        token = TOKEN.match(text, start)
+        if token is None:
             sign = text[start]
             raise SyntaxProblem(f"unexpected {sign!r}", start, _HABITS.get(sign, ""))
-        yield found.lastgroup or "", found[0], start
-        start = found.end()
+        yield token.lastgroup or "", token[0], start
+        start = token.end()
 
 
 def _node(kind: str, name: str, children: tuple[Node, ...], at: int, start: int, variable: str = "") -> Node:
@@ -332,7 +333,7 @@ def _node(kind: str, name: str, children: tuple[Node, ...], at: int, start: int,
 
 
 def _called(target: Node | None, name: str, arguments: tuple[Node, ...], at: int) -> Node:
-    """The node of a call: a macro, `has`, a method or a function. Raises `SyntaxProblem` for an unknown name."""
+    """Build the node for a call of a macro, `has`, a method or a function. Raises `SyntaxProblem` for an unknown name."""
     if name in MACROS and target is not None:
         variable = arguments[0] if arguments else None
         if (
@@ -345,11 +346,11 @@ def _called(target: Node | None, name: str, arguments: tuple[Node, ...], at: int
     if target is None:
         if name == "has":
             if len(arguments) != 1 or arguments[0].kind != "field":
-                raise SyntaxProblem("`has` asks for one field", at, "write has(item.url)")
+                raise SyntaxProblem("`has` takes exactly one field", at, "write has(item.url)")
             return _node("has", name, arguments, at, at)
         if name not in FUNCTIONS:
             wrong = (
-                f"`{name}` is called on a value"
+                f"`{name}` must be called on a value"
                 if name in METHODS | DATE_PARTS | MACROS
                 else f"unknown function `{name}`"
             )
@@ -374,7 +375,7 @@ def _called(target: Node | None, name: str, arguments: tuple[Node, ...], at: int
 
 
 def _body(token: str) -> tuple[str, bool]:
-    """The content of a text token without its quotes, and whether it is text (not bytes)."""
+    """Return the content of a string token without its quotes, and whether it is text rather than bytes."""
     prefix = token[: len(token) - len(token.lstrip("bBrR"))]
     quoted = token[len(prefix) :]
     ticks = 3 if quoted[:3] in ("'''", '"""') else 1
@@ -392,7 +393,7 @@ class Cost:
         self._text = text
 
     def add(self, node: Node, bound: dict[str, Extent], seen: Mapping[str, Any]) -> Extent:
-        """Add the node's work and return the bound of its value. `bound` has the variables of the macros around it."""
+        """Add the node's cost and return an upper bound of its value's size. `bound` holds the enclosing macros' variables."""
         self.work += 1
         extent = self._of(node, bound, seen)
         self.largest = max(self.largest, extent.size)
@@ -461,7 +462,7 @@ class Cost:
         return Extent(1 + count * member.size, count, member)
 
     def _measure(self, value: Any, depth: int) -> Extent:
-        """The extent of a value of the scope. Raises `ExpressionFailed` for values that the library would alter or fail on."""
+        """Measure an input value. Raises `ExpressionFailed` for a value that the CEL library would alter or reject."""
         if isinstance(value, str):
             return Extent(1 + len(value) // TEXT_PIECE)
         if value is None or isinstance(value, bool | float):
@@ -495,7 +496,7 @@ class Cost:
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """An upper bound of a value's size: all values in it, its direct members, and the bound of one member."""
+    """An upper bound of a value's size: its total of nested values, its count of members, and the bound of one member."""
 
     size: int
     count: int = 0
@@ -507,7 +508,7 @@ class Extent:
 
 
 _ONE = Extent(1)
-_MAPS = dict, Mapping  # The first is tested ten times as fast.
+_MAPS = dict, Mapping  # `dict` comes first because `isinstance` tests it ten times as fast.
 
 
 def _either(left: Extent | None, right: Extent | None) -> Extent | None:
@@ -518,11 +519,12 @@ def _either(left: Extent | None, right: Extent | None) -> Extent | None:
 
 
 def pattern_work(pattern: str, text_size: int) -> int:
-    """Steps of a regular expression search: proportional to pattern times text; counted repetitions multiply the pattern."""
+    """Estimate the steps of a regex search as pattern size times text size. Counted repetitions multiply the pattern size."""
     states = len(pattern) + 1
     for repeat in re.finditer(r"\{(\d*),?(\d*)\}", pattern):
         states *= max(1, int(repeat[1][:9] or 0), int(repeat[2][:9] or 0))
-    return 2_000 + states + 2 * states * text_size  # 2,000: compiling even a short one takes 0.4 ms.
+    # Compiling even a short pattern takes 0.4 ms, or 2,000 steps.
+    return 2_000 + states + 2 * states * text_size
 
 
 ENGINE_MODULE = "cel.cel"

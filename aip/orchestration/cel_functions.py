@@ -6,7 +6,8 @@ from CEL in two points, because its caller chooses how a value is written:
     numbers are of one type, and decimal    `3 * 0.1 == 0.3`, `5 / 2 == 2.5`
     null is absent                          `has(args.cc)` is false for it, unless the condition itself compares it with null
 
-The library prints the exceptions of a function. So a function returns its value in a map, and fails by leaving the map empty.
+The library prints any exception that a function raises. To avoid that, each function returns its value in a map, and signals
+failure with an empty map.
 """
 
 from __future__ import annotations
@@ -18,12 +19,13 @@ from typing import Any
 
 from .cel import CASES, TOKEN, Node, path_of
 
-# The keys of the values, and the fault that the lack of each means.
+# The key under which each function returns its value, and the error to report if that key is missing.
 FAULTS = {
     "aip_number": "an operand has the wrong type, a divisor is zero, or the result is too large",
     "aip_text": "lowerAscii and upperAscii need a text",
 }
-_EXACT = Context(prec=40, Emax=307)  # Two factors of 64 bits fit, and each result fits a double.
+# The product of two 64-bit integers is exact, and every result fits a double.
+_EXACT = Context(prec=40, Emax=307)
 _OPERATORS = {
     "+": _EXACT.add,
     "-": _EXACT.subtract,
@@ -39,7 +41,7 @@ def _compute(left: Any, sign: str, right: Any) -> dict[str, Any]:
             result = _OPERATORS[sign](Decimal(repr(left)), Decimal(repr(right)))
             whole = int(result)
             return {"aip_number": whole if whole == result and abs(whole) < 2**63 else float(result)}
-        if sign in "+-" and bool not in (type(left), type(right)):  # Texts, lists and times.
+        if sign in "+-" and bool not in (type(left), type(right)):  # This handles strings, lists and times.
             return {"aip_number": left + right if sign == "+" else left - right}
     return {}
 
@@ -53,20 +55,20 @@ ADDED = {"aip_compute": _compute, "aip_case": _in_case}
 
 
 def rewritten(text: str, tree: Node, *, is_condition: bool) -> str:
-    """The text for the library; `text` itself if it needs no addition."""
+    """Return the expression rewritten to call the added functions, or `text` itself if it needs none of them."""
     nodes = list(_nodes(tree))
-    compared = (one.children for one in nodes if one.kind == "binary" and one.name in ("==", "!="))
+    compared = (node.children for node in nodes if node.kind == "binary" and node.name in ("==", "!="))
     with_null = {
-        path_of(one, frozenset())
+        path_of(operand, frozenset())
         for pair in compared
-        for one in pair
+        for operand in pair
         if "null" in (pair[0].name, pair[1].name)
     }
 
     def is_changed(node: Node) -> bool:
-        if node.kind == "has" and is_condition:  # Its operand is written twice, so it must be cheap.
+        if node.kind == "has" and is_condition:  # The rewrite repeats the operand, so it must be cheap.
             (place,) = node.children
-            is_cheap = all(one.kind in ("field", "index") or not one.children for one in _nodes(place))
+            is_cheap = all(part.kind in ("field", "index") or not part.children for part in _nodes(place))
             return is_cheap and path_of(place, frozenset()) not in with_null - {()}
         return (node.kind == "method" and node.name in CASES) or (
             is_condition and node.kind == "binary" and node.name in _OPERATORS
@@ -75,7 +77,7 @@ def rewritten(text: str, tree: Node, *, is_condition: bool) -> str:
     def written(node: Node) -> str:
         if node.kind in ("name", "text", "number"):
             return next(TOKEN.finditer(text, node.at))[0]
-        parts = [written(one) for one in node.children]
+        parts = [written(child) for child in node.children]
         first, name, rest = "".join(parts[:1]), node.name, ", ".join(parts[1:])
         if is_changed(node):
             return {

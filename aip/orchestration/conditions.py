@@ -9,7 +9,7 @@ from typing import Any
 from .cel import ExpressionFailed
 from .expression import Expression
 
-CACHED_MAX = 1_024  # Capabilities with a condition, in one process.
+CACHED_MAX = 1_024  # The most compiled conditions that one process caches.
 
 
 @lru_cache(CACHED_MAX)
@@ -18,13 +18,13 @@ def compiled(text: str) -> Expression:
 
 
 def check_condition(text: str, arguments: Collection[str]) -> None:
-    """Raise `ExpressionInvalid` unless this is an expression over these arguments."""
+    """Raise `ExpressionInvalid` unless `text` is a valid expression that uses only these argument names."""
     Expression(text, roots=tuple(arguments), is_condition=True)
 
 
 def holds(text: str, arguments: Mapping[str, Any]) -> bool:
-    """Whether the condition holds for these plain values. Raises `ExpressionInvalid` and `ExpressionFailed`."""
+    """Return whether the condition is true for these arguments. Raises `ExpressionInvalid` and `ExpressionFailed`."""
     value = compiled(text).evaluate(arguments)
     if not isinstance(value, bool):
-        raise ExpressionFailed("its value is neither true nor false", text)
+        raise ExpressionFailed("the result is neither true nor false", text)
     return value

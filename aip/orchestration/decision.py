@@ -1,8 +1,9 @@
-"""The waits of a run: what an attempt needs of people and of the outside, and what the decided gates give its next attempt.
+"""The waits of a run: the input that an attempt needs from people or outside systems, and how decisions reach its next attempt.
 
-`aip.runtime.guard.transitions` says how a wait ends, and what follows. Each wait is a gate: one of the plan, whose task succeeds
-or fails with `GateDenied`, or one that joins the run for an approval, a question, an effect in doubt or an outside event
-(`run_state.Run.approvals`). A unit whose work does not go on fails with `GateDenied`, as it does if its gate ends undecided.
+`aip.runtime.guard.transitions` defines how a wait ends and what follows. Each wait is a gate. A gate is either declared in the
+plan, where its task succeeds or fails with `GateDenied`, or added to the run for an approval, a question, an effect in doubt or
+an outside event (`run_state.Run.approvals`). A unit fails with `GateDenied` if the decision stops its work, or if its gate ends
+undecided.
 
 A unit may wait for several gates, and continues after the first. The others stay open, and are withdrawn if its next attempt no
 longer asks for them.
@@ -43,10 +44,10 @@ from .run_tasks import (
     TaskRun,
 )
 
-TOTALS = "totals"  # Their key in `GateDecided.answer`.
-BY_EXPIRY = "aip"  # Decides a gate in place of a person.
-APPROVALS_MAX = 256  # Of one unit: each of its attempts carries them.
-ANSWER_BYTES_MAX = 64 * 2**10  # To one question: the journal and every message of the attempt carry it.
+TOTALS = "totals"  # The key in `GateDecided.answer` for the totals that the approver saw.
+BY_EXPIRY = "aip"  # The name recorded as the decider when a gate expires.
+APPROVALS_MAX = 256  # The most approvals per unit, since each of its attempts carries them all.
+ANSWER_BYTES_MAX = 64 * 2**10  # The largest answer; the journal and every message of the attempt carry it.
 _SUFFIXES = {
     "approval": APPROVAL_SUFFIX,
     "question": QUESTION_SUFFIX,
@@ -70,58 +71,58 @@ class TooManyGates(Refused):
 
 
 def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, Asked]:
-    """All that this attempt needs of people to continue, by the names of the gates that ask; nothing if it has failed.
+    """Return the requests that block this attempt, by gate name. The result is empty if the attempt has simply failed.
 
-    Compensation and `finally` never wait for a person; a clean-up does. Requests beyond the limits are left to a later
-    attempt; if that is all of them, raises `TooManyGates`.
+    Compensation and `finally` tasks never wait for a person, but a clean-up may. Requests beyond the limits are deferred to a
+    later attempt. Raises `TooManyGates` if every request is beyond the limit.
     """
     may_wait = run.phase is Role.WORK or attempt.task.cleans is not None
     if run.ending is not None or not may_wait or attempt.task.is_lost:
         return {}
     needed, limit, before = dict[str, Asked](), "", _gates_of(run, attempt.task, attempt.unit)
-    waiting = [run.approvals[one.number].asked for one in before if not one.state.terminal]
-    count, new = sum(not run.approvals[one.number].asked.event for one in before), 0
-    for found in _asked_in(error, run.id):
-        gate = _last_gate(run, before, found)
+    waiting = [run.approvals[gate.number].asked for gate in before if not gate.state.terminal]
+    count, new = sum(not run.approvals[gate.number].asked.event for gate in before), 0
+    for request in _asked_in(error, run.id):
+        gate = _last_gate(run, before, request)
         if gate and (not gate.state.terminal or (gate.gate and gate.gate.lease_last >= attempt.lease)):
-            needed[gate.name] = found
-        elif found.is_doubt and (attempt.task.spec.plan or (gate and gate.state is TaskState.SUCCEEDED)):
+            needed[gate.name] = request
+        elif request.is_doubt and (attempt.task.spec.plan or (gate and gate.state is TaskState.SUCCEEDED)):
             continue  # Another attempt would end in the same way.
-        elif count >= APPROVALS_MAX and not found.event:
+        elif count >= APPROVALS_MAX and not request.event:
             limit = f"this work has asked people {APPROVALS_MAX} times, the limit"
-        elif needed and sum(one.size_chars for one in (found, *waiting)) > CALLS_CHARS_MAX:
+        elif needed and sum(wait.size_chars for wait in (request, *waiting)) > CALLS_CHARS_MAX:
             continue
         else:
-            count, new = count + (not found.event), new + 1
-            needed[f"{attempt.task.name}{_SUFFIXES[found.kind]}-{len(run.approvals) + new}"] = found
-            waiting.append(found)
+            count, new = count + (not request.event), new + 1
+            needed[f"{attempt.task.name}{_SUFFIXES[request.kind]}-{len(run.approvals) + new}"] = request
+            waiting.append(request)
     if limit and not needed:
         raise TooManyGates(f"{error.message}, but {limit}")
     return needed
 
 
 def _gates_of(run: Run, task: TaskRun, unit: int) -> list[TaskRun]:
-    """The gates by which a unit has asked, since the last retry of its task."""
+    """Return the gates that a unit has opened since the last retry of its task."""
     gates = (run.order[number] for number in run.unit_gates.get((task.number, unit), ()))
-    return [one for one in gates if one.state is not TaskState.SKIPPED]
+    return [gate for gate in gates if gate.state is not TaskState.SKIPPED]
 
 
 def _asked_in(error: ErrorRecord, run: str) -> Iterator[Asked]:
-    """A run declines a request for a sample or for folders, which has an empty schema."""
-    return (one for one in asked_in(error, run) if one.schema != {} and _can_be_shown(one))
+    """Yield the requests in an error, except those for a sample or for folders (empty schema), which a run declines."""
+    return (request for request in asked_in(error, run) if request.schema != {} and _can_be_shown(request))
 
 
 def _last_gate(run: Run, gates: list[TaskRun], found: Asked) -> TaskRun | None:
-    """The last of a unit's gates that has asked the same."""
+    """Return the last of `gates` that was opened for the same request, or None."""
     for gate in reversed(gates):
-        one = run.approvals[gate.number].asked
-        if (one.digest, one.approvers) == (found.digest, found.approvers):
+        request = run.approvals[gate.number].asked
+        if (request.digest, request.approvers) == (found.digest, found.approvers):
             return gate
     return None
 
 
 def _can_be_shown(found: Asked) -> bool:
-    """Whether the arguments can be part of a view. An agent can raise any error."""
+    """Return whether the request's arguments can be encoded for display. An agent can put anything into an error."""
     try:
         codec.encode(found.arguments)
     except (ValueError, RecursionError, AIPError):
@@ -130,12 +131,12 @@ def _can_be_shown(found: Asked) -> bool:
 
 
 def approval_record(run: Run, name: str) -> dict[str, Any]:
-    """The decision of a gate, for the audit log. The digest stands for the arguments, or for the question of the plan."""
-    gate, found = run.tasks[name].gate, run.asked_by(name)
+    """Return the audit record of a gate's decision. Its digest covers the call's arguments, or a plan gate's question."""
+    gate, request = run.tasks[name].gate, run.asked_by(name)
     assert gate is not None
-    if found is None:  # A gate of the plan.
+    if request is None:  # The gate is declared in the plan.
         digest = hashlib.sha256(gate.question.encode()).hexdigest()[:DIGEST_CHARS]
-        found = Asked(
+        request = Asked(
             run=run.id, digest=digest, question="", approvers=(), agent=run.plan.name, capability=name
         )
         work = f"{run.id}/{name}/0/{run.tasks[name].generation}"
@@ -147,25 +148,25 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
     record = {
         "run": run.id,
         "task": name,
-        "digest": found.digest,
+        "digest": request.digest,
         "decision": "expired" if gate.by == BY_EXPIRY else gate.decision,
         "by": "" if gate.by == BY_EXPIRY else gate.by,
         "role": gate.role,
         "comment": gate.note[:COMMENT_CHARS_MAX],
-        "agent": found.agent,
-        "capability": found.capability,
-        "rule": found.rule,
-        "approvals": [audit_name(work, found.digest)],
+        "agent": request.agent,
+        "capability": request.capability,
+        "rule": request.rule,
+        "approvals": [audit_name(work, request.digest)],
         **(correction.audited() if correction else {}),
     }
     return {key: value for key, value in record.items() if value}
 
 
 def decided_units(run: Run, task: TaskRun) -> Iterator[tuple[int, GateDenied | None]]:
-    """The units of the task that waited for a person and need not wait any more: those that continue, and why others fail."""
+    """Yield (unit, error) for each waiting unit of the task with an ended gate. The error is None if the unit continues."""
     for (number, unit), repeat in sorted(run.repeats.items()):
         if number == task.number and (
-            ended := [one for one in repeat.gates if run.tasks[one].state.terminal]
+            ended := [name for name in repeat.gates if run.tasks[name].state.terminal]
         ):
             yield unit, next(filter(None, (_denial(run, task, name) for name in ended)), None)
 
@@ -179,26 +180,28 @@ def _denial(run: Run, task: TaskRun, name: str) -> GateDenied | None:
 
 
 def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
-    """The open gates of the task's units that have ended, or wait for other things."""
+    """Yield the open gates that are obsolete, because their unit has ended or waits for something else."""
     for number in list(run.open_gates.get(task.number, ())):
-        gate, one = run.order[number], run.approvals[number]
+        gate, approval = run.order[number], run.approvals[number]
         if task.units is None or gate.state.terminal or (gate.gate and gate.gate.decision):
             continue
-        repeat = run.repeats.get((task.number, one.unit))
+        repeat = run.repeats.get((task.number, approval.unit))
         is_left_out = repeat and (repeat.gates or repeat.is_asleep) and gate.name not in repeat.gates
-        if is_left_out or task.units.phases[one.unit] in (DONE, FAILED):
+        if is_left_out or task.units.phases[approval.unit] in (DONE, FAILED):
             yield gate
 
 
 def awaited(run: Run) -> dict[str, Asked]:
-    """The open gates that no person decides: those of effects in doubt, and of outside events."""
+    """Return the open waits that no person decides (effects in doubt and outside events), by gate name."""
     gates = (run.order[number] for numbers in run.open_gates.values() for number in numbers)
-    found = ((one.name, run.approvals[one.number].asked) for one in gates if one.state is TaskState.WAITING)
-    return {name: asked for name, asked in found if not transitions.is_decidable(asked.kind)}
+    waits = (
+        (gate.name, run.approvals[gate.number].asked) for gate in gates if gate.state is TaskState.WAITING
+    )
+    return {name: asked for name, asked in waits if not transitions.is_decidable(asked.kind)}
 
 
 def wait_of(run: Run, task: TaskRun) -> Asked:
-    """The wait behind a gate, which for a gate of the plan is an approval of no call."""
+    """Return the request that a gate waits on. For a gate declared in the plan, build a request without a call."""
     if (asked := run.asked_by(task.name)) is not None:
         return asked
     gate = task.spec.gate
@@ -214,9 +217,9 @@ def wait_of(run: Run, task: TaskRun) -> Asked:
 
 
 def check_decision(run: Run, task: TaskRun, act: msg.Decide, now_s: float) -> tuple[str, bytes | None]:
-    """The role by which the person decides the task's gate, and the encoded answer, correction or totals.
+    """Validate a person's decision on a gate. Return the role used, and the encoded answer, correction or totals.
 
-    Raises as `transitions.decide`.
+    Raises the errors of `transitions.decide`.
     """
     if act.decision not in ("approve", "deny"):
         raise UsageError(f"the decision must be approve or deny, not {act.decision!r}")
@@ -229,10 +232,10 @@ def check_decision(run: Run, task: TaskRun, act: msg.Decide, now_s: float) -> tu
     ending = transitions.decide(task.name, asked, decision, task.gate.expires_at_s, now_s, task=task.name)
     if ending.verdict is Verdict.ANSWER:
         return ending.role, _encoded_answer(asked.schema or {}, ending.answer)
-    terms = (msgspec.to_builtins(ending.correction) or {}) | (
+    fields = (msgspec.to_builtins(ending.correction) or {}) | (
         {TOTALS: ending.totals} if ending.totals else {}
     )
-    return ending.role, msgspec.json.encode(terms) if terms else None
+    return ending.role, msgspec.json.encode(fields) if fields else None
 
 
 def _encoded_answer(schema: dict[str, Any], answer: Any) -> bytes:
@@ -247,17 +250,17 @@ def _encoded_answer(schema: dict[str, Any], answer: Any) -> bytes:
 
 
 def _correction(gate: GateState) -> Correction | None:
-    terms = _terms(gate)
-    return msgspec.convert(terms, Correction) if terms.keys() - {TOTALS} else None
+    fields = _terms(gate)
+    return msgspec.convert(fields, Correction) if fields.keys() - {TOTALS} else None
 
 
 def _terms(gate: GateState) -> dict[str, Any]:
-    """The fields of an approval's correction, and the totals that its approver saw."""
+    """Decode an approval's stored answer: the fields of its correction, and the totals that the approver saw."""
     return msgspec.json.decode(gate.answer, type=dict) if gate.answer else {}
 
 
 def _ending(asked: Asked, gate: GateState) -> Ending:
-    """The ending that the journal has as a gate's `approve` or `deny`."""
+    """Reconstruct how a wait ended from the `approve` or `deny` that the journal stores for its gate."""
     if not transitions.is_decidable(asked.kind):
         return Ending(Verdict.DELIVER if asked.event else Verdict.RESOLVE)
     if asked.schema is not None:
@@ -283,20 +286,20 @@ def _sequel(asked: Asked, gate: GateState) -> Sequel:
 
 
 def _sequels(run: Run, task: TaskRun, unit: int, *more: tuple[int, int]) -> Iterator[Sequel]:
-    """The sequels of a unit's decided gates. A clean-up also has those of the unit that it cleans."""
+    """Yield the consequences of a unit's decided gates. A clean-up also inherits those of the unit that it cleans up."""
     cleaned = [] if task.cleans is None else [(run.tasks[task.cleans.task].number, task.cleans.unit)]
     units = (task.number, unit), *cleaned, *more
-    for number in sorted({number for one in units for number in run.unit_gates.get(one, ())}):
+    for number in sorted({number for key in units for number in run.unit_gates.get(key, ())}):
         if (gate := run.order[number].gate) is not None and gate.decision is not None:
             yield _sequel(run.approvals[number].asked, gate)
 
 
 def grants_for(run: Run, task: TaskRun, unit: int) -> list[Grant]:
-    """The approvals that an attempt of this unit may use: one for the person who decided, and one for that person's role."""
-    return [grant for one in _sequels(run, task, unit, RUN_WIDE) for grant in one.grants]
+    """Return the approvals that an attempt of this unit may use. Each is granted for the decider and for their role."""
+    return [grant for sequel in _sequels(run, task, unit, RUN_WIDE) for grant in sequel.grants]
 
 
 def answers_for(run: Run, task: TaskRun, unit: int) -> dict[str, Any]:
-    """The answers to the questions of this unit's agents, and the denials after which its work goes on, by their ids."""
-    sequels = (one for one in _sequels(run, task, unit) if one.goes_on)
-    return {id: answer for one in sequels for id, answer in one.answers.items()}
+    """Return, by request id, the answers to this unit's questions and the denials that let its work continue."""
+    sequels = (sequel for sequel in _sequels(run, task, unit) if sequel.goes_on)
+    return {id: answer for sequel in sequels for id, answer in sequel.answers.items()}

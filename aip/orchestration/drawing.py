@@ -1,8 +1,8 @@
-"""The drawing of a run's graph: boxes and lines with their places. `graph.py` draws a plan as text.
+"""Lays out a run's task graph as boxes and lines with coordinates. `graph.py` draws a plan as text instead.
 
     fold      from `FOLDED_FROM` tasks on, tasks that do the same at the same place are one box: a chain of equal tasks, and tasks
               that colour refinement does not tell apart
-    layer     a box stands one column behind the last of those that it needs
+    layer     a box is placed one column after the last of its dependencies
     order     within a column, by the mean place of the neighbours (Sugiyama, Tagawa and Toda, 1981)
     place     as near to that mean as the distance to the next box allows (isotonic regression, by pooling adjacent violators)
 
@@ -22,9 +22,9 @@ from .plan import Role
 from .run_state import Run
 from .run_tasks import COMPENSATION_SUFFIX, TaskRun
 
-FOLDED_FROM = 60  # More boxes than a screen shows legibly.
-BOXES_MAX = 400  # Beyond it nobody can read a drawing.
-POINTS_MAX = 20_000  # Of all lines together: to place so many takes a fifth of a second.
+FOLDED_FROM = 60  # From this many tasks on, similar tasks share a box, so that the graph fits a screen.
+BOXES_MAX = 400  # A drawing with more boxes is unreadable.
+POINTS_MAX = 20_000  # The most points on all lines together; placing this many takes 0.2 s.
 SPLITS_MAX = 20  # Rounds of colour refinement. Tasks that differ only further away stay one box.
 SWEEPS = 8
 
@@ -32,7 +32,7 @@ Point = tuple[int, float]
 
 
 def drawing(run: Run) -> dict[str, Any]:
-    """The boxes of a run's tasks and the lines between them; without boxes if there would be too many."""
+    """Return the boxes for a run's tasks and the lines between them. Both are empty if the graph is too large."""
     tasks = [task for task in run.order if not _is_withdrawn(task)]
     needs = _needs(tasks)
     boxes = {name: [name] for name in needs}
@@ -65,9 +65,9 @@ def _kind(task: TaskRun) -> Hashable:
 
 
 def _needs(tasks: Sequence[TaskRun]) -> dict[str, list[str]]:
-    """The tasks before each task. Tasks that join a run need none, and stand behind those that they follow."""
+    """Return each task's predecessors. Tasks added at run time have no `needs`, so they follow the task that caused them."""
     ends = [task.name for task in tasks if task.spec.role is Role.WORK and not task.dependants]
-    found = {}
+    predecessors = {}
     for task in tasks:
         needs = [need.name for need in task.needs]
         if task.is_clean_up:
@@ -78,16 +78,16 @@ def _needs(tasks: Sequence[TaskRun]) -> dict[str, list[str]]:
             needs = ends
         elif not needs and task.adder is not None:
             needs = [task.adder.name]
-        found[task.name] = list(dict.fromkeys(needs))
-    return found
+        predecessors[task.name] = list(dict.fromkeys(needs))
+    return predecessors
 
 
 def label(names: Sequence[str]) -> str:
-    """A name for all: `fetch` for fetch_0, fetch_1 and so on."""
+    """Return a common label for several task names: `fetch` for fetch_0, fetch_1 and so on."""
     if len(names) == 1:
         return names[0]
     first, last = min(names), max(names)  # All names share the prefix that these two share.
-    length = next((index for index, one in enumerate(first) if one != last[index : index + 1]), len(first))
+    length = next((index for index, char in enumerate(first) if char != last[index : index + 1]), len(first))
     return first[:length].rstrip("_-.0123456789") or names[0]
 
 
@@ -95,7 +95,7 @@ def label(names: Sequence[str]) -> str:
 
 
 def fold(needs: Edges, kinds: Mapping[str, Hashable]) -> tuple[dict[str, list[str]], dict[str, list[str]]]:
-    """The graph of groups, and the members of each. A group is named after its first member."""
+    """Group similar tasks. Return the graph of groups and each group's members; a group is named after its first member."""
     first, needs = _without_chains(needs, kinds)
     members: dict[str, list[str]] = defaultdict(list)
     for name, of in first.items():
@@ -116,7 +116,7 @@ def fold(needs: Edges, kinds: Mapping[str, Hashable]) -> tuple[dict[str, list[st
 def _without_chains(
     needs: Edges, kinds: Mapping[str, Hashable]
 ) -> tuple[dict[str, str], dict[str, list[str]]]:
-    """The first task of each chain of equal tasks, by member; and the graph in which a chain is one node."""
+    """Collapse each chain of equal tasks into one node. Return a map from task to chain head, and the collapsed graph."""
     dependants: dict[str, int] = defaultdict(int)
     for wanted in needs.values():
         for need in wanted:
@@ -134,7 +134,7 @@ def _without_chains(
 
 
 def _colours(needs: Edges, kinds: Mapping[str, Hashable]) -> dict[str, int]:
-    """The same number for nodes of the same kind, at the same depth, whose neighbours have the same numbers.
+    """Number the nodes so that nodes of the same kind and depth, whose neighbours have the same numbers, share a number.
 
     Edges between colours lead to a greater depth only, so they form no cycle.
     """
@@ -150,7 +150,7 @@ def _colours(needs: Edges, kinds: Mapping[str, Hashable]) -> dict[str, int]:
                 name: (
                     colour[name],
                     frozenset(colour[need] for need in needs[name]),
-                    frozenset(colour[one] for one in after[name]),
+                    frozenset(colour[later] for later in after[name]),
                 )
                 for name in needs
             }
@@ -170,13 +170,13 @@ def _numbered(colours: Mapping[str, Hashable]) -> dict[str, int]:
 
 
 def points_of(needs: Edges) -> int:
-    """The number of points of all lines."""
+    """Return the total number of points that the graph's lines would have."""
     column = levels(needs)
     return sum(column[name] - column[need] + 1 for name, wanted in needs.items() for need in wanted)
 
 
 def layout(needs: Edges) -> tuple[dict[str, Point], dict[tuple[str, str], list[Point]]]:
-    """The place of each node, and the points of each edge from one end to the other."""
+    """Return the position of each node, and the points of each edge from start to end."""
     column: dict[Hashable, int] = dict(levels(needs).items())
     rows: dict[int, list[Hashable]] = defaultdict(list)
     for name in order(needs):
@@ -192,36 +192,36 @@ def layout(needs: Edges) -> tuple[dict[str, Point], dict[tuple[str, str], list[P
             chains[need, name] = [need, *crossed, name]
     row = _rows(rows, chains.values())
     top = min(row.values(), default=0.0)
-    place = {one: (at, round(row[one] - top, 3)) for one, at in column.items()}
+    place = {node: (at, round(row[node] - top, 3)) for node, at in column.items()}
     return {name: place[name] for name in needs}, {
-        edge: [place[one] for one in chain] for edge, chain in chains.items()
+        edge: [place[node] for node in chain] for edge, chain in chains.items()
     }
 
 
 def _rows(columns: Mapping[int, list[Hashable]], chains: Any) -> dict[Hashable, float]:
-    """The row of each node, after some sweeps forwards and backwards. `columns` are sorted by them."""
+    """Return the row of each node, found by sweeping forwards and backwards. Sorts each of `columns` by row in place."""
     before: dict[Hashable, dict[Hashable, None]] = defaultdict(dict)
     after: dict[Hashable, dict[Hashable, None]] = defaultdict(dict)
     for chain in chains:
-        for one, other in pairwise(chain):
-            before[other][one] = after[one][other] = None
-    row = {one: float(index) for members in columns.values() for index, one in enumerate(members)}
+        for node, other in pairwise(chain):
+            before[other][node] = after[node][other] = None
+    row = {node: float(index) for members in columns.values() for index, node in enumerate(members)}
     forwards = sorted(columns)
     for sweep in range(SWEEPS):
-        near, way = (before, forwards) if sweep % 2 == 0 else (after, forwards[::-1])
-        for at in way:
+        near, indices = (before, forwards) if sweep % 2 == 0 else (after, forwards[::-1])
+        for at in indices:
             members = columns[at]
             wanted = {
-                one: sum(row[other] for other in near[one]) / len(near[one]) if near[one] else row[one]
-                for one in members
+                node: sum(row[other] for other in near[node]) / len(near[node]) if near[node] else row[node]
+                for node in members
             }
             members.sort(key=wanted.__getitem__)
-            row.update(zip(members, apart([wanted[one] for one in members]), strict=True))
+            row.update(zip(members, apart([wanted[node] for node in members]), strict=True))
     return row
 
 
 def apart(wanted: Sequence[float]) -> list[float]:
-    """The places nearest to the wanted ones (least squares), in the same order and at least 1 apart."""
+    """Return the positions nearest to `wanted` (least squares) that keep their order and are at least 1 apart."""
     blocks: list[tuple[float, int]] = []  # The sum and the number of the places of each block.
     for index, place in enumerate(wanted):
         total, count = place - index, 1
@@ -229,7 +229,7 @@ def apart(wanted: Sequence[float]) -> list[float]:
             last = blocks.pop()
             total, count = total + last[0], count + last[1]
         blocks.append((total, count))
-    found: list[float] = []
+    places: list[float] = []
     for total, count in blocks:
-        found += [total / count + index for index in range(len(found), len(found) + count)]
-    return found
+        places += [total / count + index for index in range(len(places), len(places) + count)]
+    return places

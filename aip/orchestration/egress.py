@@ -19,7 +19,7 @@ from .parse import agents
 
 
 def is_egress(use: str, config: Mapping[str, Any]) -> bool:
-    """Whether an agent with this `use` and `config` sends its arguments out of the platform."""
+    """Return whether an agent with this `use` and `config` sends its arguments out of the platform."""
     if use in agents.MODEL_AGENTS:
         from ..models.profiles.names import is_relayed
 
@@ -28,12 +28,13 @@ def is_egress(use: str, config: Mapping[str, Any]) -> bool:
 
 
 def is_here(url: str) -> bool:
-    """Whether the URL certainly leads to this machine. Its names and addresses in a network are not known here."""
+    """Return whether the URL's host is loopback. This machine's network names and addresses do not count."""
     try:
         host = urlsplit(url).hostname or ""
     except ValueError:
         return False
-    if host == "localhost" or host.endswith(".localhost"):  # RFC 6761, 6.3: always this machine.
+    # These names always mean this machine (RFC 6761, 6.3).
+    if host == "localhost" or host.endswith(".localhost"):
         return True
     try:
         address = ip_address(host)

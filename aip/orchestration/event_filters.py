@@ -21,7 +21,7 @@ import msgspec
 
 from .event_types import OPEN_ENDED, names_of
 
-UNLISTED = "+"  # Before a name that is newer than `event_types.py`.
+UNLISTED = "+"  # The prefix for an event name that is newer than the lists in `event_types.py`.
 SIMILARITY_MIN = 0.85  # A misspelled name is at least this similar to the right one.
 # The action with which each kind of post on GitHub begins.
 GITHUB_POSTS = {
@@ -33,8 +33,9 @@ GITHUB_POSTS = {
 GITHUB_REVISIONS = ("edited", "deleted")
 SLACK_POSTS = (None, "bot_message", "file_share", "me_message", "thread_broadcast")  # Subtypes of `message`.
 SLACK_REVISIONS = ("message_changed", "message_deleted")
-SLACK_SUBSCRIPTIONS = {"channel": "channels", "group": "groups"}  # Where they differ from `channel_type`.
-# An object of Stripe has each of these events once. Others, such as `updated`, can rightly come again with equal data.
+# The subscription names that differ from `channel_type`.
+SLACK_SUBSCRIPTIONS = {"channel": "channels", "group": "groups"}
+# A Stripe object has each of these events only once. Others, such as `updated`, may legitimately repeat with equal data.
 STRIPE_ONCE = (".created", ".succeeded", ".completed", ".paid", ".async_payment_succeeded")
 NEVER_DELIVERED = {
     "github": ("ping",),
@@ -61,7 +62,7 @@ class Filter(Protocol):
 class Fault(NamedTuple):
     message: str
     hint: str
-    is_mistake: bool  # Otherwise the name may be newer than the lists.
+    is_mistake: bool  # False if the name may just be newer than AIP's lists.
 
 
 def why_unwanted(trigger: Filter, event: Mapping[str, Any]) -> str:
@@ -78,7 +79,8 @@ def why_unwanted(trigger: Filter, event: Mapping[str, Any]) -> str:
         subtype, place = post.get("subtype") or None, str(post.get("channel_type"))
         if subtype in SLACK_POSTS:
             names = [f"message.{part}" for part in (SLACK_SUBSCRIPTIONS.get(place, place), subtype) if part]
-        elif f"message.{subtype}" in patterns:  # Not by `message.*`, which reads as all kinds of channels.
+        # `message.*` must not match here, since users read it as "all kinds of channels".
+        elif f"message.{subtype}" in patterns:
             return ""
         else:
             needs_name = not takes_follow_ups or subtype in SLACK_REVISIONS
@@ -105,24 +107,24 @@ def occurrence_of(sender: str, event: Mapping[str, Any]) -> str:
 
 
 def fault_of(sender: str, pattern: str) -> Fault | None:
-    """Say why an item of `events` matches nothing that the sender is known to send."""
+    """Return the fault of an `events` pattern that matches no known event of the sender, or None if it is fine."""
     if sender not in OPEN_ENDED:
         return None
     if pattern.removeprefix(UNLISTED) in NEVER_DELIVERED[sender]:
         return Fault("is never passed on to a trigger", "remove it", True)
     if pattern.startswith((UNLISTED, *OPEN_ENDED[sender])):
         return None
-    known = names_of(sender)
-    # As in `why_unwanted`, only a pattern with a dot sees the second part of a name of GitHub or Slack.
+    names = names_of(sender)
+    # As in `why_unwanted`, only a pattern with a dot is matched against the second part of a GitHub or Slack event name.
     is_detailed = sender != "stripe" and "." in pattern
     if any(
-        fnmatchcase(name, pattern) for name in known if is_detailed or sender == "stripe" or "." not in name
+        fnmatchcase(name, pattern) for name in names if is_detailed or sender == "stripe" or "." not in name
     ):
         return None
-    meant = [name for name in sorted(known) if name.endswith(f".{pattern}")][:1]
-    if any(name.startswith(f"{pattern}.") for name in known):
+    meant = [name for name in sorted(names) if name.endswith(f".{pattern}")][:1]
+    if any(name.startswith(f"{pattern}.") for name in names):
         meant = [f"{pattern}.*"]
-    meant = meant or difflib.get_close_matches(pattern[:100].lower(), sorted(known), 1, SIMILARITY_MIN)
+    meant = meant or difflib.get_close_matches(pattern[:100].lower(), sorted(names), 1, SIMILARITY_MIN)
     hint = f"if {sender} has added it since this version of AIP, write {UNLISTED} before it"
     return Fault(
         f"matches no event that {sender} sends",

@@ -15,15 +15,15 @@ _EXPRESSION = re.compile(r"\$\{\{(.*?)\}\}", re.DOTALL)
 
 @functools.lru_cache(256)
 def parts_of(template: str) -> tuple[str | Expression, ...]:
-    """Raises `ExpressionInvalid`, and `UsageError` for an expression without an end."""
+    """Split a name template into text and expressions. Raises `ExpressionInvalid`, or `UsageError` if `}}` is missing."""
     parts = _EXPRESSION.split(template)
     if any("${{" in text for text in parts[::2]):
-        raise UsageError("an expression has no end", hint="close it with }}")
+        raise UsageError("an expression has no end marker", hint="close it with }}")
     return tuple(Expression(text, ("event",)) if at % 2 else text for at, text in enumerate(parts))
 
 
 def name_of(template: str, event: Mapping[str, Any]) -> str:
-    """Raises `InvalidPayload` for an event that lacks a part of the name: guessed, it might end the wrong wait."""
+    """Fill in the name template from an event. Raise `InvalidPayload` for a missing part: a guess might end the wrong wait."""
     name = ""
     for part in parts_of(template):
         try:
@@ -32,7 +32,7 @@ def name_of(template: str, event: Mapping[str, Any]) -> str:
             raise InvalidPayload(f"this event cannot be named: {error.message}") from None
         if not isinstance(part, str) and (type(value) not in (str, int) or value == ""):
             raise InvalidPayload(
-                f"this event cannot be named: {part.text.strip()} is no text or whole number"
+                f"this event cannot be named: {part.text.strip()} is not a text or whole number"
             )
         name += str(value)
     return name

@@ -115,13 +115,13 @@ _TABLES = {
     treasury.received_credit:created,failed,succeeded treasury.received_debit:created
     """,
 }
-# The sender's users choose how these names go on. Stripe's thin events are not listed.
+# Event names with these prefixes are not checked: the sender's users choose the rest, and Stripe's thin events are not listed.
 OPEN_ENDED = {"github": ("repository_dispatch.",), "slack": ("/",), "stripe": ("v1.", "v2.")}
 
 
 @cache
 def names_of(sender: str) -> frozenset[str]:
-    """Return the sender's names. Unlike Stripe's, a type of GitHub or Slack is a name without its second part, too."""
+    """Return the event names of a sender. For GitHub and Slack, a bare type such as `issues` is also a name."""
     names: set[str] = set()
     for row in _TABLES[sender].split():
         first, _, seconds = row.partition(":")

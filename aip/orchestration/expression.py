@@ -10,11 +10,11 @@ Guarantees
   the limit is refused within microseconds.
 - Results are plain JSON. Timestamps and durations become texts; bytes, infinities and keys that are no strings are refused.
 - Errors are `ExpressionInvalid` or `ExpressionFailed`, even if the library panics. They name the expression, the place and a
-  cure.
+  fix.
 - References are exact. `tasks` must be followed by a task's name as written, so that every dependency is known before the run.
 
 Not guaranteed: types are not checked before there are values (`parse.check` does that, by the agents' schemas), and there is no
-limit in wall-clock time: the limit on steps stands for it (about 1 s at WORK_MAX on a slow core).
+limit in wall-clock time: the limit on steps takes its place (about 1 s at WORK_MAX on a slow core).
 
 Evaluation takes the cheapest of three ways. A constant is returned as it is. A plain path (`tasks.find.output.url`) is looked up
 in Python, without copying the value through the library. Everything else is compiled once and sees only the paths that it names.
@@ -57,7 +57,8 @@ from .cel_functions import ADDED, FAULTS, rewritten
 if TYPE_CHECKING:
     from cel import Program
 
-MEASURE_STEPS = 10  # The estimate walks each value in Python, which is so much slower than the library.
+# The estimate walks each value in Python, which is this many times slower than the library.
+MEASURE_STEPS = 10
 EXPRESSIONS_CACHED_MAX = 16_384  # Enough for one large plan; an entry takes about 2 KB.
 
 TASK_FIELDS = ("output", "outputs", "status", "added")
@@ -73,7 +74,7 @@ _TEST_FIRST = "test whether it is there first: has(…) ? … : …"
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A path that an expression reads, as far as it is written out. `tested`: it stands inside `has(…)`."""
+    """The literal part of a path that an expression reads. `tested` is true if the path is inside `has(…)`."""
 
     path: FieldPath
     at: int
@@ -81,7 +82,7 @@ class Reference:
 
 
 class Effort(threading.local):
-    """The steps of all evaluations in a thread so far. A run measures its own steps by it, without a clock."""
+    """Counts the steps of all evaluations in a thread, so that a run can measure its own work without a clock."""
 
     steps = 0
 
@@ -106,9 +107,9 @@ class Expression:
     def __init__(
         self, text: str, roots: tuple[str, ...] | None = ROOTS, *, is_condition: bool = False
     ) -> None:
-        """`roots`: the names that it may read, if they are not those of a plan; None for any.
+        """`roots` lists the top-level names that the expression may read: by default those of a plan, or any if None.
 
-        `is_condition`: numbers and nulls are read as in a condition on arguments (`cel_functions.py`).
+        With `is_condition`, numbers and nulls follow the rules for conditions on arguments (`cel_functions.py`).
         """
         self._is_condition = is_condition
         self.text = text
@@ -129,13 +130,14 @@ class Expression:
         for reference in self.references:
             _check_reference(reference, text, roots)
         self._projection = frozenset(
-            _projected(one.path) if roots is ROOTS else one.path[:1] for one in self.references
+            _projected(reference.path) if roots is ROOTS else reference.path[:1]
+            for reference in self.references
         )
         if self.tree is not None:
             self._compile(rewritten(text, self.tree, is_condition=is_condition))
 
     def evaluate(self, scope: Mapping[str, Any]) -> Any:
-        """The value as plain JSON. Raises `ExpressionFailed`."""
+        """Evaluate the expression and return its value as plain JSON. Raises `ExpressionFailed`."""
         if self.is_path:
             return self._look_up(scope, self.references[0])
         assert self.tree is not None
@@ -155,30 +157,33 @@ class Expression:
 
     def _compile(self, source: str) -> None:
         try:
-            self._program = cel.compile(self.text)  # First as it is written, for the place of an error.
+            # Compile the original text first, so that errors have its offsets.
+            self._program = cel.compile(self.text)
             if "size" in self._program.functions():
                 source = TOKEN.sub(_renamed, source)
             if source != self.text:
                 self._program = cel.compile(source)
                 called = self._program.functions()
                 self._functions = {
-                    name: one for name, one in {"size_": _size, **ADDED}.items() if name in called
+                    name: function for name, function in {"size_": _size, **ADDED}.items() if name in called
                 }
         except (KeyboardInterrupt, SystemExit, MemoryError):
             raise
         except BaseException as error:  # noqa: BLE001 - as above
-            found = re.search(r"<input>:(\d+):(\d+): ([^\n]*)", str(error))
-            what = found[3].partition(" expecting ")[0] if found else "the expression cannot be compiled"
-            at = _offset(self.text, int(found[1]), int(found[2])) if found else 0
-            raise ExpressionInvalid(what, self.text, at) from None
+            located = re.search(r"<input>:(\d+):(\d+): ([^\n]*)", str(error))
+            problem = (
+                located[3].partition(" expecting ")[0] if located else "the expression cannot be compiled"
+            )
+            at = _offset(self.text, int(located[1]), int(located[2])) if located else 0
+            raise ExpressionInvalid(problem, self.text, at) from None
 
     def _look_up(self, scope: Mapping[str, Any], reference: Reference) -> Any:
         value: Any = scope
         for depth, name in enumerate(reference.path):
             if not isinstance(value, Mapping):
-                whole = ".".join(reference.path[:depth])
+                parent = ".".join(reference.path[:depth])
                 raise ExpressionFailed(
-                    f"`{whole}` is {kind_of(value)}, which has no field `{name}`", self.text, reference.at
+                    f"`{parent}` is {kind_of(value)}, which has no field `{name}`", self.text, reference.at
                 )
             if name not in value:
                 self._missing(reference.path[:depth], name, value, reference.at)
@@ -211,7 +216,7 @@ class Expression:
             raise ExpressionFailed(fault, self.text) from None
         for reference in self.references:
             if not reference.tested and isinstance(error, KeyError):
-                # Raises an error that names the missing path, if it is written out.
+                # This raises an error that names the missing path, if the path is literal.
                 self._look_up(scope, reference)
         text, hint = str(error).strip("'\""), ""
         match error:
@@ -242,7 +247,7 @@ class Expression:
         if isinstance(value, datetime):
             return value.isoformat().replace("+00:00", "Z")
         if isinstance(value, timedelta):
-            # The form of protobuf's JSON mapping.
+            # Durations are formatted as in protobuf's JSON mapping.
             return f"{value.total_seconds():.6f}".rstrip("0").rstrip(".") + "s"
         hint = "convert it with string()" if not isinstance(value, dict) else "keys must be strings"
         raise ExpressionFailed(f"the result, {kind_of(value)}, is not JSON", self.text, hint=hint)
@@ -250,12 +255,12 @@ class Expression:
 
 @lru_cache(maxsize=EXPRESSIONS_CACHED_MAX)
 def expression(text: str) -> Expression:
-    """The expression of this text, cached: the same text gives the same object. Raises `ExpressionInvalid`."""
+    """Return the cached `Expression` for this text, compiling it on first use. Raises `ExpressionInvalid`."""
     return Expression(text)
 
 
 def _references(node: Node, bound: frozenset[str], text: str, tested: bool = False) -> Iterator[Reference]:
-    """Every path that the tree reads from the scope. `bound` has the variables of the macros around the node."""
+    """Yield every path that the tree reads from the scope. `bound` holds the variables of the enclosing macros."""
     path = path_of(node, bound)
     if path:
         yield Reference(path, node.start, tested)
@@ -300,7 +305,7 @@ def _check_reference(reference: Reference, text: str, roots: tuple[str, ...] | N
 
 
 def _projected(path: FieldPath) -> FieldPath:
-    """The part of a path that selects what the library gets; the library looks up the rest."""
+    """Return the prefix of a path whose value is passed to the CEL library, which looks up the rest."""
     return path[: {"tasks": 3, "inputs": 2, "run": 2}.get(path[0], 1)]
 
 
@@ -326,7 +331,7 @@ def _renamed(token: re.Match[str]) -> str:
 
 
 def _size(value: Any) -> int | None:
-    """The number of characters or members; null for other values, because an exception here would be printed to stderr."""
+    """Return the number of characters or members. Other types give None, since the library would print an exception."""
     return len(value) if isinstance(value, str | bytes | list | dict) else None
 
 
@@ -384,8 +389,8 @@ class Template:
         """The names that the expressions refer to: `inputs.topic`, `tasks.find`, `item`, `index`, `run.id`."""
         return frozenset(
             ".".join(reference.path[: 1 if reference.path[0] in ("item", "index") else 2])
-            for one in self.expressions
-            for reference in one.references
+            for parsed in self.expressions
+            for reference in parsed.references
         )
 
     @property
@@ -393,27 +398,27 @@ class Template:
         """The tasks that the expressions refer to, in order of first mention."""
         names = (
             reference.path[1]
-            for one in self.expressions
-            for reference in one.references
+            for parsed in self.expressions
+            for reference in parsed.references
             if reference.path[0] == "tasks"
         )
         return tuple(dict.fromkeys(names))
 
     def evaluate(self, scope: Mapping[str, Any]) -> Any:
-        """The value as plain JSON. Raises `ExpressionFailed`, and `ExpressionInvalid` if the template was never parsed before."""
+        """Return the template's value as plain JSON. Raises `ExpressionFailed`, or `ExpressionInvalid` on first use."""
         self._read()
         return _evaluate(self._tree, scope)
 
     def known(self, unknown: Any) -> Any:
-        """The value as far as it is known before the run: each string that contains an expression becomes `unknown`."""
+        """Return the value as far as it is known before the run: each string with an expression becomes `unknown`."""
         self._read()
         return _known(self._tree, unknown)
 
     def _read(self) -> None:
         if self._tree is _UNREAD:
-            found: list[Expression] = []
-            tree = _tree(self.source, found, 0)
-            self._expressions = tuple(found)
+            expressions: list[Expression] = []
+            tree = _tree(self.source, expressions, 0)
+            self._expressions = tuple(expressions)
             self._tree = tree
 
 
@@ -429,7 +434,7 @@ class _Text:
 
 
 def split(text: str) -> list[_Part]:
-    """The texts and expressions of one string, in order. Errors carry the `offset` within the string."""
+    """Split a string into its literal parts and expressions, in order. Errors carry their `offset` in the string."""
     parts: list[_Part] = []
     done = 0
     while marker := _MARKER.search(text, done):
@@ -454,7 +459,7 @@ def split(text: str) -> list[_Part]:
 
 
 def _tree(value: Any, found: list[Expression], depth: int) -> Any:
-    """The value with every string that contains expressions replaced by an `Expression` or a `_Text`."""
+    """Return `value` with each string that contains expressions replaced by an `Expression` or a `_Text`."""
     if isinstance(value, str):
         if "${{" not in value:
             return value

@@ -17,19 +17,19 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from .plan import Plan, TaskSpec
 
-# With more edges a drawing shows all of them: a reduction takes time in tasks times edges.
+# Above this many edges, redundant ones are drawn too, since transitive reduction takes O(tasks * edges) time.
 DRAWN_EDGES_MAX = 2_000
 INDENT_CHARS_MAX = 120  # Deeper tasks are not indented further.
 Edges = Mapping[str, Sequence[str]]
 
 
 def edges(plan: Plan) -> dict[str, tuple[str, ...]]:
-    """The dependencies of each task."""
+    """Return the dependencies of each task."""
     return {name: task.needs for name, task in plan.tasks.items()}
 
 
 def cycle(needs: Edges) -> list[str]:
-    """One cycle, in which each task is needed by the next and the first is also the last; empty if there is none."""
+    """Return one dependency cycle, or [] if there is none. Each task is needed by the next, and the last is the first."""
     if _is_ordered(needs):
         return []
     sorter = graphlib.TopologicalSorter(needs)
@@ -41,22 +41,22 @@ def cycle(needs: Edges) -> list[str]:
 
 
 def order(needs: Edges) -> list[str]:
-    """The tasks, each after all that it needs, otherwise in the order of the file."""
+    """Return the tasks in topological order, and otherwise in the order of the file."""
     return list(graphlib.TopologicalSorter(needs).static_order())
 
 
 def first_ready(plan: Plan) -> list[str]:
-    """The tasks that can start at once."""
+    """Return the tasks that have no dependencies."""
     return [name for name, task in plan.tasks.items() if not task.needs]
 
 
 def upward_ranks(plan: Plan, weights: Mapping[str, float] | None = None) -> dict[str, float]:
-    """The rank of each task: its weight (1 if none is given) plus that of the heaviest path of tasks that wait for it."""
+    """Return each task's rank: its weight (default 1) plus the weight of the heaviest path of tasks that wait for it."""
     return _ranks(edges(plan), weights or {})
 
 
 def critical_path(plan: Plan, weights: Mapping[str, float] | None = None) -> tuple[list[str], float]:
-    """The heaviest path, first task first, and its weight."""
+    """Return the heaviest path, in execution order, and its weight."""
     needs = edges(plan)
     if not needs:
         return [], 0.0
@@ -71,15 +71,15 @@ def critical_path(plan: Plan, weights: Mapping[str, float] | None = None) -> tup
 
 
 def levels(needs: Edges) -> dict[str, int]:
-    """By task: how many tasks have to end one after the other before it can start."""
-    found: dict[str, int] = {}
+    """Return each task's depth: the length of the longest chain of tasks that must end before it can start."""
+    depths: dict[str, int] = {}
     for name in order(needs):
-        found[name] = 1 + max((found[need] for need in needs[name]), default=-1)
-    return found
+        depths[name] = 1 + max((depths[need] for need in needs[name]), default=-1)
+    return depths
 
 
 def as_text(plan: Plan) -> str:
-    """A tree in which each task is below the deepest one that it needs; `also` names the others."""
+    """Draw the plan as a text tree. Each task is below its deepest dependency, and `also after` names the others."""
     needs = drawn(edges(plan))
     level = levels(needs)
     children: dict[str | None, list[str]] = {}
@@ -102,7 +102,7 @@ def as_text(plan: Plan) -> str:
 
 
 def as_mermaid(plan: Plan) -> str:
-    """A flowchart in the language of mermaid.js.org; the critical path is drawn thick."""
+    """Draw the plan as a Mermaid flowchart (mermaid.js.org), with the critical path in thick lines."""
     on_path = set(critical_path(plan)[0])
     lines = ["flowchart TD"]
     for name, task in plan.tasks.items():
@@ -114,7 +114,7 @@ def as_mermaid(plan: Plan) -> str:
 
 
 def as_dot(plan: Plan) -> str:
-    """A graph in the DOT language of graphviz.org; the critical path is drawn bold."""
+    """Draw the plan in the DOT language (graphviz.org), with the critical path in bold."""
     on_path = set(critical_path(plan)[0])
     lines = [f'digraph "{plan.name}" {{', "  rankdir=TB;", '  node [shape=box, fontname="sans-serif"];']
     for name, task in plan.tasks.items():
@@ -127,7 +127,7 @@ def as_dot(plan: Plan) -> str:
 
 
 def _is_ordered(needs: Edges) -> bool:
-    """Whether each task is written after all that it needs. Most plans are, and need no sorting."""
+    """Return whether each task is listed after all its dependencies. Most plans are, and so need no sorting."""
     seen: set[str] = set()
     for name, wanted in needs.items():
         if not seen.issuperset(wanted):
@@ -138,7 +138,7 @@ def _is_ordered(needs: Edges) -> bool:
 
 def _ranks(needs: Edges, weights: Mapping[str, float]) -> dict[str, float]:
     ranks = dict.fromkeys(needs, 0.0)
-    # Until its turn `ranks` has the heaviest rank of those that wait for it.
+    # Until a task is visited, its entry holds the highest rank among its dependants.
     for name in reversed(list(needs) if _is_ordered(needs) else order(needs)):
         rank = ranks[name] = ranks[name] + weights.get(name, 1.0)
         for need in needs[name]:
@@ -156,10 +156,10 @@ def _dependants(needs: Edges) -> dict[str, list[str]]:
 
 
 def drawn(needs: Edges) -> dict[str, list[str]]:
-    """The edges that do not follow from others; all of them if there are too many to find out."""
+    """Return the edges to draw: the transitive reduction, or all edges if the graph is too large to reduce."""
     if sum(map(len, needs.values())) > DRAWN_EDGES_MAX:
         return {name: list(wanted) for name, wanted in needs.items()}
-    import networkx  # Only for drawings: importing it takes longer than checking a plan.
+    import networkx  # Imported late because the import takes longer than checking a plan.
 
     graph: networkx.DiGraph[str] = networkx.DiGraph()
     graph.add_nodes_from(needs)
@@ -174,10 +174,10 @@ def _with_last(names: Iterable[str]) -> list[tuple[str, bool]]:
 
 
 def _label(task: TaskSpec) -> str:
-    """A label made of names only, so that it needs no escaping in any of the languages."""
+    """Return a task's label. It contains only names, so it needs no escaping in any output format."""
     if task.gate is not None:
         return f"{task.name}: a person decides"
-    what = task.capability if task.plan is None else "a run of a plan"
-    who = f" by {len(task.vote.voters)} voters" if task.vote else f" by {task.agent}" if task.agent else ""
-    each = " for each item" if task.for_each else ""
-    return f"{task.name}: {what}{who}{each}"
+    action = task.capability if task.plan is None else "a run of a plan"
+    actor = f" by {len(task.vote.voters)} voters" if task.vote else f" by {task.agent}" if task.agent else ""
+    repeat = " for each item" if task.for_each else ""
+    return f"{task.name}: {action}{actor}{repeat}"

@@ -18,13 +18,13 @@ from .expression import Template
 if TYPE_CHECKING:
     from .schedules import Schedule
 
-BID = "bid"  # The capability of every agent that takes part in auctions.
+BID = "bid"  # The capability that an agent needs to take part in auctions.
 CREDITS = "credits"  # The unit in which the winner of an auction is paid, unless the plan names dollars.
 USD_MICRO = "usd_micro"
 
 
 class When(StrEnum):
-    """Which ends of its dependencies let a task start (`ready_queue.release`)."""
+    """The outcomes of its dependencies that allow a task to start (see `ready_queue.release`)."""
 
     ALL_OK = "all_ok"
     NONE_FAILED = "none_failed"
@@ -44,10 +44,10 @@ class Role(StrEnum):
     """The purpose of a task."""
 
     WORK = "work"
-    UNDO = "undo"  # `compensate`
-    CLOSE = "close"  # `finally`
+    UNDO = "undo"  # The task is a `compensate` call.
+    CLOSE = "close"  # The task is declared under `finally`.
     BIDS = "bids"  # Collects the bids for an auctioned task.
-    APPROVAL = "approval"  # Asks a person whether an attempt may do what policy wants approved.
+    APPROVAL = "approval"  # Asks a person for an approval that a policy requires.
 
 
 class Isolation(StrEnum):
@@ -78,7 +78,7 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """`attempts` includes the first one. `on` names error families: transient, timeout, agent_lost, any."""
+    """A task's retry policy. `attempts` includes the first. `on` names error families: transient, timeout, agent_lost, any."""
 
     attempts: int = 3
     backoff: Backoff = field(default_factory=Backoff)
@@ -114,11 +114,11 @@ class AgentSpec:
     restart: Restart
     position: Position
     config: Mapping[str, Any] = field(default_factory=dict)  # Static JSON; secrets by reference only.
-    effects: tuple[str, ...] = ()  # The connectors of effects.yaml that it may use.
-    image: str = ""  # The image of its container, by digest; "" for a sandbox over this machine's own Python.
-    node: str = ""  # The kind of node that it runs on; "" for ordinary nodes.
-    data: str = ""  # The name of its data folder, on the control node.
-    key: Template | None = None  # Of a standing agent, which all runs share; None for one of the run.
+    effects: tuple[str, ...] = ()  # The connectors of effects.yaml that the agent may use.
+    image: str = ""  # The container image, by digest; "" for a sandbox that uses the host's Python.
+    node: str = ""  # The kind of node that the agent runs on; "" for ordinary nodes.
+    data: str = ""  # The name of the agent's data folder on the control node.
+    key: Template | None = None  # The key of an agent that all runs share; None if each run has its own.
 
 
 class Method(StrEnum):
@@ -135,10 +135,10 @@ class Market:
     """A sealed-bid auction among agents for each item of a task (`vote.py`)."""
 
     bidders: tuple[str, ...]
-    max_price: int  # In `unit`.
+    max_price: int  # The highest price per item, in `unit`.
     bid_timeout_s: float
-    by_reputation: bool = False  # The lowest price for each unit of reputation wins, not the lowest price.
-    unit: str = CREDITS  # Or `USD_MICRO`.
+    by_reputation: bool = False  # If true, the lowest ratio of price to reputation wins.
+    unit: str = CREDITS  # Either `CREDITS` or `USD_MICRO`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,11 +153,12 @@ class Vote:
     quorum: int
     threshold: float = 0.5
     method: Method = Method.MAJORITY
-    # By voter's name; None if the plan sets none, or if reputation decides.
+    # The weights by voter name; None if the plan sets none or reputation decides.
     weights: Mapping[str, int] | None = None
     by_reputation: bool = False
-    deadline_s: float | None = None  # From the first voter's start; later answers do not count.
-    max_price: int = 0  # For auctions, in `unit`.
+    # The time limit from the first voter's start; later answers do not count.
+    deadline_s: float | None = None
+    max_price: int = 0  # The highest price in an auction, in `unit`.
     unit: str = CREDITS
 
 
@@ -165,7 +166,7 @@ class Vote:
 class Gate:
     """A question to a person. It opens only if the task's `if` is true; `default` is the decision when it expires.
 
-    With a `schema` it is the question of an agent, which gets the answer.
+    If `schema` is set, the question comes from an agent, and the answer is passed to that agent.
     """
 
     question: Template
@@ -173,7 +174,7 @@ class Gate:
     expires_s: float | None
     default: str  # "approve" | "deny"
     schema: Mapping[str, Any] | None = None
-    exclude_requester: bool = False  # The person who has submitted the run may not decide.
+    exclude_requester: bool = False  # If true, the person who submitted the run may not decide.
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,13 +218,13 @@ class TaskSpec:
     agent: str | None = None  # None for a gate, and for a capability whose agent the registry finds.
     capability: str | None = None
     arguments: Template
-    needs: tuple[str, ...] = ()  # Written ones first, then those that expressions refer to, each once.
+    needs: tuple[str, ...] = ()  # Explicit dependencies, then those from expressions, without duplicates.
     for_each: Template | None = None
-    condition: Template | None = None  # `if`
+    condition: Template | None = None  # The task's `if`.
     when: When
     retry: Retry
-    timeout_s: float | None = None  # For one attempt, from its start to its end.
-    deadline_s: float | None = None  # For the task with all its attempts, from its first start.
+    timeout_s: float | None = None  # The time limit of one attempt.
+    deadline_s: float | None = None  # The time limit of all attempts together, from the first start.
     idempotency_key: Template | None = None
     gate: Gate | None = None
     vote: Vote | None = None
@@ -231,16 +232,16 @@ class TaskSpec:
     position: Position
     role: Role = Role.WORK
     priority: Priority = Priority.NORMAL
-    max_parallel: int | None = None  # Attempts of this task at the same time.
+    max_parallel: int | None = None  # The most concurrent attempts of this task.
     allow_failures: Tolerance | None = None
-    labels: Mapping[str, str] = field(default_factory=dict)  # Set on its envelopes, for policy and `limits`.
+    labels: Mapping[str, str] = field(default_factory=dict)  # Put on its messages, for policies and `limits`.
     heartbeat_s: float | None = None  # An attempt that reports no progress for so long counts as lost.
     output: OutputRule | None = None
     compensate: Compensation | None = None
     market: Market | None = None
     plan: str | None = None  # The file of another plan, relative to this one: the task runs that plan.
-    may: tuple[str, ...] = ()  # Capabilities that agents may call while they work on it; empty: no limit.
-    rates: str | None = None  # The task whose agents its answer grades, for their reputation.
+    may: tuple[str, ...] = ()  # The capabilities that agents may call for this task; empty means all.
+    rates: str | None = None  # The task whose agents this task grades, for their reputation.
 
     @property
     def voter_count(self) -> int:
@@ -254,7 +255,7 @@ class TaskSpec:
         return unit % self.voter_count
 
     def agent_of(self, unit: int) -> str | None:
-        """The plan's name of the agent that does this unit; None if the registry or an auction chooses one."""
+        """Return the plan's name for the agent that does this unit, or None if the registry or an auction chooses it."""
         return self.vote.voters[self.voter_of(unit)] if self.vote else self.agent
 
 
@@ -273,10 +274,10 @@ class PlanLimits:
     concurrency: int = 64
     budget: Mapping[str, int] = field(default_factory=dict)
     on_exceeded: OnExceeded = OnExceeded.PAUSE
-    # By `label=value`: attempts at the same time.
+    # The most concurrent attempts for each `label=value`.
     concurrency_by_label: Mapping[str, int] = field(default_factory=dict)
     dynamic_tasks: int = 0  # How many tasks agents may add to a run.
-    # By kind of node, one at most: the most for a slot and hour, in micro-dollars.
+    # The highest bid per slot and hour in micro-dollars, for at most one kind of node.
     slot_price: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -286,19 +287,20 @@ class EnvironmentSpec:
 
     position: Position
     env: Mapping[str, str]
-    files: tuple[str, ...] | None  # `env_file`.
+    files: tuple[str, ...] | None  # The files named by `env_file`.
     workdir: str
     scratch_files: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RulesSpec:
-    """The key `rules`: the path of a `file`, relative to the plan, or the rules themselves."""
+    """The value of a plan's `rules`: either the path of a `file`, relative to the plan, or `inline` rules."""
 
     position: Position
     file: str
     inline: Any
-    lines: Mapping[tuple[str | int, ...], int]  # Of the parts of `inline`, by their paths in a rules file.
+    # The line of each part of `inline`, by its path in a rules file.
+    lines: Mapping[tuple[str | int, ...], int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,22 +316,23 @@ class Plan:
     # `finally`: these tasks run last, whatever happened.
     closing: Mapping[str, TaskSpec] = field(default_factory=dict)
     defaults: Defaults = Defaults()
-    together: bool = False  # Its own agents run on one node.
+    together: bool = False  # If true, the plan's own agents run on one node.
     description: str = ""
-    schedules: tuple[tuple[Schedule, Mapping[str, Any]], ...] = ()  # With inputs. Their `plan` is a file.
+    # Each schedule with its inputs. `Schedule.plan` is a file name here.
+    schedules: tuple[tuple[Schedule, Mapping[str, Any]], ...] = ()
     triggers: tuple[dict[str, Any], ...] = ()
     trigger_positions: Mapping[str, Position] = field(default_factory=dict)
-    is_explicit: bool = False  # `apiVersion: aip/v2`.
+    is_explicit: bool = False  # True for `apiVersion: aip/v2`.
     refuses_ungoverned: bool = False
-    repeated_tools: tuple[str, ...] | None = None  # `repeat_framework_tools`.
-    shows_approvers_steps: bool = False  # `approvers_see: steps`.
+    repeated_tools: tuple[str, ...] | None = None  # The value of `repeat_framework_tools`.
+    shows_approvers_steps: bool = False  # True for `approvers_see: steps`.
     environment: EnvironmentSpec | None = None
     chat_approvals: str = "blocking"
     rules: RulesSpec | None = None
 
     @property
     def serves(self) -> tuple[str, ...]:
-        """The agents that are called from outside, by their names in the plan: a plan without tasks is a service.
+        """The names of the agents that can be called from outside. Only a service (a plan without tasks) has any.
 
         Its models and tools are not among them, nor agents with a `key`, which have addresses of their own.
         """
@@ -337,5 +340,5 @@ class Plan:
             return ()
         parts = ("models.", "tools.")
         return tuple(
-            name for name, one in self.agents.items() if one.key is None and not name.startswith(parts)
+            name for name, spec in self.agents.items() if spec.key is None and not name.startswith(parts)
         )

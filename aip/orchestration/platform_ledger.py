@@ -6,9 +6,10 @@
     per_person.per_day.tokens    one person in those runs                  the same
     triggers.NAME.per_day.tokens one trigger of those runs                 the same
 
-The limits come with each hold, so a budget is raised by naming a higher one. A hold fits all its limits or is refused. It counts
-in full until it is settled, and always in the period in which it was granted, so the turn of a period frees nothing twice.
-Sums are kept by period and leave with it. A hold touches only its own sums, however many people and days there are.
+Each hold carries its limits, so a budget is raised by sending a hold with a higher limit. A hold either fits all its limits or
+is refused. It counts in full until it is settled, and always in the period in which it was granted, so the start of a new
+period frees nothing twice. Sums are kept per period and are dropped with it. A hold touches only its own sums, however many
+people and days there are.
 
 A run's own budget is in its own journal, from which its scheduler replays (`budget.py`). It is only reported here (`Terms`).
 """
@@ -35,11 +36,15 @@ FORM = Form()
 CHANGE = 1
 USD = "usd_micro"
 NEARLY_PERCENT = 80
-SUMS_MAX = 1_000_000  # Of one period: a sum for each person and limit, of some 200 bytes.
+SUMS_MAX = 1_000_000  # The most sums in one period. There is one per person and limit, of about 200 bytes.
 
 
 class Account(msgspec.Struct, frozen=True, array_like=True):
-    """`payer`: the account of a project whose quota also applies. After `kept_until_s` the spending is forgotten; 0: never."""
+    """A named set of limits.
+
+    `payer` is the account of a project whose quota also applies. The spending is forgotten after `kept_until_s`, unless that is
+    0.
+    """
 
     name: str
     limits: dict[str, int] = {}
@@ -50,11 +55,11 @@ class Account(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hold(msgspec.Struct, frozen=True, array_like=True, tag="h"):
-    name: str  # `cell+number`.
+    name: str  # The hold's id, in the form `cell+number`.
     account: Account
     amounts: dict[str, int]
-    person: str = ""  # A `pseudonym`.
-    former: str = ""  # Their `former_pseudonym`.
+    person: str = ""  # The person's `pseudonym`.
+    former: str = ""  # The person's `former_pseudonym`.
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True, tag="s"):
@@ -63,11 +68,11 @@ class Settle(msgspec.Struct, frozen=True, array_like=True, tag="s"):
 
 
 class Forget(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    account: str  # Or a run that has ended.
+    account: str  # The name of an account, or the id of a run that has ended.
 
 
 class Used(msgspec.Struct, frozen=True, array_like=True, tag="c"):
-    """A cost for the report, with or without a budget. The numbers of a cell grow, so a repetition counts once."""
+    """A cost for the spending report, with or without a budget. Each cell numbers its costs, so a duplicate counts once."""
 
     name: str
     tenant: str
@@ -77,7 +82,7 @@ class Used(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 
 
 class Terms(msgspec.Struct, frozen=True, array_like=True, tag="t"):
-    """The limits of a run, the spending of those of its own that run low, and those that have refused the last call."""
+    """A run's budget status: its limits, the spending under those of its own that run low, and which refused the last call."""
 
     account: Account
     spent: dict[str, int] = {}
@@ -93,12 +98,12 @@ Change = Hold | Settle | Forget | Used | Terms | Refused
 
 
 class Period(msgspec.Struct, array_like=True):
-    spent: dict[str, int] = {}  # By `Meter.name`.
-    # By `Meter.mark`, the people who are near that limit, and whether it has refused their last call.
+    spent: dict[str, int] = {}  # The amount spent, by `Meter.name`.
+    # For each `Meter.mark`: the people who are near that limit, and whether their last call was refused.
     low: dict[str, dict[str, bool]] = {}
-    runs: dict[str, int] = {}  # Money of the day.
-    ended: dict[str, int] = {}  # The same, of ended runs with limits by period.
-    counted: dict[str, int] = {}  # By cell, the number of its last `Used`.
+    runs: dict[str, int] = {}  # The money that each run has spent on this day.
+    ended: dict[str, int] = {}  # The day's money of ended runs that had limits by period.
+    counted: dict[str, int] = {}  # The number of the last `Used` from each cell.
 
 
 class Meter(NamedTuple):
@@ -108,7 +113,7 @@ class Meter(NamedTuple):
     limit: str
     unit: str
     person: str
-    ends_s: int  # 0: never.
+    ends_s: int  # The end of the period; 0 if the limit never renews.
 
     @property
     def name(self) -> str:
@@ -138,12 +143,12 @@ _snapshot = msgspec.msgpack.Decoder(
 
 
 def pseudonym(person: str) -> str:
-    """A person in the sums of budgets. These outlast an erasure until their period ends, or it would renew the budget."""
+    """Return the hash under which budgets count a person. It outlasts an erasure, which would otherwise reset the budget."""
     return _digest(folded(person))
 
 
 def former_pseudonym(person: str) -> str:
-    """That under which an earlier version counted an address with capitals; "" for any other person."""
+    """Return the hash that older ledgers used for an address with capital letters, or "" for any other person."""
     return _digest(person) if folded(person) != person else ""
 
 
@@ -160,18 +165,22 @@ def is_low(spent: int, limit: int) -> bool:
 
 
 def meters(account: Account, person: str, at_s: float, quota: int = AMOUNT_MAX) -> Iterator[Meter]:
-    """The limits of an account that apply to a pseudonym, or all for "", and the `quota` of its project's calls.
+    """Yield the account's limits that apply to the pseudonym `person` (all if ""), and its project's daily `quota`.
 
-    A trigger's own limits apply to it alone, in place of those for each person that have the same unit.
+    A trigger's own limits apply only to that trigger, and replace the per-person limits of the same unit.
     """
-    own = [one for one in account.limits if one.startswith(OF_TRIGGER) and _is_trigger(account, one, person)]
+    trigger_limits = [
+        limit
+        for limit in account.limits
+        if limit.startswith(OF_TRIGGER) and _is_trigger(account, limit, person)
+    ]
     for limit in account.limits:
         scope, _, unit = limit.rpartition(".")
         whose, _, period = scope.rpartition(".")
         if whose == PER_PERSON:
-            applies = not any(unit_of(one) == unit for one in own)
+            applies = not any(unit_of(other) == unit for other in trigger_limits)
         else:
-            applies = not whose or not person or limit in own
+            applies = not whose or not person or limit in trigger_limits
         if applies:
             yield Meter(
                 account, limit, unit, person if whose == PER_PERSON else "", period_end_s(period, at_s)
@@ -181,22 +190,22 @@ def meters(account: Account, person: str, at_s: float, quota: int = AMOUNT_MAX) 
 
 
 def _is_trigger(account: Account, limit: str, person: str) -> bool:
-    """Whether a pseudonym is that of the trigger which has this limit."""
+    """Return whether `person` is the pseudonym of the trigger that this limit belongs to."""
     service, name = account.name.partition("/")[2], limit.split(".")[1]
     return any(pseudonym(trigger_id(kind, service, name)) == person for kind in TRIGGERS)
 
 
 class PlatformLedger:
-    """A `JournaledState`. Its owner asks `refusal`, journals a change with its time, and calls `change`."""
+    """The ledger's `JournaledState`. Its owner checks `refusal`, journals a change with its time, then calls `change`."""
 
     def __init__(self) -> None:
-        self.accounts: dict[str, Account] = {}  # Keys and guarded programs,
-        self._totals: dict[str, dict[str, int]] = {}  # and their spending.
-        self._periods: dict[int, Period] = {}  # By their ends.
+        self.accounts: dict[str, Account] = {}  # The accounts of keys and guarded programs.
+        self._totals: dict[str, dict[str, int]] = {}  # The spending of each of those accounts.
+        self._periods: dict[int, Period] = {}  # The periods, keyed by their end time.
         self.runs: dict[str, Terms] = {}
         self.holds: dict[str, tuple[Hold, float]] = {}
         self.spending = Spending()
-        self._holders: dict[tuple[int, str], dict[str, int]] = {}  # By period and meter.
+        self._holders: dict[tuple[int, str], dict[str, int]] = {}  # The held amounts, by (period end, meter).
         self._reserved = Counter[tuple[int, str]]()
         self._grown: set[tuple[int, str]] = set()  # The sums that `take_grown` has not returned yet.
 
@@ -207,7 +216,7 @@ class PlatformLedger:
         return [(ends_s, name, sums[key]) for ends_s, name, sums, key in places if key in sums]
 
     def raise_to(self, ends_s: int, name: str, amount: int) -> None:
-        """Raise a sum of `take_grown` to an amount. Only a snapshot keeps that."""
+        """Raise a sum named by `take_grown` to at least `amount`. The change is not journaled: only a snapshot keeps it."""
         sums, key = self._place_of(ends_s, name)
         sums[key] = max(sums.get(key, 0), min(amount, AMOUNT_MAX))
 
@@ -229,12 +238,12 @@ class PlatformLedger:
         return self._holders.get((meter.ends_s, meter.name), {})
 
     def of_calls(self, payer: str, now: float) -> tuple[int, int]:
-        """The money that a project's calls have spent today, and have reserved."""
+        """Return the money that a project's calls have spent today, and the money that they have reserved."""
         (meter,) = meters(Account("", payer=payer), "", now)
         return self.spent(meter), self.reserved(meter)
 
     def of_run(self, run: str, now: float, whole: int) -> int:
-        """Today's part of the `whole` money of a run with limits by period. That of other runs counts on their last day."""
+        """Return what a run with limits by period has spent today. For any other run return `whole`, its total spending."""
         today, terms = self.today(now), self.runs.get(run)
         if terms is not None and any("." in limit for limit in terms.account.limits):
             return today.runs.get(run, 0)
@@ -258,22 +267,22 @@ class PlatformLedger:
         return self._periods.get(ends_s) or self._periods.setdefault(ends_s, Period())
 
     def refusal(self, hold: Hold, now: float, quota: int = AMOUNT_MAX) -> BudgetExceeded | None:
-        """Why a hold does not fit. A limit that is spent goes before one that other holds fill."""
-        found = None
+        """Return the error if a hold does not fit, else None. An exhausted limit takes precedence over one filled by holds."""
+        error = None
         for meter in meters(hold.account, hold.person, now, quota):
             spent, reserved, wanted = self.spent(meter), self.reserved(meter), hold.amounts.get(meter.unit, 0)
             if meter.person and hold.former:
                 spent += self.spent(meter._replace(person=hold.former))
             if meter.person and not spent and len(self._period(meter.ends_s).spent) >= SUMS_MAX:
-                raise BulkheadFull(f"this period has {SUMS_MAX:,} budgets of people, the limit")
+                raise BulkheadFull(f"this period has reached the limit of {SUMS_MAX:,} budgets of people")
             if spent + wanted > meter.most:
                 return _exceeded(meter, spent, reserved, wanted)
-            if wanted and spent + reserved + wanted > meter.most and (found is None or meter.person):
-                found = _exceeded(meter, spent, reserved, wanted)
-        return found
+            if wanted and spent + reserved + wanted > meter.most and (error is None or meter.person):
+                error = _exceeded(meter, spent, reserved, wanted)
+        return error
 
     def is_known(self, change: Change, now: float) -> bool:
-        """Whether a change is a repetition, which must not be applied."""
+        """Return whether a change is a duplicate, which must not be applied again."""
         match change:
             case Hold():
                 return change.name in self.holds
@@ -290,7 +299,8 @@ class PlatformLedger:
         return False
 
     def change(self, change: Change, now: float) -> None:
-        for ends_s in [one for one in self._periods if one < now - DAY_S]:  # A clock may be set back.
+        # Ended periods are kept for a day, in case the clock is set back.
+        for ends_s in [end for end in self._periods if end < now - DAY_S]:
             del self._periods[ends_s]
         match change:
             case Hold():
@@ -320,7 +330,10 @@ class PlatformLedger:
                 self.today(now).runs.pop(run, None)
 
     def _held(self, hold: Hold, at_s: float) -> Iterator[tuple[tuple[int, str], int]]:
-        """The sums that a hold reserves. The next hold of a key may limit a unit that this one does not."""
+        """Yield each sum that a hold reserves, with its amount.
+
+        For a key, unlimited units count too: a later hold may limit them.
+        """
         account = hold.account
         if account.name in self.accounts:
             account = msgspec.structs.replace(account, limits={**account.limits, **hold.amounts})
@@ -352,7 +365,7 @@ class PlatformLedger:
                 self._mark(meter, None)
 
     def _mark(self, meter: Meter, is_refused: bool | None) -> None:
-        """Enter whether a limit of a run is low. None leaves a refusal as it is."""
+        """Record whether a run's limit is low or exhausted. If `is_refused` is None, an earlier refusal stays recorded."""
         if meter.account.run:
             low, spent = self._period(meter.ends_s).low, self.spent(meter)
             people = low.setdefault(meter.mark, {})
@@ -364,7 +377,7 @@ class PlatformLedger:
                 del low[meter.mark]
 
     def budgets(self, now: float, tenant: str | None = None) -> Iterator[BudgetStatus]:
-        """The limits by period of unfinished runs, and those of their own that run low."""
+        """Yield the status of unfinished runs' limits by period, and of their own limits that are running low."""
         for terms in self.runs.values():
             for meter in meters(terms.account, "", now) if tenant in (None, terms.account.tenant) else ():
                 if meter.ends_s or meter.limit in terms.spent:
@@ -410,7 +423,7 @@ def _add(sums: dict[str, int], name: str, amount: int) -> None:
 
 def _meter_of(refused: Refused, now: float) -> Meter:
     hold = refused.hold
-    return next(one for one in meters(hold.account, hold.person, now) if one.limit == refused.limit)
+    return next(meter for meter in meters(hold.account, hold.person, now) if meter.limit == refused.limit)
 
 
 def _exceeded(meter: Meter, spent: int, reserved: int, wanted: int) -> BudgetExceeded:

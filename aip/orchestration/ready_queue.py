@@ -36,7 +36,7 @@ class Release(Enum):
 
 
 def release(when: When, *, ok: int, failed: int, skipped: int, waiting: int) -> Release:
-    """Whether a task may start, by how many of its dependencies have ended in which way."""
+    """Decide whether a task starts, waits or is skipped, from the counts of its dependencies' outcomes."""
     if (when is When.ALL_OK and failed + skipped) or (when is When.NONE_FAILED and failed):
         return Release.SKIP
     if waiting:
@@ -61,7 +61,8 @@ class ReadyQueue:
         self._keys = [(-int(priority), -rank, number) for priority, rank, number in order]
         self._heap: list[tuple[int, float, int]] = []
         self._queued: set[int] = set()
-        self.aside: dict[str, list[tuple[int, float, int]]] = {}  # By label.
+        # The tasks that are set aside, by the label that blocks them.
+        self.aside: dict[str, list[tuple[int, float, int]]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._heap)
@@ -110,7 +111,7 @@ class ReadyQueue:
         heappush(self.aside.setdefault(label, []), heappop(self._heap))
 
     def restore(self, room: Callable[[str], int]) -> None:
-        """Bring back tasks that were set aside: for each label as many as `room` says, the first ones first."""
+        """Requeue tasks that were set aside: up to `room(label)` for each label, the most urgent first."""
         for label in list(self.aside):
             waiting = self.aside[label]
             for _ in range(min(room(label), len(waiting))):

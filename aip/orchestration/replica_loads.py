@@ -1,4 +1,4 @@
-"""The attempts in flight at each replica of an agent."""
+"""Counts the attempts in flight at each replica of an agent."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from heapq import heappop, heappush
 @dataclass(slots=True)
 class ReplicaLoads:
     _loads: list[int] = field(default_factory=list)
-    # (load, replica), with outdated entries.
+    # A heap of (load, replica). Outdated entries are removed lazily.
     _heap: list[tuple[int, int]] = field(default_factory=list, compare=False, repr=False)
 
     def add(self, replica: int, attempts: int) -> None:
@@ -20,10 +20,10 @@ class ReplicaLoads:
         loads[replica] += attempts
         heappush(self._heap, (loads[replica], replica))
         if len(self._heap) > 4 * len(loads):
-            self._heap = sorted((load, one) for one, load in enumerate(loads))
+            self._heap = sorted((load, number) for number, load in enumerate(loads))
 
     def least_busy(self, replicas_max: int) -> int:
-        """The lowest number among equals; a new replica if all are busy and there may be more."""
+        """Return the least busy replica, preferring low numbers. If all are busy and the limit allows, return a new one."""
         heap, loads = self._heap, self._loads
         while heap[0][0] != loads[heap[0][1]]:
             heappop(heap)

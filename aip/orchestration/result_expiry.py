@@ -1,4 +1,4 @@
-"""The end of results (`output.ttl`): a task's artifacts are released some time after it, once no task needs them any more.
+"""The expiry of results (`output.ttl`): a task's artifacts are released after their ttl, once no other task needs them.
 
 Results that outputs, compensations or tasks of `finally` read stay as long as the run.
 """
@@ -16,7 +16,7 @@ class ResultExpiry:
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
         self._read_late: frozenset[str] = frozenset()
-        self.is_used = False  # Most plans have no `ttl`, and need not look for results that expire.
+        self.is_used = False  # Most plans have no `ttl`, and can skip the search for expired results.
         for spec in plan.tasks.values():
             self.add(spec)
 
@@ -27,13 +27,13 @@ class ResultExpiry:
             self._read_late = tasks_read_late(self._plan)
 
     def at_s(self, task: TaskRun) -> float | None:
-        """When the artifacts of the task's result are released; None if it has none, or while they are needed."""
+        """Return when the artifacts of the task's result expire, or None if it has none or they are still needed."""
         rule, units = task.spec.output, task.units
         if rule is None or rule.ttl_s is None or task.finished_at_s is None or units is None:
             return None
         if task.expired or task.name in self._read_late:
             return None
-        if not all(one.state.terminal for one in task.dependants):
+        if not all(other.state.terminal for other in task.dependants):
             return None
         if not any(isinstance(value, ArtifactRef) for value in units.values):
             return None

@@ -1,10 +1,10 @@
-"""Whether a failed attempt is made again, and when. Pure.
+"""Decides whether a failed attempt is retried, and when. Pure.
 
     error                                                   family        retried if `retry.on` names
     undelivered.deadline                                    timeout       timeout, any
     undelivered.agent_lost, undelivered.fenced              agent_lost    agent_lost, any
-    any other that says that a retry can help               transient     transient, any
-    an agent's own error that says that it cannot           other         any
+    any other retryable error                               transient     transient, any
+    an agent's own error that is not retryable              other         any
     the caller's mistake (UserError), final refusals        -             never
     (killed, denied, budget), a cancelled or deadlocked
     call, an effect with an unknown outcome, lost state
@@ -12,10 +12,10 @@
 Errors of the last row are never retried, not even with `any`: the same input would fail again, a person has refused, or a second
 attempt could do harm.
 
-An error may say how long to wait (`retry_after_s` in its details), as the endpoint of a model does that refuses requests for a
-while. The next attempt then starts no earlier, and a little later for some, since all callers were told the same time. If it asks
-for more than `RETRY_AFTER_S_MAX`, there is no further attempt: a run that sleeps for days looks stuck, and the error says what
-was asked for.
+An error may request a wait (`retry_after_s` in its details), as a model's endpoint does when it refuses requests for a while.
+The next attempt then starts no earlier, plus some jitter, since all callers were given the same time. If the requested wait
+exceeds `RETRY_AFTER_S_MAX`, there is no further attempt: a run that sleeps for days looks stuck, and the error shows the
+requested wait.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ from ..errors import (
 from ..runtime.backoff import asked_in, asked_pause_s
 from .plan import Retry
 
-RETRY_AFTER_S_MAX = 86_400.0  # The longest limits of endpoints are those of requests per day.
+RETRY_AFTER_S_MAX = 86_400.0  # The longest rate limit windows of endpoints last one day.
 
 _NEVER = (UserError, Refused, Cancelled, Deadlock, EffectInDoubt, Corrupt)
 
 
 def family(error: ErrorRecord) -> str | None:
-    """The family of `error`; None if it is never retried."""
+    """Return the retry family of `error`, or None if it is never retried."""
     kind = AIPError.by_code.get(error.code, AgentFailed)
     if issubclass(kind, DeadlineExceeded):
         return "timeout"
@@ -59,7 +59,7 @@ def family(error: ErrorRecord) -> str | None:
 def again_at_s(
     retry: Retry, attempt: int, error: ErrorRecord, now_s: float, rng: random.Random
 ) -> float | None:
-    """When to start the attempt after number `attempt`; None if there is no further one."""
+    """Return when to retry after attempt number `attempt` has failed, or None if there is no retry."""
     kind = family(error)
     if kind is None or attempt >= retry.attempts or not ({kind, "any"} & retry.on):
         return None

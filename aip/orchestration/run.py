@@ -1,13 +1,14 @@
-"""The machine that executes a plan. Deterministic and without I/O: inputs go in, events and commands come out.
+"""The state machine that executes a plan. It is deterministic and does no I/O: inputs go in, events and commands come out.
 
     shell:  step = machine.handle(input, now_s)
             append step.events to the journal
             perform step.commands                      (dispatch, cancel, ask a person, set the timer, finish)
 
-Each step states facts (`run_events`), applies them to the state (`run_state`), and then draws every consequence of the new state:
-dependants are released or skipped, ready tasks start while slots are free, gates open, votes are counted, the run ends.
-Consequences follow from the state alone. So a crash between any two events is harmless: `recover` applies what was written and
-draws the rest again. `run_step.py` has the step under way, on which `run_starts.py`, `run_gates.py` and `run_end.py` work too.
+Each step emits events (`run_events`), applies them to the state (`run_state`), and then derives every consequence of the new
+state: dependants are released or skipped, ready tasks start while slots are free, gates open, votes are counted, the run ends.
+Consequences follow from the state alone. So a crash between any two events is harmless: `recover` applies the events that were
+written and derives the rest again. `run_step.py` holds the current step, which `run_starts.py`, `run_gates.py` and `run_end.py`
+also work on.
 
 Guarantees
 - At least one attempt of everything that has to run, and none of what has finished: a unit with a result never starts again in
@@ -38,7 +39,7 @@ Not guaranteed
     Pause / Resume        nothing new starts / it does again; attempts in flight continue
     Cancel                attempts in flight are cancelled and after `CANCEL_GRACE_S` fenced; the run ends as CANCELLED
     Kill                  the same without the grace period; the run ends as KILLED
-    Release               a run that is held after a restore goes on; until then only Cancel and Kill move it, and no time
+    Release               a run that is held after a restore goes on; until then time stops, and only Cancel and Kill apply
     AddTasks              an attempt in flight adds tasks; tasks that wait for its task wait for them too
     Reserve               a call that costs is in flight; if the run ends before its Charge, it costs all that it could
     Charge                calls of a task, or from outside, have spent from the plan's budget
@@ -121,14 +122,14 @@ from .run_step import RunStep, located, located_item
 from .run_tasks import Attempt, TaskRun
 from .run_values import Load, Scopes, check_result
 
-PROGRESS_CHARS_MAX = 500  # One line on a screen.
-LIFT_LOOK_S = (5.0, 3_600.0)  # The shortest and the longest pause of a clean-up that a kill order holds.
-GATES_NAMED_MAX = 20  # In the reason of a held run.
+PROGRESS_CHARS_MAX = 500  # The longest progress text, meant as one line on a screen.
+LIFT_LOOK_S = (5.0, 3_600.0)  # The shortest and longest retry delay of a clean-up blocked by a kill order.
+GATES_NAMED_MAX = 20  # The most gates that are named in the reason why a run is held.
 _STARTING = (RunState.RUNNING, RunState.HELD, RunState.COMPENSATING, RunState.CLOSING)
 
 
 class RunMachine:
-    """One run. It is used by one shell, in one thread."""
+    """The state machine of one run. It must be driven by a single caller, in a single thread."""
 
     def __init__(
         self,
@@ -142,33 +143,33 @@ class RunMachine:
         is_durable: IsDurable | None = None,
         restore: Restore = NO_RESTORE,
     ) -> None:
-        """`weights` has the expected seconds of tasks, for the order of starts; `reputation` the weights of voters.
+        """`weights` holds each task's expected seconds, for the order of starts. `reputation` holds the weights of voters.
 
         Without `is_durable` no task gets a clean-up.
         """
         self.plan = plan
         self.run = Run(plan)
-        self.progress: dict[str, msg.Progress] = {}  # The latest of each task, for people only.
+        self.progress: dict[str, msg.Progress] = {}  # Each task's latest progress report, for display only.
         self.stale_reports = 0
-        self.is_draining = False  # The platform stops: nothing starts until the next machine of this run.
+        self.is_draining = False  # Set during shutdown: this machine then starts no more attempts.
         self.restore = restore
         self._load = load
         self._rng = rng
         self._reputation = reputation
         self._step = RunStep(self.run, load, limits, weights, is_durable)
 
-    # What the shell calls
+    # The interface for the driver
 
     @property
     def is_restored(self) -> bool:
-        """Whether the run is held, since it is from a backup (`aip/runtime/guard/restore_note.py`)."""
+        """Whether the run is held because it was restored from a backup (`aip/runtime/guard/restore_note.py`)."""
         run = self.run
         return self.restore.holds(max(run.accepted_at_s, run.released_at_s)) and not (
             run.has_ended or self.plan.serves
         )
 
     def accept(self, run_id: str, source: str, inputs: ev.Value, submitted_by: str, now_s: float) -> msg.Step:
-        """The first step of a new run. `source` is the plan's text, `inputs` are its checked inputs."""
+        """Start a new run and return its first step. `source` is the plan's text, and `inputs` are its checked inputs."""
         self._step.begin(now_s)
         inputs = self._inline(inputs)
         self._step.emit(
@@ -186,9 +187,10 @@ class RunMachine:
         self._refuse_if_over("updated")
 
     def update(self, plan: Plan, source: str, inputs: ev.Value, by: str, now_s: float) -> msg.Step:
-        """The step by which a service goes on with another plan or other inputs. Raises as `check_update`.
+        """Switch a service to another plan or other inputs, and return the step. Raises the errors of `check_update`.
 
-        A limit that both plans have alike stays as it is, also if a person has raised it. A changed deadline counts from now.
+        A budget limit that is equal in both plans keeps its current value, even if a person has raised it. A changed deadline
+        counts from the time of the update.
         """
         self.check_update()
         self._step.begin(now_s)
@@ -215,7 +217,7 @@ class RunMachine:
         return self.handle_all((input,), now_s)
 
     def handle_all(self, inputs: Iterable[msg.Input], now_s: float) -> msg.Step:
-        """One step for several inputs: their events are written together, and ready tasks start once."""
+        """Handle several inputs in one step, so that their events are written together and ready tasks are started once."""
         self._step.begin(now_s)
         for input in inputs:
             try:
@@ -230,14 +232,15 @@ class RunMachine:
     def _handle_restored(self, input: msg.Input) -> None:
         if not isinstance(input, msg.Release | msg.Cancel | msg.Kill):
             raise self.restore.error()
-        if not isinstance(input, msg.Release):  # It goes first: a torn write must not leave a bare release.
+        # Cancel or kill first, so a torn write cannot just release the run.
+        if not isinstance(input, msg.Release):
             _HANDLERS[type(input)](self, input)
         now_s = self.restore.released_at_s(self._step.now_s)
         self._step.emit(ev.RunReleased(now_s, now_s - self.restore.taken_at_s, input.by))
         self._continue()
 
     def record(self, input: msg.Reserve | msg.Charge, now_s: float) -> msg.Step:
-        """A step that has the events of spending and no commands. Its consequences follow in the next step."""
+        """Record spending and return a step with events but no commands. The consequences follow in the next step."""
         self._step.begin(now_s)
         _HANDLERS[type(input)](self, input)
         return self._step.result
@@ -257,7 +260,7 @@ class RunMachine:
         is_durable: IsDurable | None = None,
         restore: Restore = NO_RESTORE,
     ) -> tuple[RunMachine, msg.Step]:
-        """The machine of a journal, and the step by which the run continues."""
+        """Rebuild the machine from a journal's events. Return it with the step that continues the run."""
         machine = cls(
             plan,
             load=load,
@@ -282,26 +285,26 @@ class RunMachine:
         return machine, machine._end_step()
 
     def outputs(self) -> dict[str, Any]:
-        """The plan's outputs as far as they can be evaluated now."""
+        """Return the plan's outputs, as far as they can be evaluated now."""
         return self._step.scopes.plan_outputs()
 
     def output(self, task: str) -> Any:
-        """The task's output; None if it has none."""
+        """Return the task's output, or None if it has none."""
         return self._step.scopes.output(self.run.tasks[task])
 
     def files(self) -> dict[str, str]:
-        """The files in the results of tasks (`output.files`). Of several with one name, that of the task that succeeded last."""
-        found: dict[str, str] = {}
+        """Return the files in the tasks' results (`output.files`). If names collide, the task that succeeded last wins."""
+        files: dict[str, str] = {}
         for number in self.run.successes:
             task = self.run.order[number]
             rule = task.spec.output
             if rule is not None and rule.files and not task.expired:
                 for result in self._step.scopes.results(task):
-                    found |= {} if result is None else result[rule.files]
-        return found
+                    files |= {} if result is None else result[rule.files]
+        return files
 
     def next_expiry_s(self) -> float | None:
-        """When the next result's ttl ends; None if none will. Results outlive their run: the shell sends a Tick then."""
+        """Return when the next result expires, or None. Results outlive their run, so the caller must send a Tick then."""
         if not self._step.expiry.is_used:
             return None
         times = (self._step.expiry.at_s(task) for task in self.run.order)
@@ -310,7 +313,7 @@ class RunMachine:
     # Steps
 
     def _end_step(self) -> msg.Step:
-        """Draw all consequences of the state, until nothing more follows. A long step leaves the rest to a Tick."""
+        """Derive all consequences of the state until nothing changes. A long step defers the rest to a Tick."""
         if self.is_restored:
             return self._step.result
         while True:
@@ -324,7 +327,7 @@ class RunMachine:
                 self._advance_run()
                 if not self._step.changed:
                     break
-        # Two attempts may have the same result, one of which is still needed.
+        # Two attempts may have produced the same artifact, so keep any that is still referenced.
         if unneeded := self._step.unneeded.difference(self.run.refs):
             self._step.command(msg.CollectArtifacts(tuple(sorted(unneeded, key=lambda ref: ref.sha256))))
         if (timer_at_s := self._step.alarms.timer()) is not None:
@@ -332,7 +335,7 @@ class RunMachine:
         return self._step.result
 
     def _continue(self) -> None:
-        """After a crash: void the leases of attempts in flight, ask people again, and look at every open task."""
+        """Resume after a crash: fence the attempts in flight, reissue open gates, and re-examine every open task."""
         run = self.run
         if self.run.has_ended:
             for task in run.order if self._step.expiry.is_used else ():
@@ -398,7 +401,7 @@ class RunMachine:
                 return
         spent = self.run.countable(report.spent)
         if attempt.task.bids is not None:
-            spent[CREDITS] = attempt.price  # The price of the award, whatever the winner reports.
+            spent[CREDITS] = attempt.price  # Charge the auction's price, whatever the winner reports.
         self._step.emit(ev.AttemptSucceeded(self._step.now_s, report.lease, value, spent, attempt.found))
         self._step.changed.append(attempt.task)
 
@@ -433,12 +436,12 @@ class RunMachine:
         self._step.alarms.want(attempt.expires_at_s)
 
     def _on_add_tasks(self, act: msg.AddTasks) -> None:
-        attempt = next((one for one in self.run.in_flight.values() if one.id == act.attempt), None)
+        attempt = next((other for other in self.run.in_flight.values() if other.id == act.attempt), None)
         if attempt is None:
-            cleaned = (one.task.cleans for one in self.run.in_flight.values())
-            work = next((one for one in cleaned if one and one.attempt == act.attempt), None)
+            cleaned = (other.task.cleans for other in self.run.in_flight.values())
+            work = next((item for item in cleaned if item and item.attempt == act.attempt), None)
             if work is not None and not not_yet_added(self.run, self.run.tasks[work.task], act.source):
-                return  # A clean-up replays it.
+                return  # A clean-up is replaying a call that has already added these tasks.
             raise Fenced(f"{act.attempt} is no longer in flight, so it cannot add tasks to run {self.run.id}")
         if self.run.ending is not None or self.run.phase is not Role.WORK:
             raise UsageError(f"run {self.run.id} is ending, so no tasks can be added to it")
@@ -462,7 +465,7 @@ class RunMachine:
     def _fail(
         self, attempt: Attempt, error: ErrorRecord, spent: Mapping[str, int], *, final: bool = False
     ) -> None:
-        """End an attempt without a result: for good, or until its retry, until there is budget, an approval or its time."""
+        """End a failed attempt. Its unit either fails for good, or waits for a retry, budget, an approval or a wake-up time."""
         try:
             needed = {} if final else needed_of_people(self.run, attempt, error)
         except TooManyGates as refused:
@@ -481,7 +484,7 @@ class RunMachine:
             if out_of_budget and self.plan.limits.on_exceeded is OnExceeded.PAUSE:
                 again, counted = self._step.now_s, False
             elif task.spec.plan is None and (again := wakes_at_s(error, self._step.now_s)) is not None:
-                counted = False  # A run of another plan sleeps by itself.
+                counted = False  # A sleep costs no attempt. Sub-plans handle their own sleeps.
             elif task.cleans is not None and error.code == Killed.code:
                 waited_s = self._step.now_s - (task.started_at_s or self._step.now_s)
                 again, counted = (
@@ -508,7 +511,7 @@ class RunMachine:
         self._step.command(msg.CancelAttempt(attempt.id, attempt.lease, error.message))
         self._fail(attempt, error, {}, final=True)
 
-    # Acts of people
+    # Requests from people
 
     def _on_decide(self, act: msg.Decide) -> None:
         task = self._task(act.task)
@@ -569,22 +572,22 @@ class RunMachine:
         if act.keep and (reason := self.run.why_not_continued(act.task, only_failed)):
             raise UsageError(f"the retry cannot keep the records: {reason}")
         again = self.run.again_from(act.task)
-        numbers = {one.number for one in again}
+        numbers = {other.number for other in again}
         for attempt in self.run.in_flight.values():
             if attempt.task.number in numbers:
                 self._step.command(msg.CancelAttempt(attempt.id, attempt.lease, "retried by a person"))
         held = set(self.run.refs)
-        for one in again:  # Before the event, since it renames tasks that were added.
-            self.progress.pop(one.name, None)
+        for other in again:  # This must precede the event, which renames added tasks.
+            self.progress.pop(other.name, None)
         continued = () if act.fresh else self.run.diverged_from(act.task)
         if act.keep and act.task not in continued:
             continued = (act.task, *continued)
         self._step.emit(ev.RunRetried(self._step.now_s, act.task, act.by, only_failed, continued))
         self._step.queue.remove_gone()
         self._step.unneeded.update(held)
-        for one in again:
-            self._step.scopes.forget(one)
-            self._step.queue.forget(one)
+        for other in again:
+            self._step.scopes.forget(other)
+            self._step.queue.forget(other)
         self._step.changed.extend(again)
         self._step.alarms.want(self.run.deadline_at_s)
 
@@ -601,7 +604,7 @@ class RunMachine:
     # Time
 
     def _on_tick(self, _: msg.Tick) -> None:
-        """Handle everything that is due. A Tick too many does no harm."""
+        """Handle everything that is due. An extra Tick is harmless."""
         run, now_s = self.run, self._step.now_s
         if run.state is None or run.state.terminal:
             return
@@ -664,7 +667,7 @@ class RunMachine:
     def _miss_deadline(self, task: TaskRun) -> None:
         late = DeadlineExceeded(f"task {task.name} missed its deadline of {task.spec.deadline_s:g} s")
         record = located(task, None, to_record(late))
-        for attempt in [one for one in self.run.in_flight.values() if one.task is task]:
+        for attempt in [other for other in self.run.in_flight.values() if other.task is task]:
             self._abandon(attempt, record)
         if not task.state.terminal:
             self._step.end(task, TaskState.FAILED, record)
@@ -677,7 +680,7 @@ class RunMachine:
             f"the vote on {task.name} closed after {rule.deadline_s:g} s without this answer"
         )
         record = to_record(late)
-        for attempt in [one for one in self.run.in_flight.values() if one.task is task]:
+        for attempt in [other for other in self.run.in_flight.values() if other.task is task]:
             self._abandon(attempt, record)
         for unit in () if task.units is None else task.units.waiting():
             self._step.emit(ev.UnitFailed(self._step.now_s, task.name, unit, located(task, unit, record)))
@@ -689,7 +692,7 @@ class RunMachine:
         return ending is not None and ending.reach_running and self._step.now_s < ending.grace_until_s
 
     def _reset_timer(self) -> None:
-        """After a Tick the shell has no timer: find the earliest of all times that are to come."""
+        """Set the timer again after a Tick has consumed it, to the earliest pending time."""
         self._step.alarms.rang()
         run = self.run
         if run.ending is None:
@@ -701,7 +704,7 @@ class RunMachine:
                 self._step.alarms.want(attempt.expires_at_s)
                 self._step.alarms.want(attempt.silent_at_s)
 
-    # Tasks: what follows from their state
+    # Advancing tasks
 
     def _advance(self, task: TaskRun) -> None:
         if task.state.terminal:
@@ -810,9 +813,9 @@ class RunMachine:
             len(self.run.in_flight) < slots
             and self._may_start
             and not self._step.is_long
-            and (found := self._step.queue.next())
+            and (ready := self._step.queue.next())
         ):
-            run_starts.start(self._step, *found)
+            run_starts.start(self._step, *ready)
 
     # The end of the run
 

@@ -5,8 +5,8 @@
 An event is in the journal before any of its consequences leaves the process, and durable a moment later. After a crash, `recover`
 folds the journal and goes on: finished work stays finished, and attempts that were in flight are sent again.
 
-On a full disk the machine goes on, and its steps wait in memory, with their commands, until the journal takes them in order.
-The owner shows and acknowledges nothing of the machine while it `is_ahead`.
+On a full disk the machine continues, and its steps wait in memory, with their commands, until the journal can store them in
+order. While the driver `is_ahead`, its owner must not show or acknowledge any of the machine's state.
 
 A journal keeps every event, since people read its run's history. Only a service's is shortened (`run_events.ServiceHistory`).
 
@@ -36,14 +36,15 @@ from .plan import Plan
 from .run import IsDurable, RunMachine
 from .vote import NO_REPUTATION
 
-SERVICE_RECORDS = 1_000  # At most twice as many are read when a service wakes, which takes some milliseconds.
+# The records between two snapshots. A waking service reads at most twice as many, which takes milliseconds.
+SERVICE_RECORDS = 1_000
 ROOM_AGAIN_S = 0.5
 
 Attempt = msg.Dispatch | msg.StartRun
 
 
 class RunDriver:
-    """Belongs to one event loop.
+    """Connects a `RunMachine` to its journal, its timer and its attempts. An instance belongs to one event loop.
 
     `attempt` does the work of an attempt and submits its outcome; `perform` gets all commands that are not the driver's own;
     `on_events` gets the events of a step when they are in the journal, `on_step` is called after each step. The machine
@@ -83,11 +84,12 @@ class RunDriver:
         self._on_events = on_events
         self._on_step = on_step
         self._stepping = stepping or nullcontext()
-        self.attempts: dict[int, asyncio.Task[None]] = {}  # By lease.
+        self.attempts: dict[int, asyncio.Task[None]] = {}  # The running attempts, by lease.
         self.inbox: list[msg.Input] = []
-        self.due_s = inf  # When the machine next wants to be woken.
-        self.over = False  # The run has ended, or rests: inputs are dropped until a person sends it on.
-        self.closed = False  # The process ends: its successor goes on from the journal.
+        self.due_s = inf  # The time of the machine's next wake-up.
+        # The run has ended or is passivated; inputs are dropped until a person continues it.
+        self.over = False
+        self.closed = False  # The process is ending; its successor continues from the journal.
         self._timer: asyncio.TimerHandle | None = None
         owned(self, RunDriver.close)
         self._unwritten: deque[msg.Step] = deque()
@@ -97,7 +99,7 @@ class RunDriver:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether the machine has events for which the journal has had no room."""
+        """Whether the machine has events that are not in the journal because the disk is full."""
         return bool(self._unwritten)
 
     async def written(self) -> None:
@@ -120,9 +122,9 @@ class RunDriver:
         is_durable: IsDurable | None = None,
         restore: Restore = NO_RESTORE,
     ) -> msg.Step | None:
-        """Make the machine from the journal. Returns the step to `apply` next; None for a run that is yet to be accepted."""
-        found = ev.recorded(self.journal.journal) if self._history is None else self._history.events
-        events = [event for _, event in found]
+        """Rebuild the machine from the journal. Return the step to `apply` next, or None if the run is not accepted yet."""
+        records = ev.recorded(self.journal.journal) if self._history is None else self._history.events
+        events = [event for _, event in records]
         if not events:
             self.machine = RunMachine(
                 self._plan,
@@ -137,7 +139,8 @@ class RunDriver:
         self._on_events(events)
         plan = self._plan
         if plan.serves and (last := ev.last_plan(events)) and last.plan_digest != plan.digest:
-            plan = parse(last.plan_source.encode(), "plan.yaml")  # Its update is yet to be journaled.
+            # The service's update is not in the journal yet.
+            plan = parse(last.plan_source.encode(), "plan.yaml")
         self.machine, step = RunMachine.recover(
             plan,
             events,
@@ -152,13 +155,13 @@ class RunDriver:
         return step
 
     def submit(self, input: msg.Input) -> None:
-        """Hand an input to the machine. Those of one turn of the loop are one step: one write, one look at what is ready."""
+        """Queue an input for the machine. All inputs of one event loop iteration are handled as one step, with one write."""
         self.inbox.append(input)
         if len(self.inbox) == 1:
             asyncio.get_running_loop().call_soon(self.flush)
 
     def record(self, input: msg.Reserve | msg.Charge) -> None:
-        """Write spending to the journal at once, also while the process rests or ends."""
+        """Write spending to the journal at once, even while the process is passivating or ending."""
         step = self.machine.record(input, self._clock())
         if self._gathered is not None:
             self._gathered.events.extend(step.events)
@@ -167,7 +170,7 @@ class RunDriver:
 
     @contextmanager
     def one_write(self) -> Iterator[None]:
-        """Write all that the block records together, at its end. The block submits nothing, and does not wait."""
+        """Batch all that the block records into one journal write at its end. The block must not call `submit` or await."""
         self.flush()
         step = self._gathered = msg.Step()
         try:
@@ -251,7 +254,7 @@ class RunDriver:
             self.cancel_attempts()
 
     def close(self) -> None:
-        """Drop all further inputs. A timer would keep the run in memory."""
+        """Drop all further inputs, and cancel the attempts and the timer, which would keep the run in memory."""
         self.closed = True
         self.cancel_attempts()
         if self._timer is not None:

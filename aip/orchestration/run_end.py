@@ -1,4 +1,4 @@
-"""The end of a run in its machine (`run.py`): cancelled attempts, clean-ups, compensations, `finally` and the outputs."""
+"""Ends a run for `run.py`: cancels attempts, runs clean-ups, compensations and `finally`, and evaluates the outputs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def end_run(
     reach_running: bool,
     grace_s: float = CANCEL_GRACE_S,
 ) -> None:
-    """Start nothing new and cancel all tasks that are not running; with `reach_running` also attempts in flight."""
+    """Start nothing new, and cancel all tasks that are not running. With `reach_running`, also cancel attempts in flight."""
     until_s = step.now_s + (grace_s if reach_running else 0.0)
     step.emit(ev.RunEnding(step.now_s, state, to_record(error), by, reach_running, until_s))
     if reach_running:
@@ -56,7 +56,7 @@ def fence_all(step: RunStep) -> None:
 
 
 def end_phase(step: RunStep) -> None:
-    """All tasks of the present phase have ended: begin the next phase, or finish."""
+    """Begin the run's next phase, or finish the run, once all tasks of the current phase have ended."""
     run = step.run
     if run.ending is not None and run.ending.state is RunState.KILLED:
         _finish(step)
@@ -87,7 +87,7 @@ def end_phase(step: RunStep) -> None:
 
 
 def _clean_ups(step: RunStep) -> tuple[tuple[str, int], ...]:
-    """The units whose durable work the end of the run has cut off."""
+    """Return the units whose durable work was interrupted by the end of the run."""
     run, is_durable = step.run, step.is_durable
     if is_durable is None or run.ending is None:
         return ()
@@ -98,7 +98,7 @@ def _clean_ups(step: RunStep) -> tuple[tuple[str, int], ...]:
 
 
 def _has_last_phases(step: RunStep) -> bool:
-    return bool(step.run.plan.closing) or any(one.spec.compensate is not None for one in step.run.order)
+    return bool(step.run.plan.closing) or any(task.spec.compensate is not None for task in step.run.order)
 
 
 def _begin_closing(step: RunStep, state: RunState, error: ErrorRecord | None) -> None:

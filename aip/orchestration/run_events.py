@@ -1,8 +1,8 @@
 """The events of a run: what its journal holds, as one tagged union.
 
-An event states a fact that is already true. Applying the events in order (`run_state.Run.apply`) gives the state of the run, and
-no clock, user code or random draw takes part in that. Whatever was decided by one of those (the time of a retry, the expiry of a
-gate, the number of items) is part of the event that it led to.
+An event states a fact that is already true. Applying the events in order (`run_state.Run.apply`) gives the state of the run,
+without any clock, user code or random draw. Any value that came from one of those (the time of a retry, the expiry of a gate,
+the number of items) is stored in the event.
 
     first       RunAccepted        has the plan's text, so that the journal can be read without any other file
     run         RunMoved RunEnding CompensationBegan ClosingBegan RunFinished RunRetried RunReleased BudgetRaised
@@ -58,7 +58,7 @@ class RunAccepted(Event, frozen=True, array_like=True, tag="run_accepted"):
 
 
 class RunMoved(Event, frozen=True, array_like=True, tag="run_moved"):
-    """The run became running, paused or held. `reason` is for people."""
+    """The run became running, paused or held. `reason` is a text for display."""
 
     state: RunState
     by: str
@@ -81,7 +81,8 @@ class CompensationBegan(Event, frozen=True, array_like=True, tag="compensation_b
     tasks: list[str]
     state: RunState
     error: ErrorRecord | None
-    # Before those: the units whose durable work was cut off, by task and unit; and the messages to a service.
+    # These come before the compensations: each (task, unit) whose durable work was interrupted, and a service's pending
+    # messages.
     clean_ups: tuple[tuple[str, int], ...] = ()
     has_messages: bool = False
 
@@ -109,8 +110,8 @@ class RunRetried(Event, frozen=True, array_like=True, tag="run_retried"):
     task: str
     by: str
     only_failed: bool = False
-    # These tasks stay in their generation, with its keys, approvals and answers: their steps had diverged, or the
-    # person has asked for it.
+    # These tasks keep their generation, with its keys, approvals and answers, because their steps had diverged or the person
+    # requested it.
     continued: tuple[str, ...] = ()
 
 
@@ -122,25 +123,25 @@ class RunReleased(Event, frozen=True, array_like=True, tag="run_released"):
 
 
 class BudgetRaised(Event, frozen=True, array_like=True, tag="budget_raised"):
-    """The plan's limit of each of these units is now this amount."""
+    """The run's budget limits for these units were raised to these amounts."""
 
     amounts: dict[str, int]
     by: str
 
 
 class ServiceUpdated(Event, frozen=True, array_like=True, tag="service_updated"):
-    """A service goes on with this plan and these inputs. `limits` is its whole budget."""
+    """A service continues with this plan and these inputs. `limits` is its complete budget."""
 
     plan_digest: str
     plan_source: str
     inputs: Value
     limits: dict[str, int]
-    counted_from_s: float  # Of its deadline.
+    counted_from_s: float  # The time from which the service's deadline counts.
     by: str
 
 
 class BudgetReserved(Event, frozen=True, array_like=True, tag="budget_reserved"):
-    """An agent begins a call that can cost this much. A `CallsCharged` that names the reservation ends it."""
+    """An agent began a call that may cost up to `amounts`. A `CallsCharged` with this reservation settles it."""
 
     reservation: str
     account: str
@@ -148,16 +149,16 @@ class BudgetReserved(Event, frozen=True, array_like=True, tag="budget_reserved")
 
 
 class CallsCharged(Event, frozen=True, array_like=True, tag="calls_charged"):
-    """Calls have spent this: those of a task, or without `task` those from outside to a service.
+    """Calls have spent these amounts. They belong to `task`, or, if that is empty, are outside calls to a service.
 
-    With `since_s` it is the sum of all such events from then on (`ServiceHistory`).
+    If `since_s` is set, this event is the sum of all such events since that time (`ServiceHistory`).
     """
 
     spent: dict[str, int]
     since_s: float | None = None
     task: str = ""
     reservation: str = ""
-    in_report: bool = False  # An attempt of the task is in flight, and its report has these amounts too.
+    in_report: bool = False  # True if an attempt in flight will report these amounts again.
 
 
 class TaskReady(Event, frozen=True, array_like=True, tag="task_ready"):
@@ -188,7 +189,7 @@ class GateDecided(Event, frozen=True, array_like=True, tag="gate_decided"):
     note: str = ""
     role: str = ""  # The role by which the person may decide, such as role:editor; empty if the gate names the person.
     answer: bytes | None = (
-        None  # To the question of an agent, as MessagePack; or a `Correction` and totals, as JSON.
+        None  # An answer to an agent's question (MessagePack), or a `Correction` and totals (JSON).
     )
 
 
@@ -227,9 +228,9 @@ class UnitFailed(Event, frozen=True, array_like=True, tag="unit_failed"):
 
 
 class ApprovalAsked(Event, frozen=True, array_like=True, tag="approval_asked"):
-    """The unit waits for the task `gate`, which is new unless an earlier attempt has asked the same.
+    """A unit waits for the task `gate`, which is new unless an earlier attempt has made the same request.
 
-    After the first decision of its gates it continues at the same replica, with the same arguments.
+    Once the first of its gates is decided, the unit continues at the same replica, with the same arguments.
     """
 
     task: str
@@ -239,7 +240,7 @@ class ApprovalAsked(Event, frozen=True, array_like=True, tag="approval_asked"):
     replica: int
     arguments_sha256: bytes
     agent: str = ""  # The address of the agent, if the registry chose it and its work is durable.
-    wakes_at_s: float | None = None  # Another branch of its work sleeps until then.
+    wakes_at_s: float | None = None  # The wake-up time of another branch of the work that sleeps.
 
 
 class AttemptStarted(Event, frozen=True, array_like=True, tag="attempt_started"):
@@ -259,9 +260,10 @@ class AttemptSucceeded(Event, frozen=True, array_like=True, tag="attempt_succeed
 
 
 class AttemptFailed(Event, frozen=True, array_like=True, tag="attempt_failed"):
-    """`again_at_s` is when the unit may start again; None: it has failed for good. `counted`: towards `retry.attempts`.
+    """An attempt ended without a result. Its unit may start again at `again_at_s`, or has failed for good if that is None.
 
-    An attempt that waits for a person, for budget or for the end of a sleep ends so too, uncounted.
+    `counted` says whether the attempt counts towards `retry.attempts`. An attempt that waits for a person, for budget or for
+    the end of a sleep also ends with this event, uncounted.
     """
 
     lease: int
@@ -317,8 +319,8 @@ AnyEvent = (
 # unknown to an earlier AIP. In version 5 a unit may wait for several gates. Version 6 has clean-ups. Version 7 has the
 # totals that an approver saw, and `RunReleased`.
 FORM = Form((Lift(),) * 6)
-RECORD = 1  # The kind of those journal records that are events.
-DAY_S = 86_400.0  # In UTC.
+RECORD = 1  # The journal record kind that holds an event.
+DAY_S = 86_400.0  # Days are counted in UTC.
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[AnyEvent] = msgspec.msgpack.Decoder(AnyEvent)
@@ -330,7 +332,7 @@ def encode(event: AnyEvent) -> bytes:
 
 
 def decode(record: bytes) -> AnyEvent:
-    """The event of one journal record. Raises `Corrupt`: an unreadable record is never skipped."""
+    """Decode the event in a journal record. Raises `Corrupt`, since an unreadable record must never be skipped."""
     try:
         event = _decoder.decode(record)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -344,16 +346,16 @@ def decode(record: bytes) -> AnyEvent:
 
 
 def last_plan(events: Sequence[AnyEvent]) -> RunAccepted | ServiceUpdated | None:
-    """The event that has the plan in force. A run's machine is made for that plan."""
+    """Return the event that holds the run's current plan, or None if the run was never accepted."""
     if not events or not isinstance(events[0], RunAccepted):
         return None
-    return next((one for one in reversed(events) if type(one) is ServiceUpdated), events[0])
+    return next((event for event in reversed(events) if type(event) is ServiceUpdated), events[0])
 
 
 def recorded(journal: Journal, after: int = 0) -> Iterator[tuple[int, AnyEvent]]:
-    """The events of a run's journal after an index, each with its index.
+    """Yield (index, event) for each event in a run's journal after the index `after`.
 
-    A service's journal may no longer have them all. Then its `ServiceHistory` comes first.
+    If a service's journal has been compacted, the events of its `ServiceHistory` snapshot come first.
     """
     try:
         records = journal.replay(after)
@@ -361,7 +363,7 @@ def recorded(journal: Journal, after: int = 0) -> Iterator[tuple[int, AnyEvent]]
         history = ServiceHistory()
         if (snapshot := journal.newest_snapshot()) is not None:
             history.restore(snapshot.state)
-        yield from (one for one in history.events if one[0] > after)
+        yield from (entry for entry in history.events if entry[0] > after)
         records = journal.replay()
     for record in records:
         if record.kind == RECORD:
@@ -369,28 +371,31 @@ def recorded(journal: Journal, after: int = 0) -> Iterator[tuple[int, AnyEvent]]
 
 
 class ServiceHistory:
-    """The events of a service, shortened: what its calls spent on one day is one event. The journal's snapshots hold this.
+    """The compacted events of a service, as stored in its journal's snapshots. A day's spending is merged into one event.
 
-    A service answers calls for months, and each one that spends adds events. Of its reservations only the open ones stay,
-    and of its updates the last. All other events are acts of people.
+    A service answers calls for months, and each paid call adds events. Only open reservations and the last update are kept. All
+    other events result from people's actions.
     """
 
     def __init__(self) -> None:
-        self.events: list[tuple[int, AnyEvent]] = []  # Each with the index of its last record.
+        self.events: list[tuple[int, AnyEvent]] = []  # Each event with the index of its last record.
 
     def add(self, index: int, event: AnyEvent) -> None:
         if isinstance(event, CallsCharged) and not event.task:
             event = self._summed(event)
         elif isinstance(event, ServiceUpdated):
-            self.events[:] = [one for one in self.events if not isinstance(one[1], ServiceUpdated)]
+            self.events[:] = [entry for entry in self.events if not isinstance(entry[1], ServiceUpdated)]
         self.events.append((index, event))
 
     def _summed(self, event: CallsCharged) -> CallsCharged:
-        """Take out the reservation that the charge ends and the last charge of its day, and return the sum of the two charges."""
+        """Merge a charge with the previous charge of its day, and return the sum.
+
+        The previous charge and the settled reservation are removed from `events`.
+        """
         events = self.events
         for place in reversed(range(len(events)) if event.reservation else ()):
-            found = events[place][1]
-            if isinstance(found, BudgetReserved) and found.reservation == event.reservation:
+            earlier = events[place][1]
+            if isinstance(earlier, BudgetReserved) and earlier.reservation == event.reservation:
                 del events[place]
                 break
         place = len(events) - 1
@@ -415,7 +420,7 @@ class ServiceHistory:
 
 
 def to_json(event: AnyEvent) -> dict[str, Any]:
-    """The event with named fields, for `aip run events`. Inline results are decoded, hashes are hexadecimal."""
+    """Convert an event to a dict for `aip run events`. Inline results are decoded, and hashes become hexadecimal."""
     config = event.__struct_config__
     plain: dict[str, Any] = {"event": config.tag}
     for name in event.__struct_fields__:

@@ -1,4 +1,4 @@
-"""The gates of a run's machine (`run.py`): they open, are decided, and let their units go on. `decision.py` has the rules."""
+"""Opens and decides the gates of a run (`run.py`), and resumes the units that wait for them. `decision.py` has the rules."""
 
 from __future__ import annotations
 
@@ -89,15 +89,17 @@ def ask_people(
 ) -> None:
     """End the attempt, uncounted, and let its unit wait for these gates, or for the end of its sleep."""
     task, now_s = attempt.task, step.now_s
-    wakes = min(filter(None, (wakes_at_s(one, now_s) for one in records(error))), default=None)
-    if "waits" in error.details or any(one.schema is not None or one.pieces for one in needed.values()):
-        error = msgspec.structs.replace(error, details={})  # `asked` has the question, and the arguments.
-    found = attempt.found if wakes or any(one.goes_on for one in needed.values()) else ""
+    wakes = min(filter(None, (wakes_at_s(record, now_s) for record in records(error))), default=None)
+    if "waits" in error.details or any(
+        request.schema is not None or request.pieces for request in needed.values()
+    ):
+        error = msgspec.structs.replace(error, details={})  # The `ApprovalAsked` event stores these details.
+    agent = attempt.found if wakes or any(request.goes_on for request in needed.values()) else ""
     step.emit(ev.AttemptFailed(now_s, attempt.lease, error, now_s, False, step.run.countable(spent)))
-    repeat = attempt.replica, attempt.arguments_sha256, found, wakes
+    repeat = attempt.replica, attempt.arguments_sha256, agent, wakes
     for gate, asked in needed.items():
         if gate in step.run.tasks:
-            # Its first event has them.
+            # The gate's first event already stores the question and the arguments.
             asked = msgspec.structs.replace(asked, question="", pieces=(), takes=None)
         step.emit(ev.ApprovalAsked(now_s, task.name, attempt.unit, gate, asked, *repeat))
     step.alarms.set(wakes, task, attempt.unit)
@@ -106,7 +108,7 @@ def ask_people(
 
 
 def apply_decisions(step: RunStep, task: TaskRun) -> None:
-    """Continue or fail the units about which a person has decided."""
+    """Continue or fail the task's units whose gates have been decided, and cancel its obsolete gates."""
     for unit, denied in decided_units(step.run, task):
         if denied is None:
             if not step.queue.is_due(task, unit):

@@ -1,6 +1,6 @@
-"""The states of a run and of its tasks, and which may follow which.
+"""The states of a run and of its tasks, and the transitions between them.
 
-A module of its own because clients and the command line need the states, and nothing else of a run.
+This is a separate module because clients and the command line need the states, but nothing else of a run.
 
     state of a run  meaning                                            may become
     ACCEPTED        the journal has its first event                    RUNNING, FAILED, CANCELLED, KILLED
@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-BY_KILL_ORDER = "kill order"  # In place of a person, where it pauses a service until its lift.
+BY_KILL_ORDER = "kill order"  # The `by` value recorded when a kill order pauses a service until it is lifted.
 
 
 class RunState(StrEnum):

@@ -1,8 +1,8 @@
 """Messages into and out of a run's machine (`run.RunMachine`): inputs, and steps with events, commands and refusals.
 
-Inputs are reports of agents, acts of people, and the clock. A report names its attempt and the attempt's lease. It may come
-twice, late, or from an attempt that the run has given up; the machine decides, so the sender need not know. Whether a person may
-pause or cancel a run, and whether `by` is true, was checked by the guard before.
+Inputs are reports of agents, requests from people, and clock ticks. A report names its attempt and the attempt's lease. It may
+arrive twice, late, or from an attempt that the run has abandoned; the machine filters these, so the sender need not. The guard
+has already checked whether a person may pause or cancel a run, and whether `by` is authentic.
 
 Commands are performed once the events of the same step are in the journal. After a crash they are issued again, so a command may
 be performed twice: dispatching is idempotent by its key and fenced by its lease, the others are idempotent by nature.
@@ -25,7 +25,7 @@ from .run_lifecycle import RunState
 
 
 class Tick(msgspec.Struct, frozen=True):
-    """Time has passed."""
+    """Tells the machine that time has passed, so that it handles whatever is due."""
 
 
 class Succeeded(msgspec.Struct, frozen=True):
@@ -51,7 +51,7 @@ class AgentFound(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """Shown to people. It is never journaled, and lost in a crash."""
+    """An attempt's progress report, for display. It is never journaled, so a crash loses it."""
 
     attempt: str
     lease: int
@@ -60,7 +60,7 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """The run that an attempt has started begins or ceases to wait for approvals and sleeps. The timeout stops meanwhile."""
+    """The child run of an attempt starts or stops waiting for approvals or sleeps. The attempt's timeout pauses meanwhile."""
 
     attempt: str
     lease: int
@@ -76,7 +76,7 @@ class Resolved(msgspec.Struct, frozen=True):
 class Decide(msgspec.Struct, frozen=True):
     """A person's decision on a gate: "approve" or "deny". If it has approvers, `by` or one of `roles` must be among them.
 
-    The question of an agent is approved by its `answer`.
+    To answer an agent's question, approve it and set `answer`.
     """
 
     task: str
@@ -85,19 +85,19 @@ class Decide(msgspec.Struct, frozen=True):
     note: str = ""
     roles: frozenset[str] = frozenset()
     answer: Any = None
-    council: str = ""  # The council of the gate. Only the run's own process sets it, never a person.
-    arguments: Any = None  # Of the call, as the approver has corrected them.
-    totals: dict[str, int] = {}  # By rule, the sums that the approver was shown.
+    council: str = ""  # The gate's council. Only the run's own process sets it, never a person.
+    arguments: Any = None  # The call's arguments, as corrected by the approver.
+    totals: dict[str, int] = {}  # The totals that the approver was shown, by rule.
 
 
 class Cancel(msgspec.Struct, frozen=True):
     by: str
     reason: str = ""
-    has_messages: bool = False  # Durable work of messages to this service has begun, and has not ended.
+    has_messages: bool = False  # True if messages to this service have unfinished durable work.
 
 
 class Kill(msgspec.Struct, frozen=True):
-    """A kill order stands against this run."""
+    """A kill order is in force against this run."""
 
     by: str
     reason: str = ""
@@ -115,19 +115,19 @@ class Pause(msgspec.Struct, frozen=True):
 
 
 class Resume(msgspec.Struct, frozen=True):
-    """`budget` has the new limit of each unit to raise. A limit below the present one is refused."""
+    """Resume a paused run. `budget` holds the new limit of each unit to raise; lowering a limit is refused."""
 
     by: str
     budget: dict[str, int] = {}
 
 
 class RetryFrom(msgspec.Struct, frozen=True):
-    """Run the task and all that depend on it again. `only_failed`: finished items of the task keep their results, if possible."""
+    """Run a task and its dependants again. With `only_failed`, its finished items keep their results if possible."""
 
     task: str
     by: str
     only_failed: bool = False
-    fresh: bool = False  # Also work whose steps have diverged starts anew.
+    fresh: bool = False  # Start over even with work whose recorded steps have diverged.
     keep: bool = False  # The task keeps its keys, and so the records of its steps and effects.
 
 
@@ -139,7 +139,7 @@ class AddTasks(msgspec.Struct, frozen=True):
 
 
 class Reserve(msgspec.Struct, frozen=True):
-    """An agent begins a call that can cost this much. Without a `Charge` before the run ends, it costs all of it."""
+    """An agent begins a call that may cost up to `amounts`. If no `Charge` arrives before the run ends, all is charged."""
 
     reservation: str
     account: str
@@ -147,7 +147,7 @@ class Reserve(msgspec.Struct, frozen=True):
 
 
 class Charge(msgspec.Struct, frozen=True):
-    """Calls of a task, or from outside to the plan's agents, have spent this. It ends `reservation`, if it names one."""
+    """Calls of a task, or outside calls to the plan's agents, have spent these amounts. This settles `reservation`, if set."""
 
     spent: dict[str, int]
     task: str = ""
@@ -184,8 +184,8 @@ class Dispatch(msgspec.Struct, frozen=True):
     lease: int
     task: str
     unit: int
-    number: int  # Which attempt of this unit it is, from 1.
-    agent: str | None  # The plan's name for it; None: the registry finds an agent with the capability.
+    number: int  # The attempt's number within its unit, from 1.
+    agent: str | None  # The agent's name in the plan; None lets the registry choose by capability.
     replica: int
     capability: str | None
     arguments: Any
@@ -194,11 +194,11 @@ class Dispatch(msgspec.Struct, frozen=True):
     timeout_s: float | None
     budget_account: str
     budget: dict[str, int]  # What is left of the task's own reservation.
-    labels: Mapping[str, str] = {}  # Of plan and task, for the envelope: policy sees them.
+    labels: Mapping[str, str] = {}  # The plan's and task's labels, which policies see on the envelope.
     approved: Grants = NO_GRANTS
-    answers: Mapping[str, Any] = {}  # To questions of this attempt's agents (`runtime/guard/question.py`).
+    answers: Mapping[str, Any] = {}  # Answers to the agents' earlier questions (`runtime/guard/question.py`).
     found: str = ""  # The agent that the registry chose before this attempt's work began to wait.
-    cancels: tuple[str, str] | None = None  # Of a clean-up: the task and the attempt whose work it cancels.
+    cancels: tuple[str, str] | None = None  # For a clean-up, the task and attempt whose work it cancels.
 
 
 class StartRun(msgspec.Struct, frozen=True):
@@ -276,7 +276,7 @@ class Refusal(msgspec.Struct, frozen=True):
 
 
 class Step(msgspec.Struct):
-    """Append `events` to the journal, then perform `commands` in order, then answer `refusals`."""
+    """The result of one step: append `events` to the journal, perform `commands` in order, then answer `refusals`."""
 
     events: list[AnyEvent] = []
     commands: list[Command] = []

@@ -1,4 +1,4 @@
-"""The start of an attempt by a run's machine (`run.py`): its budget, its replica and its command."""
+"""Starts an attempt for a run's machine (`run.py`): checks the budget, chooses the replica and issues the command."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ def start(step: RunStep, task: TaskRun, unit: int) -> None:
         step.alarms.set(task.deadline_at_s, task)
         if task.spec.vote is not None:
             step.alarms.set(task.vote_closes_at_s, task)
-    found = (task.cleans and task.cleans.found) or (before.found if before else "")
-    step.command(_start_command(run, attempt, arguments, key, found))
+    address = (task.cleans and task.cleans.found) or (before.found if before else "")
+    step.command(_start_command(run, attempt, arguments, key, address))
 
 
 def _can_pay(step: RunStep, task: TaskRun, unit: int) -> bool:
-    """Whether the unit's auction has a winner and the run has the credits to pay for it. If not, the unit fails or waits."""
+    """Return whether the unit's auction has a winner that the run can pay. If not, make the unit fail or wait."""
     award = task.award(unit)
     if award is None:
         bids = task.bids
@@ -76,7 +76,7 @@ def _can_pay(step: RunStep, task: TaskRun, unit: int) -> bool:
 
 
 def _wait_for_budget(step: RunStep, task: TaskRun, unit: int, missing: str) -> None:
-    """Let the task wait if others may give budget back. If not, its own budget or that of the plan is exceeded."""
+    """Handle a missing budget: wait if other tasks may free some, else report the task's or the plan's budget as exceeded."""
     if task.reservation:
         step.fail_unit(
             task, unit, BudgetExceeded(f"task {task.name} has used up its {missing}", unit=missing)
@@ -88,7 +88,7 @@ def _wait_for_budget(step: RunStep, task: TaskRun, unit: int, missing: str) -> N
 
 
 def _replica_for(run: Run, task: TaskRun, unit: int, agent: str | None) -> int:
-    """The replica that does the unit: the least busy one, the lowest number among equals; in a vote one for each voter."""
+    """Choose the unit's replica: that of its last attempt, else a separate replica per voter, else the least busy."""
     spec = run.plan.agents.get(agent or "")
     if spec is None or agent is None:
         return 0
@@ -96,22 +96,22 @@ def _replica_for(run: Run, task: TaskRun, unit: int, agent: str | None) -> int:
         return task.cleans.replica
     before = run.repeats.get((task.number, unit))
     if before is not None:
-        # The replica may still be working on it, and it alone has the record of effects that were begun.
+        # That replica may still be working on the unit, and only it has the record of effects that were begun.
         return before.replica
     if (last := run.replicas_last.get((task.number, unit))) is not None and last < spec.replicas_max:
-        return last  # So it is for a retry: another replica would repeat the effects.
+        return last  # A retry stays too, since another replica would repeat the effects.
     if task.spec.vote is not None:
         voters, voter = task.spec.vote.voters, task.spec.voter_of(unit)
         siblings = voters.count(agent)
         if siblings > 1 or task.spec.for_each is None:
-            # Consecutive replicas, as many as the agent has votes: no two votes on one item meet at the same replica.
+            # Each of the agent's votes on an item gets the next replica, so that no two of them share one.
             return (task.spec.item_of(unit) * siblings + voters[:voter].count(agent)) % spec.replicas_max
     loads = run.replica_loads.get(agent)
     return 0 if loads is None else loads.least_busy(spec.replicas_max)
 
 
 def _missing_budget(run: Run, task: TaskRun) -> str | None:
-    """The budget's unit that is too low to start an attempt of the task. Compensations and `finally` always start."""
+    """Return a budget unit that is too low to start an attempt, or None. Compensations and `finally` always start."""
     if task.reservation:
         return next((unit for unit, left in task.budget_left().items() if left <= 0), None)
     if not run.plan.limits.budget or task.spec.role in (Role.UNDO, Role.CLOSE):
@@ -124,14 +124,14 @@ def _missing_budget(run: Run, task: TaskRun) -> str | None:
 
 
 def _is_reserved(run: Run, unit: str) -> bool:
-    """Whether running tasks have reserved some of `unit`, which may become free when they end."""
+    """Return whether running tasks have reserved some of `unit`, which may become free when they end."""
     return run.ledger.statement(run.id).reserved.get(unit, 0) > 0
 
 
 def _start_command(
     run: Run, attempt: Attempt, arguments: Any, key: str, found: str
 ) -> msg.Dispatch | msg.StartRun:
-    """The command that starts the attempt: send an envelope, or start a run of another plan."""
+    """Build the command that starts the attempt: either a message to an agent, or a run of another plan."""
     task, spec = attempt.task, attempt.task.spec
     account = account_of(run.id, task.name)
     labels = {**run.plan.labels, **spec.labels} if spec.labels else run.plan.labels

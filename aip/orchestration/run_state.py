@@ -1,4 +1,4 @@
-"""The state of a run: what the events of its journal add up to.
+"""The state of a run, computed by applying the events of its journal in order.
 
 `Run.apply(event)` is the only thing that changes this state. It makes no decisions: it takes the event as true, moves tasks along
 the table in `run_lifecycle.py` (a move that the table forbids means a corrupt journal), and keeps the counts by which the machine
@@ -58,7 +58,7 @@ from .run_tasks import (
     with_bids,
 )
 
-RUN_WIDE = -1, -1  # Stands for all units, where an approval covers the whole run.
+RUN_WIDE = -1, -1  # The (task, unit) key for approvals that cover the whole run.
 
 
 class Repeat(NamedTuple):
@@ -66,9 +66,9 @@ class Repeat(NamedTuple):
 
     arguments_sha256: bytes
     replica: int
-    gates: tuple[str, ...] = ()  # The tasks that ask people; none after a crash.
+    gates: tuple[str, ...] = ()  # The gates that the unit waits for; empty after a crash.
     is_asleep: bool = False
-    found: str = ""  # The agent that the registry chose for durable work: it has the records.
+    found: str = ""  # The agent that the registry chose, which holds the durable work's records.
 
 
 class Approval(NamedTuple):
@@ -87,12 +87,12 @@ class Run:
         self.id = ""
         self.state: RunState | None = None
         self.reason = ""
-        self.moved_by = ""  # The person of the last RunMoved, or "budget".
+        self.moved_by = ""  # The `by` of the last RunMoved: a person, or "budget".
         self.accepted_at_s = 0.0
         # The plan's deadline counts from here: acceptance, or the last retry by a person.
         self.counted_from_s = 0.0
         self.released_at_s = (
-            0.0  # A person has last released or retried it then, which ends the hold of a restore.
+            0.0  # The time of the last release or retry by a person, which ends the hold after a restore.
         )
         self.finished_at_s: float | None = None
         self.submitted_by = ""
@@ -106,30 +106,31 @@ class Run:
         self.successes: list[int] = []  # Numbers of tasks, in the order in which they succeeded.
         self.generation = 1  # Each retry by a person begins a new one.
         self.lease_last = 0
-        self.in_flight: dict[int, Attempt] = {}  # By lease.
-        # From recorded facts alone: reservations of tasks, and what attempts reported at their end.
+        self.in_flight: dict[int, Attempt] = {}  # The attempts in flight, by lease.
+        # The ledger uses recorded facts only: the tasks' reservations, and the spending that attempts reported at their end.
         self.ledger = Ledger()
         self.unreserved = ""  # An empty reservation that is charged for tasks without a budget of their own.
         self.unreserved_spent: dict[str, int] = {}
         self.spent: dict[str, int] = {}
-        self.calls_in_flight: dict[str, ev.BudgetReserved] = {}  # By reservation.
+        self.calls_in_flight: dict[str, ev.BudgetReserved] = {}  # The open reservations, by id.
         self.refs: dict[ArtifactRef, int] = {}  # Needed artifacts, and how many values refer to each.
-        self.replica_loads: defaultdict[str, ReplicaLoads] = defaultdict(ReplicaLoads)  # By agent.
+        self.replica_loads: defaultdict[str, ReplicaLoads] = defaultdict(ReplicaLoads)
         self.label_loads = dict.fromkeys(plan.limits.concurrency_by_label, 0)  # Attempts in flight by label.
-        self.repeats: dict[tuple[int, int], Repeat] = {}  # By task and unit.
-        self.replicas_last: dict[tuple[int, int], int] = {}  # Of units whose last attempt has no result.
-        # By task and unit. Once the run is ending, these stay for their clean-ups.
+        self.repeats: dict[tuple[int, int], Repeat] = {}  # Keyed by (task number, unit).
+        # The last replica of each unit whose attempt had no result.
+        self.replicas_last: dict[tuple[int, int], int] = {}
+        # The unfinished work, by (task number, unit). Once the run is ending, entries are kept for their clean-ups.
         self.unfinished: dict[tuple[int, int], Unfinished] = {}
-        self.approvals: dict[int, Approval] = {}  # By the number of the gate that asks.
+        self.approvals: dict[int, Approval] = {}  # The requests, by the task number of their gate.
         self.unit_gates: dict[
             tuple[int, int], list[int]
-        ] = {}  # Their numbers by task and unit; by `RUN_WIDE` too.
+        ] = {}  # The gate numbers for each (task, unit), and for `RUN_WIDE`.
         self.open_gates: dict[
             int, dict[int, int]
-        ] = {}  # By task: those that have not ended, with `Asked.size_chars`.
+        ] = {}  # For each task, its open gates' numbers and their `Asked.size_chars`.
         self.added_count = 0  # Tasks that agents have added, including withdrawn ones.
-        self.promised_credits = 0  # To the winners of auctions whose attempts are in flight.
-        self.delayed_count = 0  # Units.
+        self.promised_credits = 0  # The credits owed to auction winners whose attempts are in flight.
+        self.delayed_count = 0  # The number of delayed units.
         self.waiting_count = 0  # Tasks whose gate is open.
         self.order = [
             TaskRun(spec, number, self._limited_labels(spec) if spec.labels else ())
@@ -147,7 +148,7 @@ class Run:
         except (KeyError, IndexError, AttributeError) as error:
             raise Corrupt(f"the journal of run {self.id} does not fit its plan at {event!r}") from error
 
-    # Questions about the state
+    # Queries
 
     @property
     def has_ended(self) -> bool:
@@ -155,12 +156,12 @@ class Run:
 
     @property
     def deadline_at_s(self) -> float | None:
-        """When the plan's deadline passes. It limits the work only: compensations and `finally` have timeouts of their own."""
+        """The time of the plan's deadline. It limits only the work: compensations and `finally` have their own timeouts."""
         deadline_s = self.plan.limits.deadline_s
         return None if deadline_s is None or self.phase is not Role.WORK else self.counted_from_s + deadline_s
 
     def outcome(self) -> tuple[RunState, ErrorRecord | None]:
-        """The state and error that the run ends with, if it ends now."""
+        """Return the state and error that the run would end with if it ended now."""
         if self.ending is not None:
             return self.ending.state, self.ending.error
         if self.verdict is not None and self.verdict[0] is not RunState.SUCCEEDED:
@@ -172,14 +173,14 @@ class Run:
             first = min(failed, key=lambda task: (task.finished_at_s, task.number))
             return RunState.FAILED, first.error
         if any(task.state is TaskState.CANCELLED for task in order):
-            # Cancelled earlier, and not part of what a person has retried since.
+            # The task was cancelled earlier, and no later retry included it.
             return RunState.CANCELLED, None
         return RunState.SUCCEEDED, None
 
     def _with_failed_compensations(self, error: ErrorRecord | None) -> ErrorRecord | None:
-        """The error, with the tasks in its details that could not be undone."""
+        """Return the error, with the tasks that could not be undone added to its details as `not_undone`."""
         left = [
-            task.name.removesuffix(COMPENSATION_SUFFIX)  # A clean-up has its own name.
+            task.name.removesuffix(COMPENSATION_SUFFIX)  # Clean-ups keep their full name.
             for task in self.order
             if task.spec.role is Role.UNDO and task.state is not TaskState.SUCCEEDED
         ]
@@ -188,7 +189,7 @@ class Run:
         return msgspec.structs.replace(error, details={**error.details, "not_undone": left})
 
     def to_compensate(self) -> list[str]:
-        """The tasks that have succeeded and can be undone, the latest first."""
+        """Return the succeeded tasks that have a compensation, the latest first."""
         tasks = [self.order[number] for number in reversed(self.successes)]
         return [task.name for task in tasks if task.spec.compensate is not None]
 
@@ -198,7 +199,7 @@ class Run:
         return [task for task in self.order if task.is_clean_up and not task.state.terminal]
 
     def countable(self, spent: Mapping[str, int]) -> dict[str, int]:
-        """The part of an agent's report that the ledger can count: positive amounts, limited in sum and in number of units."""
+        """Return the part of reported spending that the ledger can count: positive amounts, within its size and unit limits."""
         room = UNITS_MAX - len({*self.spent, *self.plan.limits.budget})
         counted: dict[str, int] = {}
         for unit, amount in spent.items():
@@ -210,62 +211,63 @@ class Run:
         return counted
 
     def asked_by(self, gate: str) -> Asked | None:
-        """The request behind a gate that an attempt has opened; None for any other name."""
+        """Return the request behind a gate that an attempt has opened, or None for any other name."""
         task = self.tasks.get(gate)
-        found = None if task is None else self.approvals.get(task.number)
-        return None if found is None else found.asked
+        approval = None if task is None else self.approvals.get(task.number)
+        return None if approval is None else approval.asked
 
     def sleepers(self) -> dict[int, float]:
-        """By the number of each task with units that sleep: when the first of them is due."""
-        found: dict[int, float] = {}
+        """Return the earliest wake-up time of each task that has sleeping units, by task number."""
+        wake_times: dict[int, float] = {}
         for (number, unit), repeat in self.repeats.items():
             if repeat.is_asleep and (units := self.order[number].units) is not None:
-                found[number] = min(units.delays[unit], found.get(number, inf))
-        return found
+                wake_times[number] = min(units.delays[unit], wake_times.get(number, inf))
+        return wake_times
 
     @property
     def wakes_at_s(self) -> float | None:
-        """When the first sleep ends, if no attempt is in flight and the run continues by itself then."""
+        """The time at which a sleeping run continues by itself; None if it is paused, working or not asleep."""
         if self.in_flight or self.state is RunState.PAUSED:
             return None
         return min(self.sleepers().values(), default=None)
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the run only waits for approvals or the end of sleeps, which takes no time from a parent's timeout."""
+        """Whether the run is only waiting for approvals or sleeps. Such time does not count against a parent's timeout."""
         if self.in_flight:
-            return all(one.waits_since_s is not None for one in self.in_flight.values())
+            return all(attempt.waits_since_s is not None for attempt in self.in_flight.values())
         return any(
-            one.is_asleep or any(asked and asked.schema is None for asked in map(self.asked_by, one.gates))
-            for one in self.repeats.values()
+            repeat.is_asleep
+            or any(asked and asked.schema is None for asked in map(self.asked_by, repeat.gates))
+            for repeat in self.repeats.values()
         )
 
     def expiry_s(self, task: TaskRun, counted_from_s: float | None) -> float | None:
-        """When an attempt of the task ends at the latest, if its timeout counts from then. None: it does not count now."""
+        """Return an attempt's earliest deadline. Its timeout counts from `counted_from_s`, or is suspended if that is None."""
         timeout_s = task.spec.timeout_s
         late_at_s = None if timeout_s is None or counted_from_s is None else counted_from_s + timeout_s
         ends = (late_at_s, task.deadline_at_s, self.deadline_at_s)
         return min((at_s for at_s in ends if at_s is not None), default=None)
 
     def awaits_approval(self, task: TaskRun, unit: int) -> bool:
-        """Whether a delayed unit waits for a person's approval, not for a time."""
+        """Return whether a delayed unit waits for a person's approval rather than for a time."""
         repeat = self.repeats.get((task.number, unit))
         return repeat is not None and bool(repeat.gates) and not repeat.is_asleep
 
     @property
     def unapproved_count(self) -> int:
         """The number of units that wait for nothing but people."""
-        waiting = (one.gates for one in self.repeats.values() if one.gates and not one.is_asleep)
+        waiting = (repeat.gates for repeat in self.repeats.values() if repeat.gates and not repeat.is_asleep)
         return sum(not any(self.tasks[name].state.terminal for name in gates) for gates in waiting)
 
     def _close_gate(self, gate: TaskRun) -> None:
-        if (one := self.approvals.get(gate.number)) and (numbers := self.open_gates.get(one.task)):
+        if (approval := self.approvals.get(gate.number)) and (numbers := self.open_gates.get(approval.task)):
             numbers.pop(gate.number, None)
             if not numbers:
-                del self.open_gates[one.task]
+                del self.open_gates[approval.task]
 
-    def _units_served(self, one: Approval) -> list[tuple[int, int]]:
-        return [(one.task, one.unit), *([RUN_WIDE] if one.asked.scope == "run" else [])]
+    def _units_served(self, approval: Approval) -> list[tuple[int, int]]:
+        return [(approval.task, approval.unit), *([RUN_WIDE] if approval.asked.scope == "run" else [])]
 
     # The run
 
@@ -301,7 +303,7 @@ class Run:
             before[-1].cleans = self.unfinished[task.number, unit]
         for name in event.tasks:
             undone = self.tasks[name]
-            spec = compensation_task(undone.spec, tuple(one.name for one in before))
+            spec = compensation_task(undone.spec, tuple(task.name for task in before))
             before = [self._append(spec, undone.generation, event)]
             self._link(before[0])
 
@@ -375,30 +377,30 @@ class Run:
     # A person's retry
 
     def again_from(self, name: str) -> list[TaskRun]:
-        """The tasks that a retry from `name` runs again: it, all that may have been undone, and all that depend on those."""
+        """Return the tasks that a retry from `name` runs again: that task, all compensated tasks, and their dependants."""
         return _downstream_with_added([self.tasks[name], *self._undone()])
 
     def can_keep_items(self, name: str) -> bool:
-        """Whether a retry can keep finished items of the task: not if the task, or what it was given, was undone."""
+        """Return whether a retry can keep the task's finished items. It cannot if the task or a dependency was compensated."""
         task = self.tasks[name]
         return bool(task.finished_units()) and task not in _downstream_with_added(self._undone())
 
     def diverged_from(self, name: str) -> tuple[str, ...]:
-        """The tasks of a retry from `name` whose steps have diverged. They keep their records unless the retry is fresh."""
+        """Return the retried tasks whose recorded steps have diverged. They keep their records unless the retry is fresh."""
         again = self.again_from(name)
         return tuple(
             task.name for task in again if task.error and task.error.code == DIVERGED and not task.spec.plan
         )
 
     def why_not_continued(self, name: str, only_failed: bool) -> str:
-        """The reason for which a retry cannot keep the keys and records of a task; "" if it can."""
+        """Return why a retry cannot keep a task's idempotency keys and records, or "" if it can."""
         task = self.tasks[name]
         if task in _downstream_with_added(self._undone()):
             return f"a compensation has undone {name}, or a task that it depends on"
         if task.spec.plan is not None:
             return f"{name} runs another plan, whose own tasks have the records"
         if task.spec.agent is None:
-            return f"{name} names no single agent, so its records may be with another one than the next"
+            return f"{name} names no single agent, so the retry may go to an agent without its records"
         if task.units and task.units.done > (len(task.finished_units()) if only_failed else 0):
             return f"work of {name} that has succeeded would run again"
         return ""
@@ -412,21 +414,21 @@ class Run:
 
     def _run_retried(self, event: ev.RunRetried) -> None:
         kept = {
-            one.number
+            gate.number
             for name in event.continued
-            for one in self.tasks[name].added
-            if one.spec.role is Role.APPROVAL
+            for gate in self.tasks[name].added
+            if gate.spec.role is Role.APPROVAL
         }
-        again = [one for one in self.again_from(event.task) if one.number not in kept]
+        again = [task for task in self.again_from(event.task) if task.number not in kept]
         self._remove_last_phases()
         self.generation += 1
         numbers = {task.number for task in again}
-        self.unfinished = {  # The others have had their clean-ups.
-            key: one
-            for key, one in self.unfinished.items()
+        self.unfinished = {  # Ended tasks have already had their clean-ups.
+            key: work
+            for key, work in self.unfinished.items()
             if key[0] not in numbers and not self.order[key[0]].state.terminal
         }
-        for attempt in [one for one in self.in_flight.values() if one.task.number in numbers]:
+        for attempt in [other for other in self.in_flight.values() if other.task.number in numbers]:
             self._remove_attempt(attempt)
         for task in again:
             self._reset(task)
@@ -437,7 +439,7 @@ class Run:
             else:
                 task.begin_generation()
             task.generation -= task.name in event.continued
-        for task in [one for one in again if one.adder is not None and one.adder.number in numbers]:
+        for task in [other for other in again if other.adder is not None and other.adder.number in numbers]:
             self._withdraw(task)
         self.successes = [number for number in self.successes if number not in numbers]
         for task in again:
@@ -455,8 +457,8 @@ class Run:
         while self.order and (self.order[-1].adder or self.order[-1]).spec.role in (Role.UNDO, Role.CLOSE):
             task = self.order.pop()
             self._close_gate(task)
-            if one := self.approvals.pop(task.number, None):  # Of a clean-up.
-                for unit in self._units_served(one):
+            if approval := self.approvals.pop(task.number, None):  # The task is a clean-up's gate.
+                for unit in self._units_served(approval):
                     self.unit_gates[unit].remove(task.number)
             del self.tasks[task.name]
             self._reset(task)
@@ -479,7 +481,7 @@ class Run:
     # Tasks that join the run
 
     def _append(self, spec: TaskSpec, generation: int, event: ev.AnyEvent) -> TaskRun:
-        """Append a task to the order. Its needs are linked once all of them are there."""
+        """Append a task to the run's order. The caller links its dependencies once all of them have been appended."""
         if spec.name in self.tasks:
             self._corrupt(f"there is a task {spec.name} already", event)
         task = TaskRun(spec, len(self.order), self._limited_labels(spec), generation)
@@ -504,7 +506,9 @@ class Run:
         adder = self.tasks[event.task]
         specs = added_specs(self, adder, event.source)
         self.added_count += len(specs)
-        waiting = [one for one in adder.dependants if one.adder is not adder and not one.state.terminal]
+        waiting = [
+            other for other in adder.dependants if other.adder is not adder and not other.state.terminal
+        ]
         entries = added_entries(event.source)
         fresh = [self._append(spec, 1, event) for spec in with_bids(specs)]
         for task in fresh:
@@ -513,10 +517,10 @@ class Run:
             adder.added.append(task)
             self._link(task)
         for task in fresh:
-            for one in waiting:
-                one.needs.append(task)
-                one.open_needs += 1
-                task.dependants.append(one)
+            for dependant in waiting:
+                dependant.needs.append(task)
+                dependant.open_needs += 1
+                task.dependants.append(dependant)
 
     def _withdraw(self, task: TaskRun) -> None:
         """Take an added task out of the graph, since its adder runs again. It stays in the order, and its name becomes free."""
@@ -542,11 +546,11 @@ class Run:
             self._corrupt("an approval was asked for a unit that does not wait", event)
         if self.asked_by(event.gate) is None:
             gate = self._append(approval_task(asking.spec, event.gate, event.asked), 1, event)
-            gate.adder = asking  # So that it is withdrawn when that task runs again.
+            gate.adder = asking  # This withdraws the gate when that task runs again.
             asking.added.append(gate)
-            one = self.approvals[gate.number] = Approval(event.asked, asking.number, event.unit)
+            approval = self.approvals[gate.number] = Approval(event.asked, asking.number, event.unit)
             self.open_gates.setdefault(asking.number, {})[gate.number] = event.asked.size_chars
-            for unit in self._units_served(one):
+            for unit in self._units_served(approval):
                 self.unit_gates.setdefault(unit, []).append(gate.number)
         before = self.repeats.get((asking.number, event.unit))
         gates = (*(before.gates if before else ()), event.gate)
@@ -562,7 +566,8 @@ class Run:
                 and event.asked.schema is None
                 and not event.wakes_at_s
             ):
-                del self.unfinished[asking.number, event.unit]  # The call itself waits for its approval.
+                # The work has not begun: the call itself awaits approval.
+                del self.unfinished[asking.number, event.unit]
             else:
                 self.unfinished[asking.number, event.unit] = last._replace(found=event.agent or last.found)
 
@@ -667,7 +672,7 @@ class Run:
         return reservation.id
 
     def _settle(self, task: TaskRun) -> None:
-        """Free what the task has reserved and not spent."""
+        """Release the part of the task's budget that it reserved but did not spend."""
         if task.reservation:
             self.ledger.release(task.reservation)
             self.ledger.close(account_of(self.id, task.name))
@@ -795,7 +800,7 @@ class Run:
             self.label_loads[label] -= 1
 
     def _ready_again(self, task: TaskRun, event: ev.AnyEvent) -> None:
-        """Without a running unit the task is READY again, unless nothing is left to start."""
+        """Move the task back to READY if none of its units is running and some are left to start."""
         assert task.units is not None
         if not task.units.running and not task.units.ended:
             self._move_task(task, TaskState.READY, event)
@@ -814,12 +819,13 @@ class Run:
         raise Corrupt(f"the journal of run {self.id} contradicts itself: {why}, at {event!r}")
 
     def snapshot(self) -> dict[str, Any]:
-        """The whole state as plain values, to compare two runs."""
+        """Return the complete state as plain values, so that two runs can be compared."""
         apart = ("plan", "order", "tasks", "in_flight", "ledger")
         plain = {name: value for name, value in vars(self).items() if name not in apart}
         plain["ledger"] = self.ledger.to_state()
         plain["in_flight"] = {
-            lease: (one.id, one.expires_at_s, one.replica) for lease, one in self.in_flight.items()
+            lease: (attempt.id, attempt.expires_at_s, attempt.replica)
+            for lease, attempt in self.in_flight.items()
         }
         plain["tasks"] = {task.name: _task_snapshot(task) for task in self.order}
         return plain
@@ -829,7 +835,7 @@ def _task_snapshot(task: TaskRun) -> dict[str, Any]:
     apart = ("spec", "needs", "dependants", "bids", "adder", "added", "units", "votes", "gate")
     plain = {name: getattr(task, name) for name in TaskRun.__slots__ if name not in apart}
     plain["needs"] = [need.name for need in task.needs]
-    plain["added"] = [one.name for one in task.added]
+    plain["added"] = [added.name for added in task.added]
     for key, kind in (("units", Units), ("votes", Votes), ("gate", GateState)):
         part = getattr(task, key)
         plain[key] = part and {name: getattr(part, name) for name in kind.__slots__}
@@ -837,14 +843,14 @@ def _task_snapshot(task: TaskRun) -> dict[str, Any]:
 
 
 def _downstream_with_added(starts: Iterable[TaskRun]) -> list[TaskRun]:
-    """The given tasks, all that depend on them, and all that any of those has added, in the run's order."""
-    found = downstream(starts)
+    """Return the given tasks, their dependants and all tasks that any of them added, transitively, in the run's order."""
+    tasks = downstream(starts)
     while True:
-        known = {one.number for one in found}
-        more = [one for task in found for one in task.added if one.number not in known]
+        numbers = {task.number for task in tasks}
+        more = [added for task in tasks for added in task.added if added.number not in numbers]
         if not more:
-            return found
-        found = downstream([*found, *more])
+            return tasks
+        tasks = downstream([*tasks, *more])
 
 
 _APPLY: dict[type, Any] = {

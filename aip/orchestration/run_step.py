@@ -1,4 +1,4 @@
-"""The step that a run's machine (`run.py`) is taking: its events and commands, and the changes that all its parts make."""
+"""The current step of a run's machine (`run.py`): its events and commands, and the operations that the `run_*` modules share."""
 
 from __future__ import annotations
 
@@ -23,15 +23,18 @@ from .run_tasks import TaskRun
 from .run_values import Load, Scopes
 from .unit_queue import UnitQueue
 
-# In steps of expressions, about 50 ms. Then the other runs of the process have their turn.
+# A step yields to the process's other runs after this many expression steps, about 50 ms.
 STEP_EFFORT_MAX = 250_000
 
-# By the plan's name of an agent, if it has one, and a capability.
+# Returns whether a capability is durable, given the agent's name in the plan (if any) and the capability's name.
 IsDurable = Callable[[str | None, str], bool]
 
 
 class RunStep:
-    """One for each machine. Its queues and alarms last from step to step, and are derived from the state again after a crash."""
+    """Collects the events and commands of a machine's current step.
+
+    Each machine has one instance. Its queues and alarms persist between steps, and are rebuilt from the state after a crash.
+    """
 
     def __init__(
         self,
@@ -44,15 +47,15 @@ class RunStep:
         self.run = run
         self.limits = limits
         self.is_durable = is_durable
-        self.has_messages = False  # Of a cancelled service: they need a clean-up.
+        self.has_messages = False  # True if a cancelled service has messages that need a clean-up.
         self.scopes = Scopes(run, load, limits)
         self.queue = UnitQueue(run, weights)
         self.alarms = Alarms(run.order)
         self.expiry = ResultExpiry(run.plan)
-        # Tasks whose state may have consequences that are not drawn yet.
+        # Tasks whose new state has not been acted on yet.
         self.changed: deque[TaskRun] = deque()
         self.gates: list[TaskRun] = []  # Gates that are ready to open.
-        self.unneeded: set[ArtifactRef] = set()  # Released in this step; its end may need them again.
+        self.unneeded: set[ArtifactRef] = set()  # Artifacts to release, unless the step reuses them.
         self.now_s = 0.0
         self.result = msg.Step()
         self._effort_max = 0
@@ -93,7 +96,7 @@ class RunStep:
         self._after_end(task)
 
     def _after_end(self, task: TaskRun) -> None:
-        """Look at the dependants of an ended task, and at tasks that wait for budget it may have given back."""
+        """Queue an ended task's dependants for a check, along with tasks that wait for budget that it may have freed."""
         self.scopes.forget(task)
         self.queue.forget(task)
         self.changed.extend(task.dependants)
@@ -108,7 +111,7 @@ class RunStep:
                 self.set_expiry(need)
 
     def fail_unit(self, task: TaskRun, unit: int, error: AIPError) -> None:
-        """Fail a unit of which no attempt can be made."""
+        """Fail a unit for which no attempt can be started."""
         record = located(task, unit, to_record(error))
         self.emit(ev.UnitFailed(self.now_s, task.name, unit, record))
         self.changed.append(task)
@@ -121,7 +124,7 @@ class RunStep:
 
     def charge(self, act: msg.Charge) -> None:
         if act.reservation and act.reservation not in self.run.calls_in_flight:
-            return  # A repetition.
+            return  # This charge is a duplicate.
         task, spent = self.run.tasks.get(act.task), self.run.countable(act.spent)
         if spent or act.reservation:
             name, in_report = ("", False) if task is None else (task.name, task.is_in_flight)
@@ -133,10 +136,10 @@ class RunStep:
             self.alarms.set(max(at_s, self.now_s), task)
 
     def expire_output(self, task: TaskRun) -> None:
-        """Release the artifacts of the task's result if their time has come."""
+        """Release the artifacts of the task's result if they have expired."""
         at_s, run = self.expiry.at_s(task), self.run
         if run.unfinished and (run.ending or run.phase is not Role.WORK) and not run.has_ended:
-            return  # The arguments of a clean-up may need it. The end of the run looks again.
+            return  # A clean-up's arguments may need the result. It is checked again when the run ends.
         if at_s is not None and at_s <= self.now_s:
             assert task.units is not None
             refs = {value for value in task.units.values if isinstance(value, ArtifactRef)}
@@ -145,7 +148,7 @@ class RunStep:
 
 
 def located(task: TaskRun, unit: int | None, error: ErrorRecord) -> ErrorRecord:
-    """The error with its place in the plan; in a `for_each` with the item's index, in a vote with the voter's name."""
+    """Add the task and its plan position to an error's details, plus the item's index or the voter's name if there is one."""
     if unit is not None and task.spec.vote is not None:
         voter = vote.voter_names(task.spec.vote)[task.spec.voter_of(unit)]
         error = msgspec.structs.replace(error, details={"voter": voter, **error.details})

@@ -52,16 +52,16 @@ from .vote import Award, Tally, vote_key
 
 COMPENSATION_SUFFIX = ".compensate"
 CLEAN_UP_SUFFIX = ".clean-up"  # In a task with several units, the number of the unit follows.
-MESSAGES_CLEAN_UP = "messages" + CLEAN_UP_SUFFIX  # Of a service.
-CLEAN_UP_RETRY = Retry(attempts=5)  # Not the task's own: with one attempt, a crash would end its clean-up.
+MESSAGES_CLEAN_UP = "messages" + CLEAN_UP_SUFFIX  # The name of the task that cleans up a service's messages.
+CLEAN_UP_RETRY = Retry(attempts=5)  # The task's own policy might allow too few attempts to survive a crash.
 BIDS_SUFFIX = ".bids"
-# Each is followed by a number, since one task may need several approvals and answers.
+# Each suffix is followed by a number, since one task may need several approvals and answers.
 APPROVAL_SUFFIX = ".approval"
 QUESTION_SUFFIX = ".question"
 DOUBT_SUFFIX = ".doubt"
 EVENT_SUFFIX = ".event"
-# A task starts no further item while so many of its gates are open, or their arguments have so many characters: each view of
-# the run has them all.
+# A task starts no further item while this many of its gates are open, or their arguments have this many characters, because
+# every view of the run includes them all.
 OPEN_GATES_MAX = 1_000
 CALLS_CHARS_MAX = 2 * 2**20
 
@@ -78,7 +78,8 @@ class Units:
     attempts: array[int] = field(init=False)
     values: list[ev.Value | None] = field(init=False)
     cursor: int = 0  # The first unit that has never started; `count` if all have.
-    delays: dict[int, float] = field(default_factory=dict)  # By unit: when it may start again.
+    # The time at which each delayed unit may start again.
+    delays: dict[int, float] = field(default_factory=dict)
     running: int = 0
     done: int = 0
     failed: int = 0
@@ -95,7 +96,7 @@ class Units:
         return self.done + self.failed == self.count
 
     def waiting(self) -> list[int]:
-        """Units without an attempt in flight and without a result."""
+        """Return the units that have neither an attempt in flight nor a result."""
         return [unit for unit, phase in enumerate(self.phases) if phase in (IDLE, DELAYED)]
 
     def start(self, unit: int) -> None:
@@ -126,7 +127,7 @@ class Units:
         self.first_error = self.first_error or error
 
     def delay(self, unit: int, until_s: float, *, counted: bool) -> None:
-        """Let the unit start again at `until_s`. An attempt that is not `counted` gives its number back."""
+        """Let the unit start again at `until_s`. If the attempt is not `counted`, the next attempt reuses its number."""
         self.phases[unit] = DELAYED
         self.delays[unit] = until_s
         self.running -= 1
@@ -134,7 +135,7 @@ class Units:
             self.attempts[unit] -= 1
 
     def next_generation(self, kept: list[int]) -> Units:
-        """The units of the next generation: those in `kept` with their results, all others idle."""
+        """Return the units of the next generation: those in `kept` keep their results, and all others are idle."""
         fresh = Units(self.count)
         for unit in kept:
             fresh.phases[unit], fresh.values[unit] = self.phases[unit], self.values[unit]
@@ -144,7 +145,7 @@ class Units:
         return fresh
 
     def _move_cursor(self, unit: int) -> None:
-        """Units start in order, except for those that an earlier generation has finished."""
+        """Move the cursor to the next idle unit after `unit`, skipping those that an earlier generation finished."""
         following = self.phases.find(IDLE, unit + 1)
         self.cursor = self.count if following < 0 else following
 
@@ -179,7 +180,7 @@ class Votes:
         # Items whose voters have all ended and whose votes are not counted yet.
         self.complete: set[int] = set()
         self.tallies: list[Tally | None] = [None] * items
-        self.decisions: Counter[str] = Counter()  # By decision: the number of items.
+        self.decisions: Counter[str] = Counter()  # The number of items with each decision.
         self.undecided = 0
         self.first_error: ErrorRecord | None = None
         self._outstanding = array("I", [voters]) * items
@@ -210,7 +211,7 @@ class Votes:
         return [item for item, tally in enumerate(self.tallies) if tally and tally.decision is not None]
 
     def next_generation(self) -> Votes:
-        """The votes of the next generation: decided items keep their tallies, all others are voted on again."""
+        """Return the votes of the next generation: decided items keep their tallies, and all others are voted on again."""
         fresh = Votes(len(self.tallies), self.voters)
         for item, tally in enumerate(self.tallies):
             if tally is not None and tally.decision is not None:
@@ -232,7 +233,7 @@ class GateState:
     note: str = ""
     answer: bytes | None = None
     decided_at_s: float = 0.0
-    lease_last: int = 0  # At its decision, which attempts up to this one do not have.
+    lease_last: int = 0  # The newest lease at decision time; attempts up to it started without the decision.
 
 
 class Unfinished(NamedTuple):
@@ -289,15 +290,15 @@ class TaskRun:
     ) -> None:
         self.spec = spec
         self.name = spec.name
-        self.number = number  # Its place in `Run.order`.
-        self.limited_by = limited_by  # Those of its labels whose concurrency the plan limits.
+        self.number = number  # The task's index in `Run.order`.
+        self.limited_by = limited_by  # The task's labels whose concurrency the plan limits.
         self.needs: list[TaskRun] = []
         self.dependants: list[TaskRun] = []
-        self.bids: TaskRun | None = None  # The task that collects the bids for it, if it is auctioned.
-        self.adder: TaskRun | None = None  # The task whose attempt has added it to the run.
-        self.added: list[TaskRun] = []  # Tasks that its own attempts have added.
-        self.cleans: Unfinished | None = None  # Of a clean-up: the work that it cancels.
-        self.source = ""  # If it was added: its definition, in JSON.
+        self.bids: TaskRun | None = None  # The task that collects the bids, if this task is auctioned.
+        self.adder: TaskRun | None = None  # The task that added this task to the run.
+        self.added: list[TaskRun] = []  # The tasks that this task's attempts have added.
+        self.cleans: Unfinished | None = None  # For a clean-up, the work that it cancels.
+        self.source = ""  # For an added task, its definition as JSON.
         self.generation = generation - 1
         self.begin_generation()
 
@@ -315,10 +316,10 @@ class TaskRun:
         self.deadline_at_s: float | None = None
         self.worked_s = 0.0  # The duration of all attempts together.
         self.spent: dict[str, int] = {}
-        # In `spent` already, and in the next reports of its attempts too.
+        # Spending that is already in `spent`, and that the attempts' next reports will repeat.
         self.charged_ahead: dict[str, int] = {}
-        self.expired = False  # Its result was deleted after its `ttl`.
-        self.reservation = ""  # In the run's ledger; empty if the task has no budget of its own.
+        self.expired = False  # True once the result was deleted after its `ttl`.
+        self.reservation = ""  # The id of the task's ledger reservation; empty without a budget of its own.
         self.count_needs()
 
     def begin_generation_of_failed(self) -> None:
@@ -334,13 +335,13 @@ class TaskRun:
         self.state = TaskState.READY
 
     def finished_units(self) -> list[int]:
-        """The units that a retry of only what failed leaves alone: all units of each finished item.
+        """Return the units that an `only_failed` retry keeps: all units of each finished item.
 
-        Empty if that would be none or all of them, if results were deleted, and if the task's agents have added tasks: it is not
-        recorded which item added which task, and the items that run again may add others.
+        The list is empty if that would be all units, if results were deleted, or if the task's agents have added tasks. The run
+        does not record which item added which task, and the items that run again may add different ones.
         """
         units, votes = self.units, self.votes
-        if units is None or self.expired or any(one.spec.role is not Role.APPROVAL for one in self.added):
+        if units is None or self.expired or any(task.spec.role is not Role.APPROVAL for task in self.added):
             return []
         if votes is None:
             kept = [unit for unit, phase in enumerate(units.phases) if phase == DONE]
@@ -353,7 +354,7 @@ class TaskRun:
     # Units and votes
 
     def create_units(self, items: int) -> None:
-        """One unit for each item; in a vote, one for each item and voter."""
+        """Create one unit for each item, or in a vote, one for each item and voter."""
         voters = self.spec.voter_count
         self.units = Units(items * voters)
         if self.spec.vote is not None:
@@ -403,13 +404,13 @@ class TaskRun:
         return self.units is not None and bool(self.units.running)
 
     def budget_left(self) -> dict[str, int]:
-        """The rest of the task's own budget."""
+        """Return what remains of the task's own budget, by unit."""
         return {unit: amount - self.spent.get(unit, 0) for unit, amount in self.spec.budget.items()}
 
     # Agents
 
     def award(self, unit: int) -> Award | None:
-        """The winner of this unit's auction and the credits that it gets; None if there is no winner."""
+        """Return the winner of this unit's auction and its price in credits, or None if there is no winner."""
         bids = self.bids
         if bids is None or bids.votes is None or bids.spec.vote is None:
             return None
@@ -417,14 +418,14 @@ class TaskRun:
         if tally is None or not isinstance(tally.decision, str):
             return None
         if bids.spec.vote.unit != CREDITS:
-            return Award(tally.decision, 0)  # It spends its price itself.
+            return Award(tally.decision, 0)  # A seller in dollars charges its price itself.
         if tally.price is not None:
             return Award(tally.decision, tally.price)
         others = [price for name, price in tally.counts.items() if name != tally.decision]
         return Award(tally.decision, min(others, default=bids.spec.vote.max_price))
 
     def agent_of(self, unit: int) -> str | None:
-        """The agent that does this unit, by its name in the plan; None if the registry chooses one."""
+        """Return the plan's name for the agent that does this unit, or None if the registry chooses it."""
         if self.bids is None:
             return self.spec.agent if self.spec.vote is None else self.spec.agent_of(unit)
         award = self.award(unit)
@@ -453,20 +454,20 @@ class TaskRun:
             self.failed_needs += 1
 
     def downstream(self) -> list[TaskRun]:
-        """This task and all that depend on it, directly or not, in the run's order."""
+        """Return this task and all its direct and indirect dependants, in the run's order."""
         return downstream([self])
 
 
 def downstream(starts: Iterable[TaskRun]) -> list[TaskRun]:
-    """The given tasks and all that depend on them, directly or not, in the run's order."""
-    found = {task.number: task for task in starts}
-    open_tasks = list(found.values())
+    """Return the given tasks and all their direct and indirect dependants, in the run's order."""
+    reached = {task.number: task for task in starts}
+    open_tasks = list(reached.values())
     while open_tasks:
         for task in open_tasks.pop().dependants:
-            if task.number not in found:
-                found[task.number] = task
+            if task.number not in reached:
+                reached[task.number] = task
                 open_tasks.append(task)
-    return [found[number] for number in sorted(found)]
+    return [reached[number] for number in sorted(reached)]
 
 
 class Attempt:
@@ -503,17 +504,17 @@ class Attempt:
         self.replica = event.replica
         self.started_at_s = event.at_s
         self.progress_at_s = event.at_s  # Not journaled, since a crash voids the attempt itself.
-        # Of a run of another plan, while that waits for approvals or sleeps. Not journaled either.
+        # The time since which the attempt's child run has waited for approvals or sleeps. It is not journaled either.
         self.waits_since_s: float | None = None
         self.waited_s = 0.0
         self.expires_at_s = expires_at_s
         self.arguments_sha256 = event.arguments_sha256
         award = None if task.bids is None else task.award(event.unit)
-        self.price = 0 if award is None else award.price  # In credits, paid when the attempt succeeds.
+        self.price = 0 if award is None else award.price  # The credits paid if the attempt succeeds.
 
     @property
     def silent_at_s(self) -> float | None:
-        """When the attempt counts as lost, if it reports no progress until then."""
+        """The time at which the attempt counts as lost unless it reports progress; None without a heartbeat."""
         heartbeat_s = self.task.spec.heartbeat_s
         return None if heartbeat_s is None else self.progress_at_s + heartbeat_s
 
@@ -522,7 +523,7 @@ class Attempt:
 
 
 def with_bids(tasks: Mapping[str, TaskSpec]) -> list[TaskSpec]:
-    """The tasks in order, each auctioned one behind the task that collects its bids."""
+    """Return the tasks in order, with a task that collects bids inserted before each auctioned task."""
     specs: list[TaskSpec] = []
     for task in tasks.values():
         if task.market is not None:
@@ -533,7 +534,7 @@ def with_bids(tasks: Mapping[str, TaskSpec]) -> list[TaskSpec]:
 
 
 def bids_task(task: TaskSpec, market: Market) -> TaskSpec:
-    """The task that collects bids: a vote on each item in which every bidder answers with a price, and the lowest price wins.
+    """Build the task that collects bids: a vote on each item, in which every bidder names a price and the lowest wins.
 
     It succeeds even without a valid bid. The item without a winner then fails in the auctioned task itself, with the reason.
     """
@@ -573,19 +574,19 @@ def bids_task(task: TaskSpec, market: Market) -> TaskSpec:
 
 
 def compensation_task(task: TaskSpec, after: tuple[str, ...]) -> TaskSpec:
-    """The task that undoes `task`. It starts when the tasks in `after` have ended, in whatever state."""
-    how = task.compensate
-    assert how is not None, f"task {task.name} has no compensation"
+    """Build the task that undoes `task`. It starts when the tasks in `after` have ended, in whatever state."""
+    undo = task.compensate
+    assert undo is not None, f"task {task.name} has no compensation"
     return TaskSpec(
         name=task.name + COMPENSATION_SUFFIX,
-        agent=how.agent,
-        capability=how.capability,
-        arguments=how.arguments,
+        agent=undo.agent,
+        capability=undo.capability,
+        arguments=undo.arguments,
         needs=after,
         when=When.ALWAYS,
-        retry=how.retry,
-        timeout_s=how.timeout_s,
-        position=how.position,
+        retry=undo.retry,
+        timeout_s=undo.timeout_s,
+        position=undo.position,
         role=Role.UNDO,
         priority=task.priority,
         labels=task.labels,
@@ -593,7 +594,7 @@ def compensation_task(task: TaskSpec, after: tuple[str, ...]) -> TaskSpec:
 
 
 def clean_up_task(task: TaskRun, unit: int) -> TaskSpec:
-    """The task that sends a unit's message again, to cancel its durable work."""
+    """Build the task that cancels a unit's durable work by sending the unit's message again."""
     spec, is_one = task.spec, task.spec.for_each is None and task.spec.vote is None
     return TaskSpec(
         name=task.name + CLEAN_UP_SUFFIX + ("" if is_one else f"-{unit}"),
@@ -612,7 +613,7 @@ def clean_up_task(task: TaskRun, unit: int) -> TaskSpec:
 
 
 def messages_task() -> TaskSpec:
-    """The task that has the broker end the messages to a service, and waits for their clean-ups."""
+    """Build the task that makes the broker cancel a service's messages, and waits for their clean-ups."""
     return TaskSpec(
         name=MESSAGES_CLEAN_UP,
         arguments=Template({}),
@@ -624,7 +625,7 @@ def messages_task() -> TaskSpec:
 
 
 def approval_task(task: TaskSpec, name: str, asked: Asked) -> TaskSpec:
-    """The gate that asks a person whether an attempt of `task` may do what needs an approval, or what its agent asks."""
+    """Build the gate that asks a person to approve a call of `task`, or to answer its agent's question."""
     # The question quotes payloads, so nothing in it may be read as an expression.
     question = Template(asked.question.replace("${{", "$ {{"))
     return TaskSpec(
@@ -640,7 +641,7 @@ def approval_task(task: TaskSpec, name: str, asked: Asked) -> TaskSpec:
 
 
 def tasks_read_late(plan: Plan) -> frozenset[str]:
-    """Tasks whose results are read after the work has ended: by outputs, compensations and the tasks of `finally`."""
+    """Return the tasks whose results are read after the work has ended, by outputs, compensations or `finally` tasks."""
     templates = list(plan.outputs.values())
     templates += [task.compensate.arguments for task in plan.tasks.values() if task.compensate]
     for task in plan.closing.values():

@@ -42,7 +42,7 @@ from .run_tasks import TaskRun
 
 # Receivers store keys to recognise repeats, so a key must not carry a payload.
 IDEMPOTENCY_KEY_CHARS_MAX = 512
-# One part of a path, so that no file leaves its folder.
+# A file name must be a single path segment, so that no file escapes its folder.
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_. +-]{0,199}\Z")
 START_STEPS, STEP_BYTES = 100, 16  # The cost of an attempt and of its arguments, in steps of an expression.
 
@@ -71,7 +71,7 @@ Load = Callable[[ArtifactRef], Any]
 
 
 class Scopes:
-    """The scopes of the tasks that are being executed."""
+    """Builds and caches the variables that the expressions of running tasks can read."""
 
     def __init__(self, run: Run, load: Load, limits: Limits) -> None:
         self._run = run
@@ -91,7 +91,7 @@ class Scopes:
     # What expressions see
 
     def base(self, task: TaskRun) -> dict[str, Any]:
-        """The scope of the task as a whole."""
+        """Return the variables that the task's expressions can read, without `item` and `index`."""
         base = self._bases.get(task.number)
         if base is None:
             names = {name for template in _templates(task) for name in template.tasks}
@@ -109,7 +109,7 @@ class Scopes:
         return base
 
     def unit(self, task: TaskRun, unit: int, attempt: int) -> dict[str, Any]:
-        """The scope of one attempt of one unit; in a `for_each` with its item."""
+        """Return the variables for one attempt of one unit. In a `for_each` they include `item` and `index`."""
         base = self.base(task)
         if attempt > 1:
             base = {**base, "run": {**base["run"], "attempt": attempt}}
@@ -119,7 +119,7 @@ class Scopes:
         return {**base, "item": self.items(task)[item], "index": item}
 
     def items(self, task: TaskRun) -> list[Any]:
-        """The items of a `for_each`. Raises `InvalidPayload` if its value is no list, or too long."""
+        """Evaluate the task's `for_each` into its items. Raises `InvalidPayload` if the value is not a list or is too long."""
         items = self._items.get(task.number)
         if items is None:
             assert task.spec.for_each is not None
@@ -130,7 +130,7 @@ class Scopes:
                     position=str(task.spec.position),
                 )
             voters = task.spec.voter_count
-            # The limit is one of units: each vote on an item is one.
+            # The limit applies to units, and each vote on an item is a unit.
             items_max = self._limits.fan_out_max // voters
             if len(value) > items_max:
                 raise InvalidPayload(
@@ -149,30 +149,30 @@ class Scopes:
         return {"inputs": self._inputs, "run": run, "tasks": tasks}
 
     def _seen(self, task: TaskRun) -> dict[str, Any]:
-        """The task as other tasks see it."""
+        """Return the value of `tasks.NAME` for this task."""
         output = self.output(task)
         seen = {"output": output, "status": str(task.state)}
         if task.spec.for_each is not None:
             seen["outputs"] = output
         seen["added"] = {
-            one.name: {"output": self.output(one), "status": str(one.state)}
-            for one in task.added
-            if one.spec.role is Role.WORK and one.state.terminal
+            added.name: {"output": self.output(added), "status": str(added.state)}
+            for added in task.added
+            if added.spec.role is Role.WORK and added.state.terminal
         }
         return seen
 
     # What attempts are given
 
     def arguments(self, task: TaskRun, unit: int, attempt: int) -> tuple[Any, str, bytes]:
-        """The arguments of an attempt, its idempotency key, and the hash of the arguments. Raises `AIPError`.
+        """Return an attempt's arguments, its idempotency key, and the hash of the arguments. Raises `AIPError`.
 
         After a crash the arguments must be the same as before it: other ones would mean that the journal does not fit the plan.
         """
         if (work := task.cleans) is not None:
-            found = self.arguments(self._run.tasks[work.task], work.unit, work.number)
-            if found[2] != work.arguments_sha256:
+            original = self.arguments(self._run.tasks[work.task], work.unit, work.number)
+            if original[2] != work.arguments_sha256:
                 raise Corrupt(f"{task.name} would get other arguments than the work that it cancels")
-            return found
+            return original
         scope = self.unit(task, unit, attempt)
         arguments = task.spec.arguments.evaluate(scope)
         key = self.idempotency_key(task, unit, scope)
@@ -193,7 +193,10 @@ class Scopes:
         return arguments, key, digest
 
     def idempotency_key(self, task: TaskRun, unit: int, scope: dict[str, Any]) -> str:
-        """The same key for every attempt of a unit. A person's retry wants the work done again, so it gets a new one."""
+        """Return the key that all attempts of a unit share.
+
+        A person's retry gets a new default key, so that the work is redone.
+        """
         template = task.spec.idempotency_key
         if template is None:
             return default_key(self._run.id, task.name, unit, task.generation)
@@ -208,12 +211,12 @@ class Scopes:
     # Results
 
     def results(self, task: TaskRun) -> list[Any]:
-        """The result of each unit; None for a unit without one."""
+        """Return the result of each unit, with None for a unit that has no result."""
         assert task.units is not None
         return [None if value is None else self.open(value) for value in task.units.values]
 
     def answers(self, task: TaskRun, item: int) -> list[Any]:
-        """The answer of each voter about the item; None for a voter without one."""
+        """Return each voter's answer about the item, with None for a voter that has not answered."""
         assert task.units is not None
         voters = task.spec.voter_count
         values = task.units.values[item * voters : (item + 1) * voters]
@@ -243,17 +246,17 @@ class Scopes:
         return self.open(value)
 
     def _decisions(self, task: TaskRun, rule: Vote) -> list[dict[str, Any] | None]:
-        """The outcome of the vote on each item."""
+        """Return the outcome of the vote on each item."""
         assert task.votes is not None
         decisions: list[dict[str, Any] | None] = []
         for item, tally in enumerate(task.votes.tallies):
             assert tally is not None, f"task {task.name} has succeeded without a tally of item {item}"
-            undecided = tally.decision is None  # One of the items that `allow_failures` lets fail.
+            undecided = tally.decision is None  # `allow_failures` has let this item fail.
             decisions.append(None if undecided else vote.output(tally, self.answers(task, item), rule))
         return decisions
 
     def plan_outputs(self) -> dict[str, Any]:
-        """The plan's outputs. An output is null if it cannot be evaluated because a task that it refers to has no result."""
+        """Evaluate the plan's outputs. An output is null if it fails because a task that it refers to has no result."""
         outputs: dict[str, Any] = {}
         for name, template in self._run.plan.outputs.items():
             tasks = [self._run.tasks[mentioned] for mentioned in template.tasks]
@@ -268,25 +271,25 @@ class Scopes:
 
 
 def encoded_arguments(arguments: Any) -> bytes:
-    """The arguments in the form whose SHA-256 the journal has. Equal arguments always have the same form."""
+    """Encode arguments deterministically, in the form whose SHA-256 is journaled."""
     return _encoder.encode(_with_text_keys(arguments))
 
 
 def check_result(rule: OutputRule, value: Any) -> AIPError | None:
-    """Why the value cannot be a result of the task; None if it can."""
+    """Return the error if the value violates the task's `output` rule, else None."""
     for path, message in chain(violations(value, rule.schema), _file_violations(value, rule.files)):
         pointer = json_pointer(path)
-        what = f"the result at {pointer}" if pointer else "the result"
-        return OutputInvalid(f"{what} {message}", pointer=pointer, position=str(rule.position))
+        subject = f"the result at {pointer}" if pointer else "the result"
+        return OutputInvalid(f"{subject} {message}", pointer=pointer, position=str(rule.position))
     return None
 
 
 def _file_violations(value: Any, field: str) -> Iterator[Violation]:
-    """The error in the field that has files, which must be a map of texts by file name."""
-    found = value.get(field) if field and isinstance(value, dict) else None
-    if field and not isinstance(found, dict):
+    """Yield the violations in the result's `field`, which must map file names to their text."""
+    files = value.get(field) if field and isinstance(value, dict) else None
+    if field and not isinstance(files, dict):
         yield (field,), "is not a map of files (texts by file name)"
-    for name, text in found.items() if isinstance(found, dict) else ():
+    for name, text in files.items() if isinstance(files, dict) else ():
         if not isinstance(name, str) or not FILE_NAME.match(name):
             yield (field, str(name)), "is not a valid file name: use letters, digits, blanks and . _ + -"
         elif not isinstance(text, str):
@@ -301,7 +304,7 @@ def _templates(task: TaskRun) -> list[Template]:
 
 
 def _with_text_keys(value: Any) -> Any:
-    """The value with all keys as texts: agents may return a `dict[int, str]`, and only texts can be sorted for the hash."""
+    """Convert all keys to strings, since agents may return a `dict[int, str]` and only strings can be sorted for the hash."""
     if isinstance(value, dict):
         return {
             key if isinstance(key, str) else f"{type(key).__name__} {key!r}": _with_text_keys(item)
@@ -311,5 +314,5 @@ def _with_text_keys(value: Any) -> Any:
 
 
 def default_key(run: str, task: str, unit: int, generation: int) -> str:
-    """The idempotency key of a unit whose task names none."""
+    """Return the idempotency key of a unit whose task does not set one."""
     return f"{run}/{task}/{unit}" + ("" if generation == 1 else f"/g{generation}")

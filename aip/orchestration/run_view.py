@@ -1,4 +1,4 @@
-"""A run as people and programs see it: plain JSON.
+"""Builds the JSON view of a run that people and programs see.
 
 `efficiency` is the least time that the run could have taken, divided by the time that it took. The least time is that of the
 longest chain of dependent tasks, or of all work divided by the number of slots, whichever is larger. The time that people took
@@ -22,40 +22,40 @@ from .run_lifecycle import RunState, TaskState
 from .run_state import Run
 from .run_tasks import TaskRun, Units, Votes
 
-DECISIONS_SHOWN_MAX = 20  # The most frequent ones; the others are only counted.
+DECISIONS_SHOWN_MAX = 20  # The most decisions listed for a vote; rarer ones are only counted.
 
 
 def view(machine: RunMachine) -> RunView:
-    """The view of a run: its whole state except payloads."""
+    """Return the view of a run: its complete state, without payloads."""
     run = machine.run
     tasks = {task.name: _task(task, machine) for task in run.order}
     for number, until_s in run.sleepers().items():
         tasks[run.order[number].name]["sleeps_until_s"] = until_s
-    shown = _overview(run, tasks)
+    result = _overview(run, tasks)
     if run.is_waiting:
-        shown["is_waiting"] = True
-    shown |= {"critical_path": critical_path(run), "efficiency": efficiency(run)}
+        result["is_waiting"] = True
+    result |= {"critical_path": critical_path(run), "efficiency": efficiency(run)}
     if run.plan.serves:
-        shown["serves"] = [f"{run.plan.name}.{one}" for one in run.plan.serves]
-    if models := [one for one in run.plan.agents.values() if one.name.startswith("models.")]:
-        shown["models"] = {
-            one.name.removeprefix("models."): {
-                key: str(one.config.get(key, "")) for key in ("provider", "model")
+        result["serves"] = [f"{run.plan.name}.{name}" for name in run.plan.serves]
+    if models := [spec for spec in run.plan.agents.values() if spec.name.startswith("models.")]:
+        result["models"] = {
+            spec.name.removeprefix("models."): {
+                key: str(spec.config.get(key, "")) for key in ("provider", "model")
             }
-            for one in models
+            for spec in models
         }
-    return {**shown, "stale_reports": machine.stale_reports}
+    return {**result, "stale_reports": machine.stale_reports}
 
 
 def short_view(run: Run) -> RunView:
-    """The part of the view that a list of runs needs, for a fraction of its cost."""
+    """Return only the part of the view that a list of runs needs, which is much cheaper to build."""
     tasks = {task.name: {"state": str(task.state), "error": _error(task.error)} for task in run.order}
     return _overview(run, tasks)
 
 
 def _overview(run: Run, tasks: dict[str, Any]) -> RunView:
     root = run.ledger.statement(run.id) if run.id else None
-    shown: RunView = {
+    result: RunView = {
         "run": run.id,
         "plan": run.plan.name,
         "state": str(run.state),
@@ -75,27 +75,27 @@ def _overview(run: Run, tasks: dict[str, Any]) -> RunView:
         },
     }
     if run.released_at_s:
-        shown["released_at_s"] = run.released_at_s
-    if (at_s := run.wakes_at_s) is not None:  # It has no attempts in flight, and waits for this time.
+        result["released_at_s"] = run.released_at_s
+    if (at_s := run.wakes_at_s) is not None:  # The run has no attempt in flight and is asleep.
         first = next(number for number, until_s in run.sleepers().items() if until_s == at_s)
         until = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
         gates = (run.approvals[number].asked for number in run.open_gates.get(first, ()))
-        how = next((f"waits for the event {one.event}" for one in gates if one.event), "sleeps")
-        shown |= {"wakes_at_s": at_s, "reason": f"{run.order[first].name} {how} until {until}"}
+        activity = next((f"waits for the event {wait.event}" for wait in gates if wait.event), "sleeps")
+        result |= {"wakes_at_s": at_s, "reason": f"{run.order[first].name} {activity} until {until}"}
     if waited_for := run.open_clean_ups():
         more = f" and {len(waited_for) - 1} more" if len(waited_for) > 1 else ""
-        shown["reason"] = f"waits for {waited_for[0].name}{more}; `aip kill run/{run.id}` gives up"
-    return shown
+        result["reason"] = f"waits for {waited_for[0].name}{more}; `aip kill run/{run.id}` gives up"
+    return result
 
 
 def critical_path(run: Run) -> list[dict[str, Any]]:
-    """The chain of dependent tasks that has taken longest so far."""
+    """Return the chain of dependent tasks that has taken longest so far."""
     took_s = {task.name: _took_s(task) for task in run.order}
     return [{"task": name, "took_s": took_s[name]} for name in graph.critical_path(run.plan, took_s)[0]]
 
 
 def efficiency(run: Run) -> float | None:
-    """The least possible time divided by the actual one, from 0 to 1; None before the run has succeeded."""
+    """Return the run's shortest possible duration divided by its actual one, or None unless it has succeeded."""
     if run.state is not RunState.SUCCEEDED or run.finished_at_s is None:
         return None
     makespan_s = run.finished_at_s - run.accepted_at_s
@@ -110,7 +110,7 @@ def efficiency(run: Run) -> float | None:
 def _task(task: TaskRun, machine: RunMachine) -> TaskView:
     units = task.units
     progress = machine.progress.get(task.name) if not task.state.terminal else None
-    shown: TaskView = {
+    result: TaskView = {
         "state": str(task.state),
         "generation": task.generation,
         "agent": task.spec.agent,
@@ -122,27 +122,27 @@ def _task(task: TaskRun, machine: RunMachine) -> TaskView:
         "position": str(task.spec.position),
     }
     if task.spec.role is not Role.WORK:
-        shown["role"] = str(task.spec.role)
+        result["role"] = str(task.spec.role)
     if task.expired:
-        shown["expired"] = True
+        result["expired"] = True
     if task.skip_reason:
-        shown["skipped_because"] = task.skip_reason
+        result["skipped_because"] = task.skip_reason
     if units is not None and (task.spec.for_each or task.spec.vote):
-        shown["items"] = _items(task, units, machine.run)
+        result["items"] = _items(task, units, machine.run)
     if task.spec.vote is not None and task.votes is not None:
-        _add_votes(shown, task.spec, task.votes, task.spec.vote)
+        _add_votes(result, task.spec, task.votes, task.spec.vote)
     if task.gate is not None and task.gate.decision is not None:
-        shown["gate"] = {"decision": task.gate.decision, "by": task.gate.by, "note": task.gate.note}
+        result["gate"] = {"decision": task.gate.decision, "by": task.gate.by, "note": task.gate.note}
     if progress is not None:
-        shown["progress"] = {"text": progress.text, "fraction": progress.fraction}
+        result["progress"] = {"text": progress.text, "fraction": progress.fraction}
     if task.spent:
-        shown["spent"] = dict(task.spent)
-    return shown
+        result["spent"] = dict(task.spent)
+    return result
 
 
 def _items(task: TaskRun, units: Units, run: Run) -> dict[str, int]:
-    """The progress of a task's units; in a vote on each item, that of the items."""
-    shown = {
+    """Count a task's units by state. For a vote with `for_each`, count its items instead."""
+    counts = {
         "total": units.count,
         "done": units.done,
         "failed": units.failed,
@@ -150,9 +150,11 @@ def _items(task: TaskRun, units: Units, run: Run) -> dict[str, int]:
         "waiting_for_retry": len(units.delays),
     }
     if task.votes is not None and task.spec.for_each is not None:
-        flying = {one.unit // task.votes.voters for one in run.in_flight.values() if one.task is task}
+        flying = {
+            attempt.unit // task.votes.voters for attempt in run.in_flight.values() if attempt.task is task
+        }
         delayed = {unit // task.votes.voters for unit in units.delays}
-        shown |= {
+        counts |= {
             "total": len(task.votes.tallies),
             "done": task.votes.decided,
             "failed": task.votes.undecided,
@@ -160,12 +162,12 @@ def _items(task: TaskRun, units: Units, run: Run) -> dict[str, int]:
             "waiting_for_retry": len(delayed - flying),
         }
     if units.kept:  # Items that had finished before a person retried the others.
-        shown["kept"] = units.kept // task.spec.voter_count
-    return shown
+        counts["kept"] = units.kept // task.spec.voter_count
+    return counts
 
 
 def _add_votes(shown: TaskView, spec: TaskSpec, votes: Votes, rule: Vote) -> None:
-    """`vote`: the tally. With `for_each` instead `votes`: the number of items for each decision."""
+    """Add a vote's tally to the view as `vote`, or with `for_each`, the number of items per decision as `votes`."""
     voters = list(vote.voter_names(rule))
     if spec.for_each is not None:
         common = votes.decisions.most_common(DECISIONS_SHOWN_MAX)
@@ -182,26 +184,26 @@ def _add_votes(shown: TaskView, spec: TaskSpec, votes: Votes, rule: Vote) -> Non
 def _gate(task: TaskRun, run: Run) -> GateView:
     assert task.gate is not None
     assert task.spec.gate is not None
-    shown: GateView = {
+    result: GateView = {
         "task": task.name,
         "question": task.gate.question,
         "approvers": list(task.spec.gate.approvers),
         "expires_at_s": task.gate.expires_at_s,
         "default": task.spec.gate.default,
     }
-    if task.spec.gate.schema is not None:  # The question of an agent, which gets the answer.
-        shown["schema"] = task.spec.gate.schema
+    if task.spec.gate.schema is not None:  # The gate asks an agent's question.
+        result["schema"] = task.spec.gate.schema
     if task.generation:
-        shown["generation"] = task.generation
+        result["generation"] = task.generation
     if excluded := wait_of(run, task).excluded:
-        shown["excluded"] = excluded
+        result["excluded"] = excluded
     asked = run.asked_by(task.name)
     if asked is not None and asked.is_doubt:
-        shown["doubt"] = asked.digest
+        result["doubt"] = asked.digest
     elif asked is not None and asked.schema is None and task.adder is not None:  # An approval or an event.
-        shown |= {"for_task": task.adder.name, "goes_on": asked.goes_on}
-        shown |= cast(GateView, waiting.shown(asked))
-    return shown
+        result |= {"for_task": task.adder.name, "goes_on": asked.goes_on}
+        result |= cast(GateView, waiting.shown(asked))
+    return result
 
 
 def _error(error: ErrorRecord | None) -> ErrorView | None:

@@ -48,15 +48,15 @@ from ..errors import UsageError
 if TYPE_CHECKING:
     from ..results.platform import ScheduleView
 
-SCHEDULES_MAX = 1_000  # The orchestrator handles all of them beside everything else.
+SCHEDULES_MAX = 1_000  # The most schedules, since the orchestrator handles them beside its other work.
 NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}\Z")
-LATE_S = 60.0  # Planned times are at least a minute apart, so a later one was missed.
-CATCH_UP_MAX = 10  # After a week without the platform there could be thousands.
+LATE_S = 60.0  # A planned time that is noticed later than this is missed; times are at least a minute apart.
+CATCH_UP_MAX = 10  # The most missed times to run; a week of downtime could cause thousands.
 WAITING_MAX = 10  # If runs take longer than the interval, the queue would grow for ever.
 RUNNING_MAX = 20  # Each run is a process, and runs that never end must not fill the machine.
 JITTER_MAX_S = 3_600.0
 AHEAD_MAX_S = 10 * 366 * 86_400.0  # A start or end further away is most likely a mistake.
-LOOK_BACK_MAX = 100  # How many missed times are counted; after a longer absence the newest ones.
+LOOK_BACK_MAX = 100  # The most missed times that are counted; after a long outage, the newest.
 WINDOW_S = 3_600.0
 SCHEDULED_AT = "scheduled_at"  # The input by which a plan gets the planned time.
 
@@ -130,14 +130,14 @@ class Progress(msgspec.Struct, frozen=True):
     missed: int = 0
     skipped: int = 0
     trouble: str = ""  # Why the last run could not be started.
-    held: tuple[float, ...] = ()  # These times were owed at a restore, and the original may have run them.
+    held: tuple[float, ...] = ()  # Times that were owed at a restore, which the original may have run.
 
 
 # Declarations
 
 
 def checked(schedule: Schedule) -> Schedule:
-    """The schedule if it is valid, with members in place of a program's texts for them. Raises `UsageError`."""
+    """Validate a schedule, and return it with `overlap` and `catch_up` converted to enum members. Raises `UsageError`."""
     for field, kind in (("overlap", Overlap), ("catch_up", CatchUp)):
         value = getattr(schedule, field)
         if value not in list(kind):
@@ -161,12 +161,12 @@ def checked(schedule: Schedule) -> Schedule:
             raise UsageError(f"{field}: the date is more than ten years away", hint=hint)
     if next(times(schedule, schedule.created_at), None) is None:
         hint = "correct the day and month, --starts or --ends"
-        raise UsageError(f"cron: {schedule.cron!r} has no time that ever comes", hint=hint)
+        raise UsageError(f"cron: {schedule.cron!r} matches no future time", hint=hint)
     return schedule
 
 
 def moment(text: str, timezone: str, field: str) -> float:
-    """The time of a date, or of a date and time. Without a zone of its own it is in `timezone`."""
+    """Parse an ISO date, or date and time, into a Unix timestamp. `timezone` applies if the text has no offset."""
     try:
         read = datetime.fromisoformat(text)
     except ValueError:
@@ -180,7 +180,7 @@ def moment(text: str, timezone: str, field: str) -> float:
 
 
 def times(schedule: Schedule, after: float) -> Iterator[int]:
-    """The planned times later than `after`, in order, each once."""
+    """Yield the planned times after `after`, in order and without duplicates."""
     for at in cron_times(schedule.cron, schedule.timezone, max(after, (schedule.starts_at or 0.0) - 1.0)):
         if schedule.ends_at is not None and at > schedule.ends_at:
             return
@@ -189,16 +189,16 @@ def times(schedule: Schedule, after: float) -> Iterator[int]:
 
 
 def passed(schedule: Schedule, after: float, now: float) -> list[int]:
-    """The planned times in (after, now]: all of them, or after a long absence about the newest LOOK_BACK_MAX."""
-    found = list(islice(_until(schedule, after, now), LOOK_BACK_MAX + 1))
+    """Return the planned times in (after, now]. After a long outage, return only the newest, at most LOOK_BACK_MAX."""
+    planned = list(islice(_until(schedule, after, now), LOOK_BACK_MAX + 1))
     window_s = WINDOW_S
-    while len(found) > LOOK_BACK_MAX:
+    while len(planned) > LOOK_BACK_MAX:
         # There are too many: search backwards from now, in a window that grows until it has enough of them.
         newest = list(_until(schedule, max(after, now - window_s), now))
         if len(newest) >= CATCH_UP_MAX:
             return newest[-LOOK_BACK_MAX:]
         window_s *= 2
-    return found
+    return planned
 
 
 def _until(schedule: Schedule, after: float, now: float) -> Iterator[int]:
@@ -206,13 +206,13 @@ def _until(schedule: Schedule, after: float, now: float) -> Iterator[int]:
 
 
 def due_at(schedule: Schedule, at: float) -> float:
-    """When the run of a planned time is to start."""
+    """Return when the run for a planned time should start, including its jitter."""
     digest = hashlib.sha256(f"{schedule.name}\0{stamp(at)}".encode()).digest()
     return at + schedule.jitter_s * int.from_bytes(digest[:4], "big") / 2**32
 
 
 def wake_at(schedule: Schedule, progress: Progress) -> float:
-    """When the schedule has to be looked at again; inf if it is paused or has ended."""
+    """Return when the schedule must be checked next, or inf if it is paused or has ended."""
     if progress.paused:
         return inf
     following = next(times(schedule, progress.upto), None)
@@ -223,14 +223,14 @@ def wake_at(schedule: Schedule, progress: Progress) -> float:
 
 
 def decide(schedule: Schedule, progress: Progress, now: float) -> Progress:
-    """Decide all planned times that have come since: each is owed, skipped or missed. Unchanged if there are none."""
+    """Mark each planned time since `progress.upto` as owed, skipped or missed, and return the new progress."""
     if progress.paused:
         return progress
     late: list[int] = []
     punctual: list[int] = []
     ready_at = 0.0
     for at in passed(schedule, progress.upto, now):
-        # Times start in order: one that waits for an earlier one, delayed by jitter, does not become late by that.
+        # Runs start in order, so a time that waits behind an earlier time's jitter does not count as late.
         ready_at = max(ready_at, due_at(schedule, at))
         if ready_at > now:
             break
@@ -254,7 +254,7 @@ def decide(schedule: Schedule, progress: Progress, now: float) -> Progress:
 
 
 def restored(schedule: Schedule, progress: Progress, held_before_s: float) -> Progress:
-    """Hold the times that a restored schedule would catch up. Unchanged if it has been looked at since the restore."""
+    """Hold the times that a restored schedule would catch up. Change nothing if it was already checked after the restore."""
     if progress.paused or progress.upto >= held_before_s:
         return progress
     decided = decide(schedule, progress, held_before_s + schedule.jitter_s)
@@ -271,7 +271,7 @@ def hold_ended(progress: Progress, at: float, *, is_released: bool) -> Progress:
 
 
 def _caught_up(rule: CatchUp, late: list[int], followed: bool) -> list[int]:
-    """The late times that still run. Under `one` that is the newest, or none if a time that is not late follows."""
+    """Return the late times that still run. Under `one`, that is the newest, or none if a punctual time follows."""
     match rule:
         case CatchUp.NONE:
             return []
@@ -292,7 +292,7 @@ def _fits(overlap: Overlap, progress: Progress) -> bool:
 
 
 def startable(schedule: Schedule, progress: Progress) -> tuple[float, ...]:
-    """The owed times whose runs may start now."""
+    """Return the owed times whose runs may start now."""
     at_once = RUNNING_MAX if schedule.overlap is Overlap.ALLOW else 1
     return () if progress.paused else progress.owed[: max(0, at_once - len(progress.running))]
 
@@ -338,14 +338,14 @@ def resumed(progress: Progress, now: float) -> Progress:
 
 
 def _without(owed: tuple[float, ...], at: float) -> tuple[float, ...]:
-    return tuple(one for one in owed if one != at)
+    return tuple(planned for planned in owed if planned != at)
 
 
 # Names of times and runs
 
 
 def stamp(at: float, timezone: str = "UTC") -> str:
-    """A time in the form of RFC 3339: `2026-11-23T09:00:00+01:00`, with `Z` for UTC."""
+    """Format a time as RFC 3339: `2026-11-23T09:00:00+01:00`, with `Z` for UTC."""
     text = datetime.fromtimestamp(at, zone(timezone)).isoformat(
         timespec="milliseconds" if at % 1 else "seconds"
     )
@@ -353,20 +353,20 @@ def stamp(at: float, timezone: str = "UTC") -> str:
 
 
 def key_of(schedule: Schedule, at: float) -> str:
-    """The idempotency key of the run at this time."""
+    """Return the idempotency key of the run for this planned time."""
     return f"schedule/{schedule.name}/{stamp(at)}"
 
 
 def run_of(schedule: Schedule, at: float) -> str:
-    """The id of the run at this time: always the same one, and sorted by the time."""
+    """Return the id of the run for this planned time. It is deterministic, and ids sort by time."""
     return new_id("r", at, random.Random(key_of(schedule, at)))
 
 
 def view(schedule: Schedule, progress: Progress, now: float, upcoming: int = 1) -> ScheduleView:
-    """The schedule and its state as plain JSON."""
+    """Return the schedule and its state as plain JSON."""
     following = [] if progress.paused else list(islice(times(schedule, max(now, progress.upto)), upcoming))
     state = "paused" if progress.paused else "active" if following or progress.owed else "ended"
-    shown: ScheduleView = {
+    result: ScheduleView = {
         "name": schedule.name,
         "plan": schedule.plan,
         "state": state,
@@ -390,5 +390,5 @@ def view(schedule: Schedule, progress: Progress, now: float, upcoming: int = 1) 
         "trouble": progress.trouble,
     }
     if progress.held:
-        shown |= {"held": [stamp(at) for at in progress.held], "project": schedule.project}
-    return shown
+        result |= {"held": [stamp(at) for at in progress.held], "project": schedule.project}
+    return result

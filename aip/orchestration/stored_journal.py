@@ -1,4 +1,4 @@
-"""A run as its journal has it. The journal is only read: no lock is taken, and its run may be going on."""
+"""Reads the state of a run from its journal. It takes no lock and writes nothing, so the run may still be active."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ from .run_values import Load
 from .run_view import view
 from .task_detail import TaskValues, task_detail, task_of, task_values
 
-PLANS_MAX = 4  # Kept for who looks at one run again and again. One of 20,000 tasks takes tens of megabytes.
+PLANS_MAX = 4  # The most parsed plans that are cached; one with 20,000 tasks takes tens of megabytes.
 
 
 def journaled_events(folder: Path, after: int = 0) -> Iterator[RunEvent]:
-    """All events of a run as JSON values, with their index in the journal."""
+    """Yield a run's events after the index `after` as JSON values, each with its index in the journal."""
     for index, event in ev.recorded(open_copy(folder / "journal", ev.FORM), after):
         yield {"index": index, **ev.to_json(event)}
 
 
 def journaled_view(folder: Path, artifacts: Path) -> RunView | None:
-    """The view of the run in this folder, with its outputs if it has succeeded; None before it was accepted."""
+    """Return the view of the run in this folder, with its outputs if it has succeeded. Return None before it is accepted."""
     machine = _machine(folder, artifacts)
     if machine is None:
         return None
@@ -48,32 +48,32 @@ def journaled_view(folder: Path, artifacts: Path) -> RunView | None:
 
 
 def journaled_files(folder: Path, artifacts: Path) -> dict[str, str]:
-    """The files that tasks of the run returned (`output.files`), as text by name."""
+    """Return the files that the run's tasks produced (`output.files`), as text by name."""
     machine = _machine(folder, artifacts)
     return {} if machine is None else machine.files()
 
 
 def journaled_drawing(folder: Path, artifacts: Path) -> dict[str, Any]:
-    """The drawing of the run's graph; without boxes before it was accepted."""
+    """Return the drawing of the run's graph, which is empty before the run is accepted."""
     machine = _machine(folder, artifacts)
     return {"boxes": [], "lines": [], "tasks": 0} if machine is None else drawing(machine.run)
 
 
 def journaled_task(folder: Path, artifacts: Path, task: str, unit: int | None = None) -> TaskDetail:
-    """One task of the run in detail. Raises `NotFound`."""
+    """Return the details of one task of the run. Raises `NotFound`."""
     events = events_in(folder)
     machine = _replayed(folder, artifacts, events)
     return task_detail(machine, events, loader(artifacts), task, unit)
 
 
 def journaled_values(folder: Path, artifacts: Path, task: str, unit: int = 0) -> TaskValues:
-    """The whole input and output of one unit of a task. Raises `NotFound`."""
+    """Return the complete input and output of one unit of a task. Raises `NotFound`."""
     machine = _replayed(folder, artifacts, events_in(folder))
     return task_values(machine.run, loader(artifacts), task_of(machine.run, task), unit)
 
 
 def journaled_run(folder: Path, artifacts: Path, events: list[ev.AnyEvent]) -> Run:
-    """The state of the run after these events of its journal. Raises `NotFound` if there are none."""
+    """Replay these journal events and return the run's state. Raises `NotFound` if there are none."""
     return _replayed(folder, artifacts, events).run
 
 

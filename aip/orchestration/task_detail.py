@@ -1,7 +1,7 @@
 """One task of a run in detail: its attempts, and the input and output of one of its units.
 
-The journal has no inputs. They are evaluated again from the recorded results, as after a crash. A value is shown as JSON text,
-which ends after `TEXT_CHARS_MAX`: a browser takes seconds to draw a line of a megabyte.
+The journal does not store inputs, so they are evaluated again from the recorded results, as after a crash. A value is shown as
+JSON text and cut off after `TEXT_CHARS_MAX`, because a browser takes seconds to draw a line of a megabyte.
 """
 
 from __future__ import annotations
@@ -24,28 +24,28 @@ from .run_values import Load, Scopes
 Json = dict[str, Any]
 
 TEXT_CHARS_MAX = 64 * 2**10
-ATTEMPTS_MAX = 100  # Failed and running ones first: a `for_each` may have 100,000.
+ATTEMPTS_MAX = 100  # The most attempts shown, failed and running first; a `for_each` may have 100,000.
 FILES_MAX = 200
 _URGENCY = {"failed": 0, "running": 1, "lost": 2, "waited": 3, "succeeded": 3}
 
 
 @dataclass(slots=True)
 class TaskValues:
-    """The input and output of a unit; an error where one cannot be had, None where there is none."""
+    """The input and output of a unit. Each is None if it does not exist, or an error if it cannot be loaded."""
 
     input: Any = None
     output: Any = None
 
 
 def attempts(run: Run, events: Iterable[ev.AnyEvent], name: str) -> list[AttemptView]:
-    """The attempts of the task since it last began, by their events."""
-    found: dict[int, AttemptView] = {}
+    """Return the attempts of the task's latest generation, reconstructed from the run's events."""
+    by_lease: dict[int, AttemptView] = {}
     for event in events:
         if isinstance(event, ev.TaskReady | ev.MapExpanded) and event.task == name:
-            found.clear()
+            by_lease.clear()
         elif isinstance(event, ev.AttemptStarted) and event.task == name:
             agent = run.tasks[name].spec.agent_of(event.unit)
-            found[event.lease] = {
+            by_lease[event.lease] = {
                 "unit": event.unit,
                 "attempt": event.attempt,
                 "state": "running",
@@ -55,17 +55,17 @@ def attempts(run: Run, events: Iterable[ev.AnyEvent], name: str) -> list[Attempt
                 "error": None,
                 "spent": {},
             }
-        elif (one := found.get(getattr(event, "lease", -1))) is not None:
-            one["finished_at_s"] = event.at_s
+        elif (attempt := by_lease.get(getattr(event, "lease", -1))) is not None:
+            attempt["finished_at_s"] = event.at_s
             if isinstance(event, ev.AttemptFenced):
-                one["state"] = "lost"
+                attempt["state"] = "lost"
             elif isinstance(event, ev.AttemptSucceeded | ev.AttemptFailed):
-                one |= {"spent": dict(event.spent), "agent": event.agent or one["agent"]}
-                one["state"] = "succeeded"
+                attempt |= {"spent": dict(event.spent), "agent": event.agent or attempt["agent"]}
+                attempt["state"] = "succeeded"
                 if isinstance(event, ev.AttemptFailed):
                     state = "waited" if event.is_wait else "failed"
-                    one |= {"state": state, "error": _short_error(event.error)}
-    return list(found.values())
+                    attempt |= {"state": state, "error": _short_error(event.error)}
+    return list(by_lease.values())
 
 
 def _short_error(error: ErrorRecord) -> Json:
@@ -79,13 +79,13 @@ def _short_error(error: ErrorRecord) -> Json:
 def task_detail(
     machine: RunMachine, events: Iterable[ev.AnyEvent], load: Load, name: str, unit: int | None = None
 ) -> TaskDetail:
-    """The task's attempts, and the values of one unit: by default of the first that failed. Raises `NotFound`."""
+    """Return a task's attempts and the values of one unit, by default the first that failed. Raises `NotFound`."""
     task = task_of(machine.run, name)
-    made = attempts(machine.run, events, name)
+    views = attempts(machine.run, events, name)
     if unit is None:
-        unit = next((one["unit"] for one in made if one["state"] == "failed"), 0)
+        unit = next((view["unit"] for view in views if view["state"] == "failed"), 0)
     values = task_values(machine.run, load, task, unit)
-    made.sort(key=lambda one: (_URGENCY[one["state"]], one["started_at_s"]))
+    views.sort(key=lambda view: (_URGENCY[view["state"]], view["started_at_s"]))
     return {
         "task": name,
         "needs": [need.name for need in task.needs],
@@ -93,8 +93,8 @@ def task_detail(
         "units": task.units.count if task.units else 0,
         "input": shown(values.input),
         "output": shown(values.output),
-        "attempts": made[:ATTEMPTS_MAX],
-        "attempts_total": len(made),
+        "attempts": views[:ATTEMPTS_MAX],
+        "attempts_total": len(views),
         "files": _files(task, values.output),
     }
 
@@ -106,15 +106,15 @@ def task_of(run: Run, name: str) -> TaskRun:
 
 
 def task_values(run: Run, load: Load, task: TaskRun, unit: int) -> TaskValues:
-    """Raises `NotFound` if the task has no such unit."""
+    """Return the input and output of one unit. Raises `NotFound` if the task has no such unit."""
     units, values = task.units, TaskValues()
     if unit and (units is None or unit >= units.count):
-        raise NotFound(f"{task.name} has {units.count if units else 0} units, and no number {unit}")
+        raise NotFound(f"{task.name} has {units.count if units else 0} units, so there is no number {unit}")
     scopes = Scopes(run, load, DEFAULT_LIMITS)
     if task.spec.gate is not None:
         values.input = task.gate and {"question": task.gate.question}
     elif units is not None and units.count and (units.attempts[unit] or unit in units.delays):
-        # A wait gives the number back.
+        # An attempt that ended in a wait was not counted, so add it back.
         number = units.attempts[unit] + ((task.number, unit) in run.repeats) or 1
         values.input = _value(lambda: task.spec.arguments.evaluate(scopes.unit(task, unit, number)))
     if task.spec.for_each is None:
@@ -125,7 +125,7 @@ def task_values(run: Run, load: Load, task: TaskRun, unit: int) -> TaskValues:
 
 
 def _value(read: Any) -> Any:
-    """The value as JSON. Its inputs or the result itself may have been deleted (`output.ttl`)."""
+    """Return `read()` as JSON, or the error that it raises, for example if a result has expired (`output.ttl`)."""
     try:
         return codec.as_json(read())
     except AIPError as error:
@@ -133,7 +133,7 @@ def _value(read: Any) -> Any:
 
 
 def shown(value: Any) -> Json | None:
-    """The beginning of a value as text, with the size of the whole."""
+    """Return a value as truncated JSON text with its full size, or the reason why it is unavailable."""
     if value is None:
         return None
     if isinstance(value, AIPError):
@@ -143,7 +143,7 @@ def shown(value: Any) -> Json | None:
 
 
 def _files(task: TaskRun, output: Any) -> list[Json]:
-    """Name and size of the files in the output (`output.files`)."""
+    """Return the name and size of each file in the output (`output.files`)."""
     rule = task.spec.output
     files = output.get(rule.files) if rule is not None and rule.files and isinstance(output, dict) else None
     named = list(files.items())[:FILES_MAX] if isinstance(files, dict) else []

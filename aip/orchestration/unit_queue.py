@@ -1,8 +1,8 @@
-"""The units of a run that can start, and which of them is next.
+"""The queue of a run's units that can start, which decides the unit to start next.
 
-Tasks are in the order of `ready_queue.py`. Of one task a unit whose retry is due comes first, then the next one that has never
-started. A task is left out while it has `max_parallel` units at work, while a label of it has reached its limit, and while it
-waits for budget that others have reserved. While too many of its units wait for people, it starts no new one.
+Tasks are ordered as in `ready_queue.py`. Within a task, a unit whose retry is due comes first, then the next unit that has
+never started. A task is passed over while it has `max_parallel` units running, while one of its labels is at its limit, and
+while it waits for budget that others have reserved. While too many of its units wait for people, it starts no new one.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ class UnitQueue:
     __slots__ = ("_due", "_run", "_short", "_tasks")
 
     def __init__(self, run: Run, weights: Mapping[str, float] | None = None) -> None:
-        """`weights` has the expected seconds of tasks."""
+        """`weights` holds the expected duration of each task in seconds."""
         order, ranks = run.order, upward_ranks(run.plan, weights)
         if len(order) > len(ranks):  # Bids precede the auctioned task and all that depends on it.
-            ranks |= {one.bids.name: 1.0 + ranks[one.name] for one in order if one.bids is not None}
+            ranks |= {task.bids.name: 1.0 + ranks[task.name] for task in order if task.bids is not None}
         self._run = run
         self._tasks = ReadyQueue([ranks[task.name] for task in order], [task.spec.priority for task in order])
-        self._due: dict[int, list[int]] = {}  # By task: delayed units whose time has come, as heaps.
+        self._due: dict[int, list[int]] = {}  # For each task, a heap of its delayed units that are due.
         self._short: list[TaskRun] = []  # Tasks that wait for budget.
 
     def __bool__(self) -> bool:
@@ -35,7 +35,7 @@ class UnitQueue:
     # Tasks
 
     def add_new(self) -> list[TaskRun]:
-        """Register tasks that have joined the run. They start after tasks of equal rank, in the order in which they came."""
+        """Register and return the tasks that have joined the run. They start after tasks of equal rank, in order of arrival."""
         new = self._run.order[self._tasks.task_count :]
         for task in new:
             # Tasks that wait for the adding task also wait for this one, so it is as urgent as the adding task.
@@ -44,13 +44,13 @@ class UnitQueue:
         return new
 
     def remove_gone(self) -> None:
-        """Forget tasks that have left the end of the run's order."""
+        """Forget tasks that were removed from the end of the run's order."""
         self._tasks.remove_tasks(len(self._run.order))
 
     # Work
 
     def push(self, task: TaskRun) -> None:
-        """Have a look at the task: it may have a unit to start."""
+        """Queue a task that may have a unit to start."""
         self._tasks.push(task.number)
 
     def push_due(self, task: TaskRun, unit: int) -> None:
@@ -59,7 +59,7 @@ class UnitQueue:
         self._tasks.push(task.number)
 
     def started(self, task: TaskRun, unit: int) -> None:
-        """Take a unit from those that are due: it may be delayed again before the next look at its task."""
+        """Remove a started unit from the due units, since it may be delayed again before its task is next checked."""
         due = self._due.get(task.number)
         while due and due[0] == unit:
             heappop(due)
@@ -68,14 +68,14 @@ class UnitQueue:
         return unit in self._due.get(task.number, ())
 
     def forget(self, task: TaskRun) -> None:
-        """Forget the units of a task that has ended or begins again. Others may use the budget that it gives back."""
+        """Forget the due units of a task that has ended or restarts, and requeue the tasks that wait for budget."""
         if self._due:
             self._due.pop(task.number, None)
         if self._short:
             self.budget_returned()
 
     def next(self) -> tuple[TaskRun, int] | None:
-        """The unit to start next. It stays the next one until it has started, failed, or waits for budget."""
+        """Return the (task, unit) to start next, or None. It stays next until it starts, fails or waits for budget."""
         tasks = self._tasks
         while tasks or tasks.aside:
             if tasks.aside:
@@ -87,7 +87,7 @@ class UnitQueue:
             if unit is None:
                 tasks.pop()
             elif task.limited_by and (
-                full := next((one for one in task.limited_by if self._room(one) <= 0), None)
+                full := next((label for label in task.limited_by if self._room(label) <= 0), None)
             ):
                 tasks.set_aside(full)
             else:
@@ -95,15 +95,15 @@ class UnitQueue:
         return None
 
     def _room(self, label: str) -> int:
-        """How many more attempts with this label may be in flight."""
+        """Return how many more attempts with this label may be in flight."""
         return self._run.plan.limits.concurrency_by_label[label] - self._run.label_loads[label]
 
     def _next_of(self, task: TaskRun) -> int | None:
         units = task.units
         if task.state.terminal or units is None or task.is_lost:
             return None
-        most = task.spec.max_parallel
-        if most is not None and units.running >= most:
+        limit = task.spec.max_parallel
+        if limit is not None and units.running >= limit:
             return None  # The end of a running unit queues the task again.
         due = self._due.get(task.number)
         while due:

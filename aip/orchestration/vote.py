@@ -56,7 +56,7 @@ from .budget import AMOUNT_MAX
 from .plan import CREDITS, Method, Vote
 
 VOTE_CHARS_MAX = 200  # Longer answers do not fit the journal, which stores every tally.
-RANKED_MAX = 50  # How many answers one voter may rank.
+RANKED_MAX = 50  # The most answers that one voter may rank.
 NO_REPUTATION: Mapping[str, int] = MappingProxyType({})
 
 Ranking = Sequence[str]
@@ -84,12 +84,12 @@ class NoBids(AIPError):
 
 
 class Tally(msgspec.Struct, frozen=True, array_like=True):
-    """`decision` is None if there is none. The journal stores tallies: the order of the fields is fixed."""
+    """The count of one vote; `decision` is None if it is undecided. Tallies are journaled, so the field order is fixed."""
 
     decision: str | bool | None
     counts: dict[str, int]
     valid: int
-    price: int | None = None  # What the winner of an auction by reputation is paid, since that can change.
+    price: int | None = None  # The price of an auction by reputation; stored since reputations change.
 
 
 NO_VOTES = Tally(None, {}, 0)
@@ -125,12 +125,12 @@ def tally(
 
 
 def problem(result: Tally, vote: Vote) -> AIPError | None:
-    """Why there is no decision; None if there is one."""
+    """Return the error that explains why a vote has no decision, or None if it has one."""
     if result.decision is not None:
         return None
     if vote.method is Method.AUCTION:
-        most = f"{vote.max_price} {CREDITS}" if vote.unit == CREDITS else dollars(vote.max_price)
-        return NoBids(f"none of {len(vote.voters)} agents made a valid bid of at most {most}")
+        price = f"{vote.max_price} {CREDITS}" if vote.unit == CREDITS else dollars(vote.max_price)
+        return NoBids(f"none of {len(vote.voters)} agents made a valid bid of at most {price}")
     if result.valid < vote.quorum or result.valid == 0:
         return NoQuorum(
             f"{result.valid} valid votes of {len(vote.voters)} voters; the quorum is {vote.quorum}",
@@ -146,7 +146,7 @@ def problem(result: Tally, vote: Vote) -> AIPError | None:
 
 
 def output(result: Tally, answers: Sequence[Any], vote: Vote) -> dict[str, Any]:
-    """The output of the task. It has each voter's whole answer, under the voter's name."""
+    """Return the output of a vote's task, which includes each voter's complete answer with the voter's name."""
     votes = []
     for voter, answer in zip(voter_names(vote), answers, strict=True):
         entry = {**answer, "voter": voter} if isinstance(answer, dict) else {"voter": voter, "answer": answer}
@@ -155,7 +155,7 @@ def output(result: Tally, answers: Sequence[Any], vote: Vote) -> dict[str, Any]:
 
 
 def valid_vote(answer: Any, rule: Vote | None = None) -> str | bool | tuple[str, ...] | int | None:
-    """The vote in one voter's answer; None if it has no valid one."""
+    """Return the vote in one voter's answer, or None if the answer has no valid vote."""
     method = Method.MAJORITY if rule is None else rule.method
     if rule is not None and method is Method.AUCTION:
         return valid_bid(answer, rule.max_price, rule.unit)
@@ -163,18 +163,18 @@ def valid_vote(answer: Any, rule: Vote | None = None) -> str | bool | tuple[str,
     if isinstance(vote, bool) or (isinstance(vote, str) and len(vote) <= VOTE_CHARS_MAX):
         return vote if method is not Method.RANKED else None
     if method is Method.RANKED and isinstance(vote, list) and 0 < len(vote) <= RANKED_MAX:
-        named = [one for one in vote if isinstance(one, str) and len(one) <= VOTE_CHARS_MAX]
+        named = [choice for choice in vote if isinstance(choice, str) and len(choice) <= VOTE_CHARS_MAX]
         return tuple(named) if len(set(named)) == len(vote) else None
     return None
 
 
 def vote_key(choice: str | bool) -> str:
-    """The key of a vote in `Tally.counts`."""
+    """Return the key of a vote in `Tally.counts`."""
     return ("true" if choice else "false") if isinstance(choice, bool) else choice
 
 
 def voter_names(vote: Vote) -> tuple[str, ...]:
-    """One name for each voter: the agent's name, or `agent/0`, `agent/1`, … if the voters are replicas of one agent."""
+    """Return a name for each voter: the agent's name, or `agent/0`, `agent/1`, … for replicas of one agent."""
     times, seen = Counter(vote.voters), Counter[str]()
     names = []
     for agent in vote.voters:
@@ -184,7 +184,7 @@ def voter_names(vote: Vote) -> tuple[str, ...]:
 
 
 def leader(counts: Mapping[str, int], threshold: float) -> str | None:
-    """The answer with more than `threshold` of all counted votes and more than any other answer; None if there is none."""
+    """Return the single leading answer if it has more than `threshold` of all counted votes, else None."""
     if not counts:
         return None
     most = max(counts.values())
@@ -193,7 +193,7 @@ def leader(counts: Mapping[str, int], threshold: float) -> str | None:
 
 
 def _weights(vote: Vote, reputation: Mapping[str, int]) -> list[int]:
-    """The weight of each voter: 1, the least that counts, if none is set."""
+    """Return the weight of each voter, which is 1 unless a weight is set."""
     if vote.method is not Method.WEIGHTED:
         return [1] * len(vote.voters)
     table = reputation if vote.by_reputation else vote.weights or {}
@@ -215,7 +215,7 @@ def _tally_rankings(answers: Sequence[Any], vote: Vote) -> Tally:
 
 
 def run_off(rankings: Sequence[Ranking], threshold: float = 0.5) -> list[dict[str, int]]:
-    """The counts of each round. The last round has a leader with more than `threshold`, or at most two answers."""
+    """Return the counts of each run-off round. The last has a leader above `threshold`, or at most two answers."""
     remaining = {answer for ranking in rankings for answer in ranking}
     rounds: list[dict[str, int]] = []
     while remaining:
@@ -232,7 +232,7 @@ def run_off(rankings: Sequence[Ranking], threshold: float = 0.5) -> list[dict[st
 
 
 def _last_place(rounds: Sequence[Mapping[str, int]]) -> str:
-    """The answer that is struck out after the last of these rounds."""
+    """Return the answer to eliminate after the last of these rounds."""
     fewest = min(rounds[-1].values())
     tied = [answer for answer, count in rounds[-1].items() if count == fewest]
     for before in reversed(rounds[:-1]):
@@ -253,22 +253,22 @@ class Award:
 
 
 def _tally_bids(answers: Sequence[Any], vote: Vote, occasion: str, reputation: Mapping[str, int]) -> Tally:
-    """The bids by bidder. The decision is the winner's name; `award` gives its price."""
+    """Tally an auction. The counts are the bids by bidder, and the decision is the winner's name."""
     bids = {
         name: price
         for name, answer in zip(vote.voters, answers, strict=True)
         if isinstance(price := valid_vote(answer, vote), int)
     }
-    found = award(bids, vote.max_price, occasion, reputation if vote.by_reputation else NO_REPUTATION)
-    if found is None:
+    won = award(bids, vote.max_price, occasion, reputation if vote.by_reputation else NO_REPUTATION)
+    if won is None:
         return Tally(None, bids, len(bids))
-    return Tally(found.winner, bids, len(bids), found.price if vote.by_reputation else None)
+    return Tally(won.winner, bids, len(bids), won.price if vote.by_reputation else None)
 
 
 def valid_bid(answer: object, max_price: int, unit: str = CREDITS) -> int | None:
-    """The price in a bidder's answer; None unless it is a whole number from 0 to `max_price`.
+    """Return the price in a bidder's answer, or None unless it is an integer from 0 to `max_price`.
 
-    It is `{"price": 7}` or 7 in credits, and `{"price": {"usd_micro": 2000}}` in dollars.
+    A bid is `{"price": 7}` or 7 in credits, and `{"price": {"usd_micro": 2000}}` in dollars.
     """
     price = answer.get("price") if isinstance(answer, dict) else answer
     if unit != CREDITS:
@@ -284,7 +284,7 @@ def award(
     occasion: str,
     reputation: Mapping[str, int] = NO_REPUTATION,
 ) -> Award | None:
-    """The award among valid bids; None without bids. Bidders without a reputation have the least one, 1.
+    """Choose the winner and price among valid bids, or return None without bids. A missing reputation counts as 1.
 
     Equal bids are decided by a draw whose seed is `occasion`, so that a run that starts again after a crash makes the same award.
     """
@@ -300,6 +300,6 @@ def award(
 
 
 def draw(names: list[str], occasion: str) -> str:
-    """One of the names, each with equal probability, and always the same one for the same occasion."""
+    """Choose one of the names at random, seeded by `occasion` so that the choice is repeatable."""
     seed = int.from_bytes(hashlib.sha256(occasion.encode()).digest())
     return random.Random(seed).choice(names)

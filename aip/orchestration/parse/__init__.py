@@ -1,4 +1,4 @@
-"""plan.yaml: from bytes to a `Plan`, to problems a person can fix, and to the inputs of a run."""
+"""Parses plan.yaml into a `Plan`, reports its problems, and resolves the inputs of a run."""
 
 from .check import check
 from .inputs import resolve_inputs

@@ -17,7 +17,7 @@ person has to approve (`approval`), and what a server gets of this machine (`env
     mcp://stdio/python -m mcp_server_time     tools: {NAME: {command: [python, -m, mcp_server_time]}}
     mcp://tools.example.com/mcp               tools: {NAME: {url: "https://tools.example.com/mcp"}}
 
-An address that a shell, a proxy or a person could read in more than one way is refused: `tools:` takes it word by word.
+An address that a shell, a proxy or a person could read in more than one way is refused: write it out under `tools:` instead.
 
 `use: a2a://agents.example.com/PATH` is an outside agent that speaks A2A. It is reached by https, on this machine by http.
 """
@@ -50,8 +50,8 @@ AT_CONTROL_KEYS = (
     "effects",
     "login",
     "sampling",
-)  # A tool server with one has a single activation.
-OUTSIDE = frozenset({TOOL_SERVER, REMOTE_AGENT})  # They pass their arguments on to other people's code.
+)  # A tool server with any of these keys has a single activation.
+OUTSIDE = frozenset({TOOL_SERVER, REMOTE_AGENT})  # These agents pass their arguments on to third-party code.
 TOOL_TIMEOUT_S = 30.0  # A tool that is silent for longer is more often stuck than busy.
 ANY_TOOL = "*"
 
@@ -65,41 +65,41 @@ _TOOL = re.compile(v.TOOL_FORM.removeprefix("^").removesuffix("$"))
 
 
 def agent(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
-    """An entry of `agents:`."""
+    """Parse an entry of `agents:`."""
     use = node.value.get("use") if isinstance(node.value, dict) else None
     if use is not None and isinstance(use.value, str):
         if use.value.startswith(v.MCP):
             return _tool_server_by_address(reader, name, node, place)
         if use.value.startswith(v.A2A):
             return _remote_agent(reader, name, node, place)
-    found = reader.section(node, "agent", f"agents.{name}")
-    isolation = found.choice("isolation", v.ISOLATIONS) or "cell"
-    low, high = _replicas(found)
-    resources = found.section("resources", "resources")
+    section = reader.section(node, "agent", f"agents.{name}")
+    isolation = section.choice("isolation", v.ISOLATIONS) or "cell"
+    low, high = _replicas(section)
+    resources = section.section("resources", "resources")
     memory_bytes = resources.size_bytes("memory") if resources else None
     if isolation == Isolation.CONTAINER:
-        _refuse_in_container(found)
+        _refuse_in_container(section)
         if resources and memory_bytes is not None and memory_bytes < v.SANDBOX_MEMORY_BYTES_MIN:
             message = f"{resources.path('memory')} is less than the Python interpreter of a sandbox needs"
             hint = f"give it {v.SANDBOX_MEMORY_BYTES_MIN >> 20}Mi or more, or leave it out for 1Gi"
             reader.problem("plan.value", resources["memory"], message, hint)
     return AgentSpec(
         name=name,
-        use=_use(found),
+        use=_use(section),
         replicas_min=low,
         replicas_max=high,
         isolation=Isolation(isolation),
-        density=found.integer("density", 1, reader.limits.agents_per_cell_max),
+        density=section.integer("density", 1, reader.limits.agents_per_cell_max),
         cpu=resources.number("cpu", 0, 1024) if resources else None,
         memory_bytes=memory_bytes,
-        runtime_env=_runtime_env(found),
-        restart=_restart(found),
+        runtime_env=_runtime_env(section),
+        restart=_restart(section),
         position=reader.position(place),
-        config=_agent_config(found),
-        effects=_connectors(found),
-        image=_image(found, isolation),
-        node=found.text("node", v.NODE_FORM, _NODE_HINT) or "",
-        data=_data(found, isolation),
+        config=_agent_config(section),
+        effects=_connectors(section),
+        image=_image(section, isolation),
+        node=section.text("node", v.NODE_FORM, _NODE_HINT) or "",
+        data=_data(section, isolation),
     )
 
 
@@ -134,16 +134,16 @@ def _use(found: Section) -> str:
 
 
 def _replicas(found: Section) -> tuple[int, int]:
-    most = found.reader.limits.agents_per_cell_max
+    limit = found.reader.limits.agents_per_cell_max
     if "replicas" not in found:
         return 1, 1
     if not isinstance(found["replicas"].value, dict):
-        number = found.integer("replicas", 1, most) or 1
+        number = found.integer("replicas", 1, limit) or 1
         return number, number
     limits = found.section("replicas", "replicas")
     assert limits is not None
-    low = limits.integer("min", 0, most) if "min" in limits else 1
-    high = limits.integer("max", 1, most) if "max" in limits else max(low or 1, 1)
+    low = limits.integer("min", 0, limit) if "min" in limits else 1
+    high = limits.integer("max", 1, limit) if "max" in limits else max(low or 1, 1)
     if low is not None and high is not None and low > high:
         message = f"{limits.path('min')} is {low}, which is more than max ({high})"
         found.reader.problem("plan.value", limits.node, message, "swap them")
@@ -154,10 +154,10 @@ def _restart(found: Section) -> Restart:
     rule = found.section("restart", "restart")
     if rule is None:
         return Restart()
-    most = rule.integer("max", 0, 1_000)
+    restarts = rule.integer("max", 0, 1_000)
     return Restart(
         rule.choice("strategy", v.STRATEGIES) or Restart().strategy,
-        Restart().max if most is None else most,
+        Restart().max if restarts is None else restarts,
         rule.duration_s("within") or Restart().within_s,
     )
 
@@ -201,7 +201,7 @@ def _image(found: Section, isolation: str) -> str:
 
 
 def _refuse_in_container(found: Section) -> None:
-    """A container is for code that is not trusted: AIP's own code does not run there, and nothing of the agent runs outside."""
+    """Report settings that conflict with a sandbox: AIP's own code never runs inside one, and no agent code outside it."""
     use = found["use"].value if "use" in found else None
     if isinstance(use, str) and use.startswith(OWN_CODE):
         message = f"{found.path('isolation')}: container is for the author's code, and {use} is AIP's own"
@@ -216,69 +216,69 @@ def _refuse_in_container(found: Section) -> None:
 
 
 def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
-    """An entry of `models:`."""
+    """Parse an entry of `models:`."""
     from ...models.profiles.names import PROVIDERS, with_defaults
 
     if isinstance(node.value, str):
         node = Node({"model": node}, node.line, node.column, keys={"model": (node.line, node.column)})
-    found = reader.section(node, "model", f"models.{name}")
-    found.require("model", "write PROVIDER:NAME, or the name that its endpoint has for it")
+    section = reader.section(node, "model", f"models.{name}")
+    section.require("model", "write PROVIDER:NAME, or the name that its endpoint has for it")
     config: dict[str, Any] = {}
-    for key in found.entries:
+    for key in section.entries:
         match key:
             case "base_url":
                 config[key] = _url(
-                    found, key, v.MODEL_URL_FORM, "write http://HOST:PORT/v1 or https://HOST/v1"
+                    section, key, v.MODEL_URL_FORM, "write http://HOST:PORT/v1 or https://HOST/v1"
                 )
             case "model":
-                config[key] = found.text(key, v.MODEL_FORM, "write its name at the endpoint")
-            case "api_key" if str(found[key].value).startswith("cloud:"):
-                config[key] = found.choice(key, v.CLOUD_KEYS)
-            case "api_key" if found[key].value == v.NO_KEY:
+                config[key] = section.text(key, v.MODEL_FORM, "write its name at the endpoint")
+            case "api_key" if str(section[key].value).startswith("cloud:"):
+                config[key] = section.choice(key, v.CLOUD_KEYS)
+            case "api_key" if section[key].value == v.NO_KEY:
                 config[key] = ""
             case "api_version":
-                config[key] = found.text(key, v.API_VERSION_FORM, "write a version such as 2024-10-21")
+                config[key] = section.text(key, v.API_VERSION_FORM, "write a version such as 2024-10-21")
             case "api_key":
-                config[key] = reader.secret(found[key], found.path(key))
+                config[key] = reader.secret(section[key], section.path(key))
             case "prices":
-                config[key] = _prices(found)
+                config[key] = _prices(section)
             case "timeout" | "idle_timeout":
-                config[f"{key}_s"] = found.duration_s(key, v.CALL_S_MAX)
+                config[f"{key}_s"] = section.duration_s(key, v.CALL_S_MAX)
             case "output_limit_field":
-                config[key] = found.choice(key, v.OUTPUT_LIMIT_FIELDS)
+                config[key] = section.choice(key, v.OUTPUT_LIMIT_FIELDS)
             case "structured_output":
-                config[key] = found.choice(key, v.STRUCTURED_OUTPUTS)
+                config[key] = section.choice(key, v.STRUCTURED_OUTPUTS)
             case "retries":
-                config[key] = found.integer(key, 0, v.CALL_RETRIES_MAX)
+                config[key] = section.integer(key, 0, v.CALL_RETRIES_MAX)
             case "concurrency":
-                config[key] = found.integer(key, 1, v.CALLS_MAX)
+                config[key] = section.integer(key, 1, v.CALLS_MAX)
             case "calls_from":
-                config[key] = found.choice(key, v.CALLS_FROM)
+                config[key] = section.choice(key, v.CALLS_FROM)
             case "provider":
-                config[key] = found.choice(key, tuple(PROVIDERS))
+                config[key] = section.choice(key, tuple(PROVIDERS))
             case "api":
-                config[key] = found.choice(key, v.MODEL_APIS)
-            case "reasoning" if isinstance(found[key].value, str):
-                config[key] = found.text(
+                config[key] = section.choice(key, v.MODEL_APIS)
+            case "reasoning" if isinstance(section[key].value, str):
+                config[key] = section.text(
                     key, v.EFFORT_FORM, "write an effort such as low, or a number of tokens"
                 )
             case "seed":
-                config[key] = found.integer(key, 0, v.SEED_MAX)
+                config[key] = section.integer(key, 0, v.SEED_MAX)
             case "top_p":
-                config[key] = found.number(key, 0, 1)
+                config[key] = section.number(key, 0, 1)
             case "headers":
-                config[key] = variables(found, key, v.HEADER_FORM)
+                config[key] = variables(section, key, v.HEADER_FORM)
             case "extra_body":
-                config[key] = _constants(found, key)
+                config[key] = _constants(section, key)
             case "fallback":
-                config[key] = _fallback(found)
+                config[key] = _fallback(section)
             case "web_search":
-                if reader.is_kind(found[key], bool, found.path(key), "true or false"):
-                    config[key] = found[key].value
+                if reader.is_kind(section[key], bool, section.path(key), "true or false"):
+                    config[key] = section[key].value
             case "serves":
-                config[key] = _serves(found)
+                config[key] = _serves(section)
             case _:
-                config[key] = found.integer(key, 1, v.TOKENS_MAX)
+                config[key] = section.integer(key, 1, v.TOKENS_MAX)
     config = with_defaults({key: value for key, value in config.items() if value is not None})
     if "provider" not in config:
         prefix, _, rest = config.get("model", "").partition(":")
@@ -286,9 +286,9 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
             "write the model as PROVIDER:NAME, or give a base_url such as http://127.0.0.1:8000/v1. "
             f"Providers: {', '.join(PROVIDERS)}"
         )
-        found.require("base_url", (rest and nearest(prefix, PROVIDERS)) or hint)
+        section.require("base_url", (rest and nearest(prefix, PROVIDERS)) or hint)
     # Models run AIP's own code only, so they can share a process.
-    return _own_agent(reader, found.what, MODEL_AGENT, Isolation.CELL, place, config)
+    return _own_agent(reader, section.what, MODEL_AGENT, Isolation.CELL, place, config)
 
 
 def _fallback(found: Section) -> list[str]:
@@ -318,8 +318,8 @@ def _prices(found: Section) -> dict[str, Any]:
 def _rates(found: Section) -> dict[str, int]:
     for key in ("input", "output"):
         found.require(key, "write USD per million tokens, or 0 if it costs nothing")
-    given = [key for key in found.entries if key in v.RATES]
-    read = {key: found.reader.usd_micro(found[key], found.path(key), v.PRICE_USD_MAX) for key in given}
+    keys = [key for key in found.entries if key in v.RATES]
+    read = {key: found.reader.usd_micro(found[key], found.path(key), v.PRICE_USD_MAX) for key in keys}
     return {key: amount for key, amount in read.items() if amount is not None}
 
 
@@ -347,8 +347,8 @@ def _tiers(prices: Section, usual: Mapping[str, int]) -> list[dict[str, int]]:
 
 
 def models_of(agents: Iterable[AgentSpec]) -> list[AgentSpec]:
-    """The entries of `models:`, and models that stand under `agents:`."""
-    return [one for one in agents if one.use in MODEL_AGENTS]
+    """Return the model agents, whether they are declared under `models:` or `agents:`."""
+    return [spec for spec in agents if spec.use in MODEL_AGENTS]
 
 
 def _agent_config(found: Section) -> Mapping[str, Any]:
@@ -357,7 +357,7 @@ def _agent_config(found: Section) -> Mapping[str, Any]:
         return config
     from ...models.profiles.names import with_defaults
 
-    # Here and not in the agent's process: the rules of projects and policies have to see its address and its key.
+    # Defaults are filled in here, not in the agent's process, because project rules and policies must see the address and key.
     return with_defaults(config)
 
 
@@ -366,13 +366,13 @@ def refuse_unpriced(
 ) -> None:
     """Require prices of every model if any budget limits money, since spending without prices cannot be counted."""
     limited = next((where for where, budget in budgets.items() if "usd_micro" in map(unit_of, budget)), None)
-    for one in models_of(agents) if limited is not None else ():
+    for spec in models_of(agents) if limited is not None else ():
         # A provider's model gets its prices when the plan is submitted (`aip/client/deployment/model_settings.py`).
-        if "prices" not in one.config and "provider" not in one.config:
+        if "prices" not in spec.config and "provider" not in spec.config:
             reader.problem(
                 "plan.price",
-                one.position,
-                f"{one.name} has no prices, but {limited} limits money",
+                spec.position,
+                f"{spec.name} has no prices, but {limited} limits money",
                 "add prices: {input: USD, output: USD} per million tokens, or 0 if it costs nothing",
             )
 
@@ -385,7 +385,7 @@ def _own_agent(
     place: tuple[int, int],
     config: Mapping[str, Any],
 ) -> AgentSpec:
-    """An agent whose class is AIP's own. It is started when it is first called."""
+    """Build the spec of an agent whose class is part of AIP. It starts on its first call."""
     return AgentSpec(
         name=name,
         use=use,
@@ -405,7 +405,7 @@ def _own_agent(
 def _url(found: Section, key: str, form: str, hint: str) -> str | None:
     node = found[key]
     if isinstance(node.value, str) and "@" in node.value:
-        # There may be a password before the host, so it is not quoted.
+        # The URL may contain a password, so the error must not quote it.
         found.reader.secret(node, found.path(key))
         return None
     return found.text(key, form, hint)
@@ -415,28 +415,28 @@ def _url(found: Section, key: str, form: str, hint: str) -> str | None:
 
 
 def tool_server(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
-    """An entry of `tools:`."""
-    found = reader.section(node, "tool", f"tools.{name}")
+    """Parse an entry of `tools:`."""
+    section = reader.section(node, "tool", f"tools.{name}")
     if isinstance(node.value, dict):
-        if ("command" in found) == ("url" in found):
-            code = "plan.missing" if "url" not in found else "plan.value"
-            message = f"{found.what} needs either command or url"
+        if ("command" in section) == ("url" in section):
+            code = "plan.missing" if "url" not in section else "plan.value"
+            message = f"{section.what} needs either command or url"
             reader.problem(code, node, message, "such as command: [python, -m, mcp_server_time]")
         else:
-            _refuse_other_transport(found, "command" if "command" in found else "url")
-        found.require("allow", _ALLOW_HINT)
-    config = {"timeout_s": TOOL_TIMEOUT_S, "name": name, **_server_config(found)}
-    return _own_agent(reader, found.what, TOOL_SERVER, Isolation.PROCESS, place, config)
+            _refuse_other_transport(section, "command" if "command" in section else "url")
+        section.require("allow", _ALLOW_HINT)
+    config = {"timeout_s": TOOL_TIMEOUT_S, "name": name, **_server_config(section)}
+    return _own_agent(reader, section.what, TOOL_SERVER, Isolation.PROCESS, place, config)
 
 
 def _tool_server_by_address(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
-    """An entry of `agents:` with `use: mcp://…`."""
-    found = _only_configured(reader, name, node, "a tool server")
-    address = _address(found)
+    """Parse an entry of `agents:` with `use: mcp://…`."""
+    section = _only_configured(reader, name, node, "a tool server")
+    address = _address(section)
     config = {"timeout_s": TOOL_TIMEOUT_S, "name": name, **address}
-    settings = found.section("config", "tool_config")
+    settings = section.section("config", "tool_config")
     if settings is None:
-        reader.missing(node, f"{found.path('config')}.allow", _ALLOW_HINT)
+        reader.missing(node, f"{section.path('config')}.allow", _ALLOW_HINT)
     else:
         settings.require("allow", _ALLOW_HINT)
         for transport in address:
@@ -446,33 +446,33 @@ def _tool_server_by_address(reader: Reader, name: str, node: Node, place: tuple[
 
 
 def _only_configured(reader: Reader, name: str, node: Node, what: str) -> Section:
-    """An entry of `agents:` that has an address instead of a class."""
-    found = reader.section(node, "agent", f"agents.{name}")
-    for key in found.entries:
+    """Read an `agents:` entry that has an address instead of a class, and report any key but `use` and `config`."""
+    section = reader.section(node, "agent", f"agents.{name}")
+    for key in section.entries:
         if key not in ("use", "config"):
             message = (
-                f"{found.path(key)} only applies to agents of the plan's own code, and this one is {what}"
+                f"{section.path(key)} only applies to agents of the plan's own code, and this one is {what}"
             )
-            found.problem(key, "plan.value", message, f"remove {key}")
-    return found
+            section.problem(key, "plan.value", message, f"remove {key}")
+    return section
 
 
 def _remote_agent(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
-    """An entry of `agents:` with `use: a2a://…`."""
-    found = _only_configured(reader, name, node, "an outside agent")
+    """Parse an entry of `agents:` with `use: a2a://…`."""
+    section = _only_configured(reader, name, node, "an outside agent")
     config: dict[str, Any] = {"name": name}
-    if "@" in str(found["use"].value):
-        reader.secret(found["use"], found.path("use"))
-    elif (address := found.text("use", v.A2A_FORM, f"write {v.A2A}HOST/PATH")) is not None:
+    if "@" in str(section["use"].value):
+        reader.secret(section["use"], section.path("use"))
+    elif (address := section.text("use", v.A2A_FORM, f"write {v.A2A}HOST/PATH")) is not None:
         host = address.removeprefix(v.A2A)
         config["url"] = f"{'http' if _THIS_MACHINE.match(f'{host}/') else 'https'}://{host}"
-    settings = found.section("config", "a2a_config")
+    settings = section.section("config", "a2a_config")
     config |= _server_config(settings) if settings else {}
     return _own_agent(reader, name, REMOTE_AGENT, Isolation.CELL, place, config)
 
 
 def _address(found: Section) -> dict[str, Any]:
-    """`command` or `url` of an mcp:// address; empty if it is refused."""
+    """Convert an mcp:// address into a `command` or `url` setting. Return {} if the address is invalid."""
     address = str(found["use"].value)
     if address.startswith(_STDIO):
         hint = f"write {_STDIO}PROGRAM WORD WORD, or tools: {{NAME: {{command: [PROGRAM, WORD]}}}} for other words"
@@ -493,7 +493,7 @@ def _address(found: Section) -> dict[str, Any]:
 
 
 def _refuse_other_transport(found: Section, transport: str) -> None:
-    """`env` and `cwd` are for programs that are started, `headers` and `login` for servers that are called over HTTP."""
+    """Report keys of the other transport: `env` and `cwd` need a command, `headers` and `login` need a URL."""
     wrong, needed = (
         (("headers", "login"), "a url") if transport == "command" else (("env", "cwd"), "a command")
     )
@@ -505,7 +505,7 @@ def _refuse_other_transport(found: Section, transport: str) -> None:
 
 
 def _server_config(found: Section) -> dict[str, Any]:
-    """The settings of `aip.protocols.mcp`; whatever the plan leaves out has its default there."""
+    """Read a tool server's settings for `aip.protocols.mcp`, which has the defaults for any that the plan omits."""
     config: dict[str, Any] = {}
     for key in found.entries:
         match key:
@@ -556,7 +556,7 @@ def _server_config(found: Section) -> dict[str, Any]:
                 )
             case "calls_from":
                 config[key] = found.choice(key, v.CALLS_FROM)
-                if config[key] == "caller" and (bound := [one for one in AT_CONTROL_KEYS if one in found]):
+                if config[key] == "caller" and (bound := [name for name in AT_CONTROL_KEYS if name in found]):
                     message = f"{found.what} has `{bound[0]}`, so only the control node can call it"
                     found.reader.problem("plan.value", found[key], message, "leave calls_from out")
             case "protocol":
@@ -570,7 +570,7 @@ def _server_config(found: Section) -> dict[str, Any]:
 
 
 def _approvals(found: Section, allow: list[str]) -> dict[str, dict[str, Any]]:
-    """By tool, what `aip.Approval.from_json` reads. A misspelled tool would be called without an approval."""
+    """Return each tool's approval as input for `aip.Approval.from_json`. Report misspelled tools, which would skip approval."""
     reader, node, what = found.reader, found["approval"], found.path("approval")
     hint = "write tools as their server names them, or '*' for all"
     entries = reader.entries(node, what, v.TOOL_OR_ANY_FORM, hint)
@@ -587,7 +587,8 @@ def _approvals(found: Section, allow: list[str]) -> dict[str, dict[str, Any]]:
             message = f"{what} names one tool as {quoted(first)} and as {quoted(name)}"
             reader.problem("plan.value", node.keys[name], message, "keep one of them")
     return {
-        name: _approval(reader.section(one, "approval", f"{what}.{name}")) for name, one in entries.items()
+        name: _approval(reader.section(entry, "approval", f"{what}.{name}"))
+        for name, entry in entries.items()
     }
 
 
@@ -621,7 +622,7 @@ def _approval(found: Section) -> dict[str, Any]:
 
 
 def _words(found: Section) -> list[str] | None:
-    """A command as its words. No shell reads it, and a word may occur twice."""
+    """Parse `command` into a list of words. No shell interprets it, and a word may occur twice."""
     reader, node, what = found.reader, found["command"], found.path("command")
     if isinstance(node.value, str):
         words = ", ".join(node.value.split())[:80]
@@ -637,7 +638,7 @@ def _words(found: Section) -> list[str] | None:
 
 
 def variables(found: Section, key: str, form: str, *, has_words: bool = True) -> dict[str, str]:
-    """Texts by name. A value whose name says that it is a secret must be a reference to one."""
+    """Parse a map of strings, such as `env` or `headers`. A value with a secret-like name must be a secret reference."""
     reader, what = found.reader, found.path(key)
     entries = reader.entries(found[key], what, form, "use letters, digits and _")
     if len(entries) > v.WORDS_MAX:
@@ -672,7 +673,7 @@ def _tools(found: Section, key: str) -> list[str]:
 
 
 def _refuse_effects_not_allowed(found: Section, allow: list[str]) -> None:
-    """A tool in `effects` that is not in `allow` is a mistake in one of the two lists, and only the author knows in which."""
+    """Report tools that are in `effects` but not in `allow`. Only the author can tell which of the two lists is wrong."""
     named = found["effects"].value if "effects" in found and ANY_TOOL not in allow else ()
     allowed = set(map(normal_name, allow))
     for item in named if isinstance(named, list) else ():
@@ -688,7 +689,7 @@ def _refuse_effects_not_allowed(found: Section, allow: list[str]) -> None:
 
 
 def servers_without_owner(plan: Plan) -> list[AgentSpec]:
-    """Return the tool servers of a service that do not say who owns a session. A run with tasks works for one person."""
+    """Return a service's tool servers that do not set who owns a session. Plans with tasks serve one person, so need none."""
     return [
         agent
         for agent in (() if plan.tasks else plan.agents.values())
@@ -699,5 +700,5 @@ def servers_without_owner(plan: Plan) -> list[AgentSpec]:
 
 
 def programs_of(agents: Iterable[AgentSpec]) -> dict[str, AgentSpec]:
-    """The tool servers that are programs of the plan, by name."""
-    return {one.name: one for one in agents if one.use == TOOL_SERVER and "command" in one.config}
+    """Return the tool servers that the plan starts as programs, by name."""
+    return {spec.name: spec for spec in agents if spec.use == TOOL_SERVER and "command" in spec.config}

@@ -4,7 +4,7 @@
     unclear_conditions     problems: `when` of an approval that is no expression over its capability's arguments
     unknown_connectors     grants of connectors that the platform does not have
     unused_keys            warnings: keys that have no effect as they stand, and a missing `session`
-    cautions               warnings: a plan with one runs, but seldom does what its author meant
+    cautions               warnings: results that may be null when a task reads them
 
 A manifest is what an agent's code declares, as plain data: {"capabilities": {name: {"input": schema, "output": schema}}}, and, if
 its class has them, "config": schema and "open_ended": true (it takes capabilities that it has not declared). Whatever is not
@@ -19,9 +19,10 @@ Null results. A task can start although a task that it reads did not succeed, an
     any_ok                  the reader has another dependency, which succeeded
     always                  the dependency did not succeed
 
-No warning is given for a dependency that was skipped by its own `if`, which is what `none_failed` is for, nor for a reader that
-looks first: at `tasks.NAME.status` anywhere, or by `has(tasks.NAME.output)` or a comparison with null in the same expression or
-in its `if`. An `if` that asks how a task ended also covers every task that it could not have succeeded without.
+No warning is given for a dependency that was skipped by its own `if`, which is what `none_failed` is for. Nor is one given if
+the reader checks first: by reading `tasks.NAME.status` anywhere, or by `has(tasks.NAME.output)` or a comparison with null in
+the same expression or in its `if`. An `if` that checks how a task ended also covers every task without which that one could not
+have succeeded.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ from ..plan import BID, USD_MICRO, AgentSpec, Compensation, Isolation, Market, P
 from .agents import ANY_TOOL, MODEL_AGENTS, TOOL_SERVER, servers_without_owner
 from .problem import PROBLEMS_MAX, Problem, quoted
 
-MODELS = "models."  # Before the names of a plan's models.
-# The units that AIP itself charges, by their spellings without `_` and a plural's `s`.
+MODELS = "models."  # The prefix of the agent names of a plan's models.
+# Maps likely misspellings, stripped of `_` and a plural `s`, to the units that AIP itself charges.
 _MEANT_UNITS = {
     **dict.fromkeys(("token", "maxtoken", "totaltoken"), "tokens"),
     **dict.fromkeys(("toolcall", "maxtoolcall"), "tool_calls"),
@@ -51,12 +52,13 @@ _MEANT_UNITS = {
     "message": "messages",
     "credit": "credits",
 }
-SHOWN_MAX = 10  # Names in a suggestion.
-COVERED_MAX = 200  # Tasks that the search for what an `if` covers looks at; beyond that the warning is given.
+SHOWN_MAX = 10  # The most names that a suggestion lists.
+COVERED_MAX = 200  # The most tasks searched to see if an `if` covers a result; beyond that, it warns.
 
 Manifest = Mapping[str, Any]
 
-VOTE_OUTPUT: Mapping[str, Any] = {  # The output of `vote.output`; with `for_each` a list of these.
+# The schema of a vote's output; with `for_each` the output is a list of these.
+VOTE_OUTPUT: Mapping[str, Any] = {
     "type": "object",
     "properties": {
         "decision": {"type": ["string", "boolean"]},
@@ -70,7 +72,7 @@ _NULL = re.compile(r"\bnull\b")
 
 
 def check(plan: Plan, manifests: Mapping[str, Manifest]) -> list[Problem]:
-    """The problems in the order of the tasks, at most PROBLEMS_MAX. `manifests` are by the plan's names for its agents."""
+    """Return at most PROBLEMS_MAX problems of the plan, in task order. `manifests` is keyed by the plan's agent names."""
     problems = list(islice(_Check(plan, manifests).problems(), PROBLEMS_MAX))
     if plan.triggers:
         from .triggers import dead_filters
@@ -80,7 +82,7 @@ def check(plan: Plan, manifests: Mapping[str, Manifest]) -> list[Problem]:
 
 
 def unclear_conditions(manifest: Manifest) -> Iterator[tuple[str, str]]:
-    """The message and the hint for each `when` of an approval that can never be evaluated."""
+    """Yield (message, hint) for each approval whose `when` is not a valid expression over the capability's arguments."""
     for name, capability in manifest.get("capabilities", {}).items():
         when = (capability.get("approval") or {}).get("when")
         schema = capability.get("input", True)
@@ -92,7 +94,7 @@ def unclear_conditions(manifest: Manifest) -> Iterator[tuple[str, str]]:
 
 
 def unknown_connectors(plan: Plan, connectors: Collection[str]) -> Iterator[Problem]:
-    """Grants of connectors that are not among these, most likely misspelled.
+    """Yield a problem for each connector that an agent is granted but that is not in `connectors`, most likely a misspelling.
 
     The platform's list may change between the check and the run, and a plan is often checked on another machine. So this is a
     warning when a file is checked, and a problem when a platform is about to accept the plan.
@@ -126,7 +128,7 @@ class _Check:
     def __init__(self, plan: Plan, manifests: Mapping[str, Manifest]) -> None:
         self._plan = plan
         self._manifests = manifests
-        self._outputs: dict[str, Any] = {}  # By task: the schema of one output; True if nothing is known.
+        self._outputs: dict[str, Any] = {}  # Each task's output schema; True if it is unknown.
 
     def problems(self) -> Iterator[Problem]:
         for agent in self._plan.agents.values():
@@ -144,7 +146,7 @@ class _Check:
             yield from self._references(template, f"outputs.{name}", Position(file, 1, 1), None)
 
     def _config(self, agent: AgentSpec) -> Iterator[Problem]:
-        """The agent's `config`, if its class declares one."""
+        """Check the agent's `config` against the schema that its class declares, if any."""
         schema = self._manifests.get(agent.name, {}).get("config", True)
         for path, message in violations(dict(agent.config), schema):
             where = ".".join(map(str, ("config", *path)))
@@ -158,7 +160,7 @@ class _Check:
             yield _problem("check.config", agent.position, message, nearest(model, known) or _listed(known))
 
     def _serves(self, agent: AgentSpec) -> Iterator[Problem]:
-        """No name in code is served by this model and by an earlier one alike."""
+        """Report `serves` patterns that overlap with those of an earlier model."""
         if agent.use not in MODEL_AGENTS or not agent.config.get("serves"):
             return
         if not agent.name.startswith(MODELS):
@@ -167,39 +169,39 @@ class _Check:
             return
         from ...models.profiles.serving import clashes
 
-        for other in takewhile(lambda one: one is not agent, self._plan.agents.values()):
+        for other in takewhile(lambda spec: spec is not agent, self._plan.agents.values()):
             theirs = other.config.get("serves", ()) if other.name.startswith(MODELS) else ()
-            for own, same in clashes(agent.config["serves"], theirs):
-                message = f"{agent.name}.serves is ambiguous: a name can match {quoted(own)}, and {quoted(same)} of {other.name}"
+            for ours, same in clashes(agent.config["serves"], theirs):
+                message = f"{agent.name}.serves is ambiguous: a name can match {quoted(ours)}, and {quoted(same)} of {other.name}"
                 yield _problem(
                     "check.config", agent.position, message, "remove one of them, or write exact names"
                 )
 
     def _fallback(self, agent: AgentSpec) -> Iterator[Problem]:
-        """The fallbacks of a model are models of the plan, and none of them leads back to it."""
-        own, where = agent.name.removeprefix(MODELS), f"{agent.name}.fallback"
+        """Report fallbacks of a model that are not models of the plan, or that lead back to it."""
+        model, where = agent.name.removeprefix(MODELS), f"{agent.name}.fallback"
         if agent.use not in MODEL_AGENTS or not agent.config.get("fallback"):
             return
         after = {
-            name.removeprefix(MODELS): one.config.get("fallback", ())
-            for name, one in self._plan.agents.items()
+            name.removeprefix(MODELS): spec.config.get("fallback", ())
+            for name, spec in self._plan.agents.items()
             if name.startswith(MODELS)
         }
         if not agent.name.startswith(MODELS):
             message = f"agents.{agent.name}.config.fallback is for the plan's `models`"
             yield _problem("check.config", agent.position, message, "move this model there")
             return
-        for name in after[own]:
+        for name in after[model]:
             if name not in after:
-                known = [other for other in after if other != own]
+                known = [other for other in after if other != model]
                 message = f"{where}: the plan has no model {quoted(name)}"
                 hint = nearest(name, known) or (_listed(known) if known else "add it to `models`")
                 yield _problem("check.config", agent.position, message, hint)
-        paths, seen = [[own]], set()
+        paths, seen = [[model]], set()
         for path in paths:
             for name in after.get(path[-1], ()):
-                if name == own:
-                    message = f"{where} leads back to it: {' → '.join((*path, own))}"
+                if name == model:
+                    message = f"{where} leads back to it: {' → '.join((*path, model))}"
                     yield _problem("check.config", agent.position, message, "remove one of these fallbacks")
                     return
                 if name not in seen:
@@ -236,16 +238,18 @@ class _Check:
         yield from self._references(how.arguments, f"{call.name}.with", how.position, None)
 
     def _market(self, task: TaskSpec, market: Market) -> Iterator[Problem]:
-        """At least one agent must be able to bid, and every bidder must be able to do the work."""
-        known = {name: self._manifests[name] for name in market.bidders if name in self._manifests}
-        bidding = [name for name, one in known.items() if BID in one["capabilities"] or one.get("open_ended")]
-        if not bidding and len(known) == len(market.bidders):
-            message = (
-                f"{task.name}: none of {', '.join(list(known)[:SHOWN_MAX])} has a capability {quoted(BID)}"
-            )
+        """Check that at least one agent can bid, and that every bidder can do the task."""
+        manifests = {name: self._manifests[name] for name in market.bidders if name in self._manifests}
+        bidding = [
+            name
+            for name, manifest in manifests.items()
+            if BID in manifest["capabilities"] or manifest.get("open_ended")
+        ]
+        if not bidding and len(manifests) == len(market.bidders):
+            message = f"{task.name}: none of {', '.join(list(manifests)[:SHOWN_MAX])} has a capability {quoted(BID)}"
             yield _problem("check.market", task.position, message, f"add a capability {BID} to an agent")
         for name in bidding:
-            yield from self._call(_Call.of(task), name, known[name]["capabilities"])
+            yield from self._call(_Call.of(task), name, manifests[name]["capabilities"])
 
     def _call(self, task: _Call, agent: str, capabilities: Mapping[str, Any]) -> Iterator[Problem]:
         if task.capability not in capabilities:
@@ -267,7 +271,7 @@ class _Check:
             yield _problem("check.argument", task.position, message, hint)
 
     def _allowed_tool(self, task: _Call, agent: AgentSpec) -> Iterator[Problem]:
-        """The tools of an outside server are known only when it runs; before that only the plan's `allow` can be checked."""
+        """Check a tool call against the plan's `allow` list, since a server's own tools are known only once it runs."""
         allow = agent.config.get("allow") if agent.use == TOOL_SERVER else None
         if allow is None or ANY_TOOL in allow:
             return
@@ -277,7 +281,7 @@ class _Check:
             yield _problem("check.capability", task.position, message, hint)
 
     def _list(self, task: TaskSpec) -> Iterator[Problem]:
-        """`for_each` over the result of a task, which must be a list."""
+        """Report a `for_each` over a task result that is not a list."""
         name, schema = self._iterated(task)
         kind = schema.get("type") if isinstance(schema, Mapping) else None
         if isinstance(kind, str) and kind != "array":
@@ -287,27 +291,27 @@ class _Check:
     def _references(
         self, template: Template, where: str, place: Position, task: TaskSpec | None
     ) -> Iterator[Problem]:
-        """References to fields that a result or an item does not have."""
-        for reference in (one for expression in template.expressions for one in expression.references):
+        """Report references to fields that a result or an item does not have."""
+        for reference in (ref for expression in template.expressions for ref in expression.references):
             root, *rest = reference.path
             schema: Any = True
-            shown = root
+            prefix = root
             if root == "tasks" and len(rest) > 2:
-                schema, shown = self._seen(rest[0], rest[1]), f"tasks.{rest[0]}.{rest[1]}"
+                schema, prefix = self._seen(rest[0], rest[1]), f"tasks.{rest[0]}.{rest[1]}"
                 rest = rest[2:]
             elif root == "item" and task is not None:
                 schema = self._item(task)
-            found = None if reference.tested else missing_field(schema, schema, tuple(rest))
-            if found is not None:
-                depth, known = found
+            missing = None if reference.tested else missing_field(schema, schema, tuple(rest))
+            if missing is not None:
+                depth, known = missing
                 message = (
-                    f"{where}: {quoted('.'.join((shown, *rest[:depth])))} has no field {quoted(rest[depth])}"
+                    f"{where}: {quoted('.'.join((prefix, *rest[:depth])))} has no field {quoted(rest[depth])}"
                 )
                 hint = nearest(rest[depth], known) or (_listed(known) if known else "")
                 yield _problem("check.output", place, message, hint)
 
     def _seen(self, name: str, field: str) -> Any:
-        """The schema of `tasks.NAME.FIELD`, as a document of its own."""
+        """Return the schema of `tasks.NAME.FIELD` as a self-contained document."""
         task = self._plan.tasks.get(name) or self._plan.closing.get(name)
         if task is None or field not in ("output", "outputs"):
             return True
@@ -330,14 +334,14 @@ class _Check:
         return with_definitions(resolved(schema, schema), schema)
 
     def _iterated(self, task: TaskSpec) -> tuple[str, Any]:
-        """The task whose whole result `for_each` reads, and that result's schema; True if it reads anything else."""
+        """Return the name and schema of the task result that `for_each` iterates over, or ("", True) for any other source."""
         if task.for_each is None or not task.for_each.is_whole or not task.for_each.expressions[0].is_path:
             return "", True
         root, *rest = task.for_each.expressions[0].references[0].path
         return (rest[0], self._seen(rest[0], rest[1])) if root == "tasks" and len(rest) == 2 else ("", True)
 
     def _item(self, task: TaskSpec) -> Any:
-        """The schema of the items of a `for_each` over the result of a task."""
+        """Return the schema of one item of a `for_each` over a task's result."""
         _, schema = self._iterated(task)
         if not isinstance(schema, Mapping):
             return True
@@ -345,8 +349,8 @@ class _Check:
 
 
 def _properties(schema: Any) -> list[str]:
-    found = resolved(schema, schema)
-    return list(found.get("properties", {})) if isinstance(found, Mapping) else []
+    target = resolved(schema, schema)
+    return list(target.get("properties", {})) if isinstance(target, Mapping) else []
 
 
 def _listed(names: Collection[str]) -> str:
@@ -358,7 +362,7 @@ def _problem(code: str, place: Position, message: str, hint: str = "") -> Proble
 
 
 def _unquote_hint(document: Any, path: tuple[str | int, ...], message: str) -> str:
-    """The cure for a number or a boolean that was written in quotes."""
+    """Return the hint for a number or boolean that was written in quotes, or "" for any other violation."""
     if not re.match("is a text, not (integer|number|boolean)", message):
         return ""
     for step in path:
@@ -370,7 +374,7 @@ def _unquote_hint(document: Any, path: tuple[str | int, ...], message: str) -> s
 
 
 def unused_keys(plan: Plan) -> list[Problem]:
-    """Warnings about keys that are missing or have no effect. They are no errors, because stored runs may have them."""
+    """Return warnings about keys that are missing or have no effect. They are not errors because stored runs may have them."""
     return list(islice(_unused_keys(plan), PROBLEMS_MAX))
 
 
@@ -383,7 +387,9 @@ def _unused_keys(plan: Plan) -> Iterator[Problem]:
         message = f"{server.name} has one session that all people share, so each can see what the server keeps of the others"
         hint = "write `session: person` or `conversation`; or `shared` if the server keeps nothing private"
         yield _problem("check.shared_session", server.position, message, hint)
-    places = [one.position for one in plan.tasks.values()] + [one.position for one in plan.agents.values()]
+    places = [spec.position for spec in plan.tasks.values()] + [
+        spec.position for spec in plan.agents.values()
+    ]
     if places:
         yield from _misspelt_units(plan.limits.budget, "limits.budget", Position(places[0].file, 1, 1))
     for task in plan.tasks.values():
@@ -396,7 +402,7 @@ def _unused_keys(plan: Plan) -> Iterator[Problem]:
 
 
 def _misspelt_units(budget: Mapping[str, int], what: str, place: Position) -> Iterator[Problem]:
-    """Any unit is allowed, so a limit of `token` would leave `tokens` unlimited."""
+    """Warn of units that look misspelled. Any unit name is valid, so a limit on `token` would leave `tokens` unlimited."""
     for limit in budget:
         unit = limit.rpartition(".")[2]
         meant = _MEANT_UNITS.get(unit.replace("_", "").removesuffix("s"), unit)
@@ -417,15 +423,15 @@ def _misspelt_units(budget: Mapping[str, int], what: str, place: Position) -> It
 
 
 def cautions(plan: Plan) -> list[Problem]:
-    """Warnings about results that may be null when a task reads them, in the order of the tasks, at most PROBLEMS_MAX."""
-    found: list[Problem] = []
+    """Return at most PROBLEMS_MAX warnings about results that may be null when a task reads them, in task order."""
+    warnings: list[Problem] = []
     for tasks in (plan.tasks, plan.closing):
         for task in tasks.values():
             if task.when is not When.ALL_OK:
-                found += _null_reads(task, tasks)
-            if len(found) >= PROBLEMS_MAX:
-                return found[:PROBLEMS_MAX]
-    return found
+                warnings += _null_reads(task, tasks)
+            if len(warnings) >= PROBLEMS_MAX:
+                return warnings[:PROBLEMS_MAX]
+    return warnings
 
 
 def _null_reads(task: TaskSpec, tasks: Mapping[str, TaskSpec]) -> Iterator[Problem]:
@@ -439,7 +445,7 @@ def _null_reads(task: TaskSpec, tasks: Mapping[str, TaskSpec]) -> Iterator[Probl
 
 
 def _why_null(task: TaskSpec, need: TaskSpec, tasks: Mapping[str, TaskSpec]) -> str:
-    """In which case the dependency has no result and the task still starts; empty if there is none."""
+    """Describe the case in which `task` starts although `need` has no result. Return "" if there is no such case."""
     if task.when is When.NONE_FAILED:
         culprit = _unseen_failure(need, set(task.needs), tasks)
         if not culprit:
@@ -451,64 +457,64 @@ def _why_null(task: TaskSpec, need: TaskSpec, tasks: Mapping[str, TaskSpec]) -> 
 
 
 def _unseen_failure(need: TaskSpec, seen: set[str], tasks: Mapping[str, TaskSpec]) -> str:
-    """A task whose failure skips the dependency, and on which the reader does not depend itself."""
+    """Return a task outside `seen` whose failure would skip `need`, or "" if there is none."""
     stack, visited = [need], {need.name}
     while stack:
-        one = stack.pop()
-        if one.when is When.ALWAYS:
-            continue  # It runs whatever happened to its dependencies.
-        for name in one.needs:
+        current = stack.pop()
+        if current.when is When.ALWAYS:
+            continue  # This task runs regardless of how its dependencies ended.
+        for name in current.needs:
             if name not in seen:
                 return name
-            if one.when is not When.NONE_FAILED and name not in visited:
+            if current.when is not When.NONE_FAILED and name not in visited:
                 visited.add(name)
                 stack.append(tasks[name])  # If that task is skipped, so is this one.
     return ""
 
 
 def _is_covered(name: str, task: TaskSpec, tasks: Mapping[str, TaskSpec]) -> bool:
-    """Whether the reader's `if` asks about a task that can only succeed if this one has."""
+    """Return whether the `if` of `task` tests a task that can succeed only if the task `name` has succeeded."""
     stack = [] if task.condition is None else sorted(_tested_tasks(task.condition.expressions))
     visited: set[str] = set()
     while stack and len(visited) < COVERED_MAX:
-        one = stack.pop()
-        if one == name:
+        current = stack.pop()
+        if current == name:
             return True
-        if one not in visited and one in tasks:
-            before = tasks[one]
+        if current not in visited and current in tasks:
+            before = tasks[current]
             if before.when is When.ALL_OK:
                 stack += before.needs
             elif before.when is When.NONE_FAILED and name in before.needs:
-                return True  # If it was skipped because of an unseen failure, the task in between gets the warning.
-        visited.add(one)
+                return True  # If an indirect failure skips `name`, the task in between gets the warning.
+        visited.add(current)
     return False
 
 
 def _unguarded_reads(task: TaskSpec) -> dict[str, str]:
-    """The tasks whose results are read without a test of how they ended, each with the path that is read."""
+    """Return the tasks whose results `task` reads without testing how they ended, each with the path that is read."""
     question = None if task.gate is None else task.gate.question
     templates = (task.condition, task.for_each, task.arguments, task.idempotency_key, question)
-    expressions = [one for template in templates if template is not None for one in template.expressions]
-    tested = {path[1] for one in expressions for path in _task_paths(one) if path[2] == "status"}
-    found: dict[str, str] = {}
-    for one in expressions:
-        guarded = tested | _tested_tasks((one,))
-        for path in _task_paths(one):
+    expressions = [expr for template in templates if template is not None for expr in template.expressions]
+    tested = {path[1] for expr in expressions for path in _task_paths(expr) if path[2] == "status"}
+    reads: dict[str, str] = {}
+    for expr in expressions:
+        guarded = tested | _tested_tasks((expr,))
+        for path in _task_paths(expr):
             if path[2] != "status" and path[1] not in guarded:
-                found.setdefault(path[1], ".".join(path))
-    return found
+                reads.setdefault(path[1], ".".join(path))
+    return reads
 
 
 def _tested_tasks(expressions: tuple[Expression, ...]) -> set[str]:
-    """The tasks of which some of the expressions ask how they ended, or whether they have a result."""
+    """Return the tasks whose status, or whose result's presence, any of the expressions tests."""
     return {
         reference.path[1]
-        for one in expressions
-        for reference in one.references
+        for expr in expressions
+        for reference in expr.references
         if reference.path[0] == "tasks"
-        and (reference.path[2] == "status" or reference.tested or _NULL.search(one.text))
+        and (reference.path[2] == "status" or reference.tested or _NULL.search(expr.text))
     }
 
 
-def _task_paths(one: Expression) -> Iterator[tuple[str, ...]]:
-    return (reference.path for reference in one.references if reference.path[0] == "tasks")
+def _task_paths(expr: Expression) -> Iterator[tuple[str, ...]]:
+    return (reference.path for reference in expr.references if reference.path[0] == "tasks")

@@ -1,4 +1,4 @@
-"""Reads YAML text into a tree of values that know their place in the file. It accepts a safe part of YAML 1.2, core schema.
+"""Reads YAML text into a tree of values with their positions in the file. It accepts a safe subset of YAML 1.2, core schema.
 
 Source: yaml.org/spec/1.2.2, section 10.3 (core schema). libyaml only provides the events, because PyYAML's loaders do what a plan
 must not do: construct objects, read `on` as true and `012` as ten, keep the last of two equal keys, expand aliases without end,
@@ -26,10 +26,10 @@ from ...base.formats.text_file import NotText, decoded, stray_in
 from ...storage.settings import Limits
 from .problem import PROBLEMS_MAX, Problem, invalid, pointed, quoted
 
-NODES_MAX = 1_000_000  # 50 for each of 20,000 tasks; about 300 MB while the plan is read.
-KEYS_MAX = 50_000  # In one map: more than twice the tasks of the largest plan. Larger maps are data.
+NODES_MAX = 1_000_000  # Allows 50 nodes for each of 20,000 tasks, which take about 300 MB to read.
+KEYS_MAX = 50_000  # The most keys in one map: over twice the tasks of the largest plan.
 KEY_CHARS_MAX = 256
-LINES_BACK_MAX = 100  # How far before the place that libyaml reports a mistake may begin.
+LINES_BACK_MAX = 100  # How many lines before libyaml's reported position a mistake may begin.
 # Longer numbers do not fit 64 bits, and parsing them takes time in the square of their length.
 NUMBER_CHARS_MAX = 64
 
@@ -39,7 +39,7 @@ _INT = re.compile(r"[-+]?[0-9]+\Z|0o[0-7]+\Z|0x[0-9a-fA-F]+\Z")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?\Z")
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)\Z|\.(nan|NaN|NAN)\Z")
 _NUMBER_STARTS = frozenset("0123456789+-.")
-_NO_KEYS: dict[str, tuple[int, int]] = {}  # Shared by all scalars.
+_NO_KEYS: dict[str, tuple[int, int]] = {}  # All scalars share this empty dict.
 _KEEP_DATA_APART = "keep data in a separate file and pass its path as an input"
 _QUOTE_TEXTS = "put it in quotes if you mean a text"
 
@@ -51,13 +51,13 @@ class Node:
     value: Any
     line: int
     column: int
-    style: str | None = None  # For scalars: None if plain, else the quote or block indicator.
-    # For maps: the line and column of each key.
+    style: str | None = None  # A scalar's quote or block indicator; None if it is plain.
+    # The line and column of each key, if the value is a map.
     keys: dict[str, tuple[int, int]] = field(default_factory=dict)
     nodes: int = 1  # The number of nodes in this subtree.
 
     def plain(self) -> Any:
-        """The value without places. The recursion is bounded, because the depth was limited while the tree was built."""
+        """Return the value as plain data, without positions. The recursion is bounded by the tree's depth limit."""
         if isinstance(self.value, dict):
             return {key: node.plain() for key, node in self.value.items()}
         if isinstance(self.value, list):
@@ -71,7 +71,7 @@ class Node:
 
 
 def text_of(data: bytes, file: str, limits: Limits) -> str:
-    """The file's text. Raises `PlanInvalid` if it is too large or not in a known encoding."""
+    """Decode the file's bytes. Raises `PlanInvalid` if the file is too large or not in a known encoding."""
     if len(data) > limits.plan_bytes_max:
         message = f"the file has {len(data)} bytes; the limit is {limits.plan_bytes_max}"
         hint = "keep data in separate files and pass their paths as inputs"
@@ -84,7 +84,7 @@ def text_of(data: bytes, file: str, limits: Limits) -> str:
 
 
 def read(text: bytes, file: str, limits: Limits) -> Node:
-    """The tree of the document in `text`. Raises `PlanInvalid` with all problems that were found before reading had to stop."""
+    """Parse YAML into a tree of nodes. Raises `PlanInvalid` with all problems found before parsing had to stop."""
     source = text_of(text, file, limits)
     builder = _Builder(file, limits)
     try:
@@ -104,12 +104,12 @@ def read(text: bytes, file: str, limits: Limits) -> Node:
 
 
 class _Stop(Exception):
-    """Reading the text further would find no useful problem."""
+    """Stops parsing when continuing would find no further useful problem."""
 
 
 @dataclass(slots=True)
-class _Open:
-    """A list or map that is being read. `key`: the key of a map whose value comes next."""
+class _OpenCollection:
+    """A list or map that is still being read. In a map, `key` is the key whose value comes next."""
 
     node: Node
     anchor: str | None
@@ -124,15 +124,15 @@ class _Builder:
         self.problems: list[Problem] = []
         self._file = file
         self._depth_max = limits.plan_depth_max
-        # Too many tasks are a problem of their own.
+        # Leave room above the task limit, so that too many tasks get their own error.
         self._keys_max = max(KEYS_MAX, limits.plan_tasks_max + 1)
-        self._stack: list[_Open] = []
+        self._stack: list[_OpenCollection] = []
         self._anchors: dict[str, Node | None] = {}  # None while the anchored value is being read.
 
     def add(self, event: yaml.Event) -> None:
         mark = event.start_mark
         line, column = (mark.line + 1, mark.column + 1) if mark else (1, 1)
-        if isinstance(event, yaml.ScalarEvent):  # Most events are, and `match` is slower.
+        if isinstance(event, yaml.ScalarEvent):  # Most events are scalars, and `match` is slower.
             self._scalar(event, line, column)
             return
         match event:
@@ -167,7 +167,7 @@ class _Builder:
         style = None if plain else event.style
         self._place(Node(value, line, column, style, _NO_KEYS), event.anchor, line, column)
 
-    def _key(self, place: _Open, text: str, plain: bool, line: int, column: int) -> None:
+    def _key(self, place: _OpenCollection, text: str, plain: bool, line: int, column: int) -> None:
         if len(place.node.keys) >= self._keys_max:
             message = f"a map has more than {self._keys_max} keys"
             self.problem("yaml.keys", line, column, message, _KEEP_DATA_APART)
@@ -197,7 +197,7 @@ class _Builder:
         if event.anchor is not None:
             self._anchors[event.anchor] = None
         value: Any = {} if isinstance(event, yaml.MappingStartEvent) else []
-        self._stack.append(_Open(Node(value, line, column), event.anchor))
+        self._stack.append(_OpenCollection(Node(value, line, column), event.anchor))
 
     def _alias(self, anchor: str, line: int, column: int) -> None:
         self._refuse_as_key(line, column)
@@ -285,7 +285,7 @@ def _place(text: bytes, offset: int) -> tuple[int, int]:
 
 
 def _from_yaml(error: yaml.YAMLError, text: str, file: str) -> Problem:
-    """libyaml's message with its place, and the most likely cure."""
+    """Convert a libyaml error into a `Problem` with its position and the most likely fix."""
     if isinstance(error, yaml.MarkedYAMLError):
         mark = error.problem_mark or error.context_mark
         line, column = (mark.line + 1, mark.column + 1) if mark else (1, 1)

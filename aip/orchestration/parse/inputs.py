@@ -1,4 +1,4 @@
-"""`inputs:` of a plan, the values that a run is given for them, and the schemas that a plan contains.
+"""Parses a plan's `inputs:` and the schemas in a plan, and resolves the input values of a run.
 
 A plan's schemas (`inputs`, `output.schema`) use a part of JSON Schema that is enforced completely: any other keyword is a
 problem.
@@ -25,7 +25,7 @@ from .reader import Reader, Section
 from .vocabulary import INPUT_TYPES
 
 GIVEN_CHARS_MAX = 1_000_000  # The longest text that is parsed as JSON.
-NESTING_MAX = 64  # As deep as payloads may be.
+NESTING_MAX = 64  # The same depth limit as for payloads.
 
 _NUMBERS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum")
 _COUNTS = ("minLength", "maxLength", "minItems", "maxItems")
@@ -37,31 +37,31 @@ _TRUE, _FALSE = frozenset({"true", "yes", "1", "on"}), frozenset({"false", "no",
 
 
 def input_spec(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> InputSpec:
-    """An entry of `inputs:`."""
-    found = reader.section(node, "input", f"inputs.{name}")
-    found.require("type", f"write type: and one of {', '.join(INPUT_TYPES)}")
-    required = "default" not in found
-    schema = {key: value.plain() for key, value in found.entries.items() if key != "default"}
+    """Parse an entry of `inputs:`."""
+    section = reader.section(node, "input", f"inputs.{name}")
+    section.require("type", f"write type: and one of {', '.join(INPUT_TYPES)}")
+    required = "default" not in section
+    schema = {key: value.plain() for key, value in section.entries.items() if key != "default"}
     # For objects, `required` is a list of names and part of the schema.
     if isinstance(schema.get("required"), bool):
         required = schema.pop("required")
-        if required and "default" in found:
+        if required and "default" in section:
             reader.problem(
-                "plan.value", node, f"{found.what} is required, so its default has no effect", "remove one"
+                "plan.value", node, f"{section.what} is required, so its default has no effect", "remove one"
             )
-    _check_schema(found, "input", is_input=True)
-    default = found["default"].plain() if "default" in found else None
-    if "default" in found and not any(problem.line >= place[0] for problem in reader.problems):
+    _check_schema(section, "input", is_input=True)
+    default = section["default"].plain() if "default" in section else None
+    if "default" in section and not any(problem.line >= place[0] for problem in reader.problems):
         for path, message in violations(default, schema):
-            where = ".".join(map(str, (found.what, "default", *path)))
+            where = ".".join(map(str, (section.what, "default", *path)))
             is_quoted = not path and isinstance(default, str) and quoted_kind(default)
             hint = "remove the quotes around it" if is_quoted and message.startswith("is a text") else ""
-            reader.problem("plan.default", found["default"], f"{where} {message}", hint)
+            reader.problem("plan.default", section["default"], f"{where} {message}", hint)
     return InputSpec(name, schema, required, default, reader.position(place))
 
 
 def value_schema(reader: Reader, node: Node, what: str) -> dict[str, Any] | None:
-    """The schema of a result; None if it has problems. Unlike inputs it can combine schemas, and it has no `default`."""
+    """Parse a result's schema; return None if it has problems. Unlike an input, it may combine schemas and has no `default`."""
     before = len(reader.problems)
     if not isinstance(node.value, bool):
         _check_schema(reader.section(node, "schema", what), "schema")
@@ -69,7 +69,7 @@ def value_schema(reader: Reader, node: Node, what: str) -> dict[str, Any] | None
 
 
 def _check_schema(found: Section, section: str, *, is_input: bool = False) -> None:
-    """Check the keywords of a schema, and of all schemas inside it. `is_input`: it is a whole entry of `inputs:`."""
+    """Check the keywords of a schema and its subschemas. `is_input` is true for a top-level entry of `inputs:`."""
     reader = found.reader
     if "type" in found:
         _check_type(found, several=section == "schema")
@@ -94,7 +94,7 @@ def _check_schema(found: Section, section: str, *, is_input: bool = False) -> No
 
 
 def _schemas_in(found: Section) -> Iterator[tuple[str, Node]]:
-    """The schemas directly inside a schema."""
+    """Yield the direct subschemas of a schema, each with its relative path."""
     if "items" in found:
         yield "items", found["items"]
     if "additionalProperties" in found and not isinstance(found["additionalProperties"].value, bool):
@@ -111,8 +111,8 @@ def _schemas_in(found: Section) -> Iterator[tuple[str, Node]]:
 
 def _check_type(found: Section, *, several: bool) -> None:
     if several and isinstance(found["type"].value, list):
-        for one in found["type"].value:
-            found.reader.choice(one, found.path("type"), INPUT_TYPES)
+        for node in found["type"].value:
+            found.reader.choice(node, found.path("type"), INPUT_TYPES)
     else:
         found.choice("type", INPUT_TYPES)
 
@@ -121,7 +121,7 @@ def _check_pattern(found: Section) -> None:
     text = found.text("pattern")
     if text is None:
         return
-    # Brings pydantic's core, and few inputs have a pattern.
+    # Imported late because it loads pydantic's core, and few inputs have a pattern.
     from ...base.formats.pattern import PatternUnusable, pattern
 
     try:
@@ -135,7 +135,7 @@ def _check_pattern(found: Section) -> None:
 
 
 def resolve_inputs(plan: Plan, given: Mapping[str, Any], base: Path | None = None) -> dict[str, Any]:
-    """The value of every input: the given one, or its default. Raises `UsageError`.
+    """Return the value of every input: the given value, or else its default. Raises `UsageError`.
 
     A text for an input of another type is parsed as that type, since a command line only has texts (`-i topic=bees`). A relative
     path for an input of `format: path` is relative to `base`.
@@ -175,22 +175,24 @@ def _value(spec: InputSpec, value: Any, is_given: bool, base: Path | None) -> An
 
 
 def _with_absolute_paths(value: Any, schema: Any, base: Path) -> Any:
-    """The value with each text of `format: path` made absolute, in lists and maps too."""
+    """Return `value` with each `format: path` string made absolute, including those in lists and maps."""
     if not isinstance(schema, Mapping):
         return value
     if isinstance(value, list):
         return [_with_absolute_paths(item, schema.get("items"), base) for item in value]
     if isinstance(value, dict):
-        known, other = schema.get("properties", {}), schema.get("additionalProperties")
-        return {key: _with_absolute_paths(one, known.get(key, other), base) for key, one in value.items()}
+        properties, other = schema.get("properties", {}), schema.get("additionalProperties")
+        return {
+            key: _with_absolute_paths(item, properties.get(key, other), base) for key, item in value.items()
+        }
     if schema.get("format") == "path" and isinstance(value, str):
         return str(base / Path(value).expanduser())
     return value
 
 
 def _parsed(spec: InputSpec, text: str, kind: str) -> Any:
-    """A text of the command line as a value of the input's type."""
-    text = text.rstrip("\r\n")  # That of a file ends with its line.
+    """Parse a string from the command line as a value of the input's type."""
+    text = text.rstrip("\r\n")  # Text that was read from a file ends with a newline.
     with contextlib.suppress(ValueError):  # The error below names the input and its type.
         match kind:
             case "integer" if _INTEGER.match(text):
@@ -213,12 +215,12 @@ def _number(text: str) -> float | int:
 
 
 def _refuse_constant(text: str) -> Any:
-    """NaN and Infinity are not JSON, but Python's parser accepts them."""
+    """Reject NaN and Infinity, which are not JSON but which Python's parser accepts."""
     raise ValueError(text)
 
 
 def _depth(text: str) -> int:
-    """An upper bound of the nesting, since the JSON parser recurses."""
+    """Estimate the nesting depth of JSON text, so that deep input never reaches the recursive parser."""
     deepest = depth = 0
     for char in text:
         depth += (char in "[{") - (char in "]}")

@@ -1,4 +1,4 @@
-"""plan.yaml to a `Plan`: every section read, every name resolved, every dependency found.
+"""Parses plan.yaml into a `Plan`: reads each section, resolves names and finds the dependencies between tasks.
 
 Guarantees
 - `parse` returns a plan that can run, as far as the file alone can tell, or raises `PlanInvalid` with all problems that were
@@ -42,10 +42,10 @@ from .problem import invalid, pointed, quoted
 from .reader import LocatedReference, Place, Reader, Section
 from .tasks import TaskDraft, defaults, task
 
-CYCLE_NAMES_MAX = 12  # Of a longer cycle a message names only the first ones.
-SERVICE_LIMITS = frozenset({"budget", "deadline"})  # Of a plan without tasks.
-ADDED_BYTES_MAX = 64 * 1024  # In one call: the run's journal stores it, and journals hold no payloads.
-CACHED_BYTES_MAX = 32 << 20  # Of parsed plans in one process: about 15,000 tasks.
+CYCLE_NAMES_MAX = 12  # The most task names that the error for a cycle lists.
+SERVICE_LIMITS = frozenset({"budget", "deadline"})  # The only limits that a plan without tasks may set.
+ADDED_BYTES_MAX = 64 * 1024  # The limit for one `add_tasks` call, which is stored in the run's journal.
+CACHED_BYTES_MAX = 32 << 20  # The size of a process's cache of parsed plans: about 15,000 tasks.
 
 _NAME_HINT = (
     "use letters, digits and _, beginning with a letter, at most 63, so that expressions can refer to it"
@@ -62,18 +62,18 @@ _parsed: SizedCache[tuple[str, str, Limits], Plan] = SizedCache(CACHED_BYTES_MAX
 
 
 def parse(text: bytes, file: str, limits: Limits = DEFAULT_LIMITS) -> Plan:
-    """The plan in the text of a file. Raises `PlanInvalid`; `details["problems"]` has the problems."""
+    """Parse the text of a plan file. Raises `PlanInvalid`, whose `details["problems"]` lists the problems."""
     digest = hashlib.sha256(text).hexdigest()
     key = digest, file, limits
-    if (known := _parsed.get(key)) is not None:
-        return known
+    if (cached := _parsed.get(key)) is not None:
+        return cached
     root = read(text, file, limits)
     source = text_of(text, file, limits)
     reader = Reader(file, source, limits)
     plan = _plan(reader, root, digest)
     if reader.problems:
         raise invalid(pointed(reader.problems, source))
-    # An estimate of its memory. The nodes include all that aliases repeat.
+    # The third argument estimates the plan's memory. `root.nodes` includes the nodes that aliases repeat.
     _parsed.put(key, plan, 10 * len(text) + 200 * root.nodes)
     return plan
 
@@ -98,7 +98,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     _refuse_unused_price(reader, found, limits, agents.values())
     written = found["limits"].value if "limits" in found else None
     if models_of(agents.values()) and not (isinstance(written, dict) and "concurrency" in written):
-        # The gates of the models find the limit, so that each replica may work.
+        # The models limit their own concurrency, so raise the default to let every replica work.
         replicas = sum(agent.replicas_max for agent in agents.values())
         limits = replace(limits, concurrency=max(limits.concurrency, min(replicas, v.CONCURRENCY_MAX)))
     together = "together" in found and _together(reader, found["together"], agents.values())
@@ -115,7 +115,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     _refuse_cycle(reader, closing)
     _refuse_unused_labels(reader, found, limits, [*tasks.values(), *closing.values()])
     budgets = {"limits.budget": limits.budget} | {
-        f"tasks.{one.name}.budget": one.budget for one in tasks.values()
+        f"tasks.{spec.name}.budget": spec.budget for spec in tasks.values()
     }
     refuse_unpriced(reader, agents.values(), budgets)
     outputs = {}
@@ -123,8 +123,8 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         entries = reader.entries(found["outputs"], "outputs", v.NAME_FORM, _NAME_HINT, v.RESERVED_NAMES)
         for key, node in entries.items():
             outputs[key], references = reader.template(node, f"outputs.{key}")
-            for one in references:
-                _check_reference(reader, one, drafts, inputs, item_known=False)
+            for reference in references:
+                _check_reference(reader, reference, drafts, inputs, item_known=False)
     plan = Plan(
         name, labels, inputs, limits, agents, tasks, outputs, digest, closing, base, together, description
     )
@@ -167,7 +167,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
 
 
 def _without_implied_retries(plan: Section, key: str, tasks: dict[str, TaskSpec]) -> dict[str, TaskSpec]:
-    """A further attempt at a task with `plan` is another run, which repeats its effects. So the task must ask for that."""
+    """Give tasks with `plan` one attempt unless they set `retry`, since each attempt is a new run that repeats the effects."""
     return {
         name: replace(task, retry=replace(task.retry, attempts=1))
         if task.plan is not None and "retry" not in plan[key].value[name].keys
@@ -193,7 +193,7 @@ def _check_header(reader: Reader, found: Section) -> None:
 
 
 def _check_service(reader: Reader, found: Section, plan: Plan) -> None:
-    """Find what a plan without tasks cannot have: its agents are called from outside, as PLAN.AGENT."""
+    """Report settings that a service (a plan without tasks, whose agents are called as PLAN.AGENT) cannot have."""
     if not plan.serves and isinstance(found["agents"].value, dict):
         reader.missing(
             found.node, "tasks", "add at least one task; or an agent without `key`, which others call"
@@ -216,34 +216,34 @@ def _check_service(reader: Reader, found: Section, plan: Plan) -> None:
 
 
 def _metadata(plan: Section) -> tuple[str, dict[str, str], str]:
-    """The plan's name, labels and description."""
+    """Return the plan's name, labels and description."""
     if "metadata" not in plan:
         return "", {}, ""
     reader, labels = plan.reader, {}
-    found = reader.section(plan["metadata"], "metadata", "metadata")
-    found.require("name", "give the plan a name")
-    if "labels" in found and reader.is_kind(found["labels"], dict, "metadata.labels", "a map of texts"):
-        texts = found["labels"].value.items()
+    section = reader.section(plan["metadata"], "metadata", "metadata")
+    section.require("name", "give the plan a name")
+    if "labels" in section and reader.is_kind(section["labels"], dict, "metadata.labels", "a map of texts"):
+        texts = section["labels"].value.items()
         read = {key: reader.text(value, f"metadata.labels.{key}") for key, value in texts}
         labels = {key: value for key, value in read.items() if value is not None}
-    name = found.text("name", v.PLAN_NAME_FORM, _AGENT_HINT) or ""
-    return name, labels, found.text("description") or ""
+    name = section.text("name", v.PLAN_NAME_FORM, _AGENT_HINT) or ""
+    return name, labels, section.text("description") or ""
 
 
 def _untrusted(reader: Reader, node: Node) -> str:
     """Return `allow`, `deny`, or `approval` with its approvers, if the plan names any."""
     if isinstance(node.value, dict):
-        found, hint = (
+        section, hint = (
             reader.section(node, "untrusted", "untrusted"),
             "such as approvers: [role:approver, user:ada]",
         )
-        found.require("approvers", hint)
-        approvers = " ".join(name for name, _ in found.texts("approvers", v.PERSON_OR_ROLE_FORM, hint))
-        if "approvers" in found and (
-            found["approvers"].value == [] or len(approvers) > v.UNTRUSTED_CHARS_MAX
+        section.require("approvers", hint)
+        approvers = " ".join(name for name, _ in section.texts("approvers", v.PERSON_OR_ROLE_FORM, hint))
+        if "approvers" in section and (
+            section["approvers"].value == [] or len(approvers) > v.UNTRUSTED_CHARS_MAX
         ):
             message = f"untrusted.approvers must have 1 to {v.UNTRUSTED_CHARS_MAX} characters in all"
-            found.problem("approvers", "plan.value", message, hint)
+            section.problem("approvers", "plan.value", message, hint)
         return f"approval {approvers}"
     if node.value not in v.UNTRUSTED:
         reader.problem(
@@ -256,7 +256,7 @@ def _untrusted(reader: Reader, node: Node) -> str:
 
 
 def _transcripts(reader: Reader, node: Node) -> str:
-    """The value of the label that says how long transcripts are kept."""
+    """Parse `transcripts` into the value of its label: "off", or the retention time in seconds."""
     if node.value is False or node.value == "off":
         return "off"
     kept_s = duration_s(node.value) if isinstance(node.value, str) else None
@@ -268,42 +268,47 @@ def _transcripts(reader: Reader, node: Node) -> str:
 
 
 def _limits(reader: Reader, node: Node) -> PlanLimits:
-    found = reader.section(node, "limits", "limits")
-    act = found.choice("on_exceeded", [str(one) for one in OnExceeded])
+    section = reader.section(node, "limits", "limits")
+    act = section.choice("on_exceeded", [str(action) for action in OnExceeded])
     by_label: dict[str, int | None] = {}
-    if "concurrency_by_label" in found:
-        what, hint = found.path("concurrency_by_label"), "write label=value, such as effect=external-write"
-        entries = reader.entries(found["concurrency_by_label"], what, v.LABEL_LIMIT_FORM, hint)
+    if "concurrency_by_label" in section:
+        what, hint = section.path("concurrency_by_label"), "write label=value, such as effect=external-write"
+        entries = reader.entries(section["concurrency_by_label"], what, v.LABEL_LIMIT_FORM, hint)
         by_label = {
-            key: reader.integer(one, f"{what}.{key}", 1, v.CONCURRENCY_MAX) for key, one in entries.items()
+            key: reader.integer(entry, f"{what}.{key}", 1, v.CONCURRENCY_MAX)
+            for key, entry in entries.items()
         }
     return PlanLimits(
-        deadline_s=found.duration_s("deadline"),
-        concurrency=found.integer("concurrency", 1, v.CONCURRENCY_MAX) or PlanLimits().concurrency,
-        budget=_budget(reader, found["budget"]) if "budget" in found else {},
+        deadline_s=section.duration_s("deadline"),
+        concurrency=section.integer("concurrency", 1, v.CONCURRENCY_MAX) or PlanLimits().concurrency,
+        budget=_budget(reader, section["budget"]) if "budget" in section else {},
         on_exceeded=OnExceeded(act) if act else PlanLimits().on_exceeded,
-        concurrency_by_label={key: most for key, most in by_label.items() if most is not None},
-        dynamic_tasks=found.integer("dynamic_tasks", 0, reader.limits.plan_tasks_max) or 0,
-        slot_price=_slot_price(found) if "slot_price" in found else {},
+        concurrency_by_label={key: limit for key, limit in by_label.items() if limit is not None},
+        dynamic_tasks=section.integer("dynamic_tasks", 0, reader.limits.plan_tasks_max) or 0,
+        slot_price=_slot_price(section) if "slot_price" in section else {},
     )
 
 
 def _budget(reader: Reader, node: Node) -> dict[str, int]:
-    """The run's own limits by unit, and those by period under their paths. With a number, `per_day` is a unit like any other."""
+    """Parse `limits.budget` into limits by unit or by `period.unit`. `per_day` with a plain number is an ordinary unit."""
     what, given = "limits.budget", node.value if isinstance(node.value, dict) else {}
     scopes = {
         key: given[key] for key in v.KNOWN["budget"] if key in given and not isinstance(given[key].value, int)
     }
-    own = replace(node, value={key: given[key] for key in given if key not in scopes}) if scopes else node
-    limits = reader.amounts(own, what)
+    flat = replace(node, value={key: given[key] for key in given if key not in scopes}) if scopes else node
+    limits = reader.amounts(flat, what)
     if PER_PERSON in scopes:
         periods = reader.section(scopes.pop(PER_PERSON), PER_PERSON, f"{what}.{PER_PERSON}")
-        scopes |= {f"{PER_PERSON}.{key}": one for key, one in periods.entries.items()}
-    for scope, one in scopes.items():
-        limits |= {f"{scope}.{unit}": most for unit, most in reader.amounts(one, f"{what}.{scope}").items()}
+        scopes |= {f"{PER_PERSON}.{key}": entry for key, entry in periods.entries.items()}
+    for scope, entry in scopes.items():
+        limits |= {
+            f"{scope}.{unit}": limit for unit, limit in reader.amounts(entry, f"{what}.{scope}").items()
+        }
         for unit in ("messages", "credits"):
             if f"{scope}.{unit}" in limits:
-                reader.problem("plan.value", one, f"{unit} are not counted by period", f"write {what}.{unit}")
+                reader.problem(
+                    "plan.value", entry, f"{unit} are not counted by period", f"write {what}.{unit}"
+                )
     if scopes and len(limits) > v.LIMITS_MAX:
         reader.problem(
             "plan.value", node, f"{what} has {len(limits)} limits, at most {v.LIMITS_MAX}", "remove some"
@@ -312,7 +317,7 @@ def _budget(reader: Reader, node: Node) -> dict[str, int]:
 
 
 def _slot_price(found: Section) -> dict[str, int]:
-    """The bid for slots on a kind of node, by the kind."""
+    """Parse `slot_price` into the bid in micro-dollars by node kind."""
     node, what = found["slot_price"], found.path("slot_price")
     hint = "write the kind of node and USD for a slot and hour, such as {gpu: 0.40}"
     entries = found.reader.entries(node, what, v.NODE_FORM, hint)
@@ -329,7 +334,7 @@ def _slot_price(found: Section) -> dict[str, int]:
 def _refuse_unused_price(
     reader: Reader, found: Section, limits: PlanLimits, agents: Iterable[AgentSpec]
 ) -> None:
-    """Find a bid for a kind of node on which no agent of the plan lives."""
+    """Report a bid for a kind of node that no agent of the plan uses."""
     kinds = sorted({agent.node for agent in agents if agent.node})
     for kind in limits.slot_price:
         if kind not in kinds:
@@ -344,42 +349,42 @@ def _refuse_unused_price(
 
 def _inputs(reader: Reader, node: Node) -> dict[str, InputSpec]:
     entries = reader.entries(node, "inputs", v.NAME_FORM, _NAME_HINT, v.RESERVED_NAMES)
-    return {name: input_spec(reader, name, one, node.keys[name]) for name, one in entries.items()}
+    return {name: input_spec(reader, name, entry, node.keys[name]) for name, entry in entries.items()}
 
 
 def _agents(reader: Reader, found: Section, inputs: Mapping[str, InputSpec]) -> dict[str, AgentSpec]:
-    """The plan's own agents, its models and its tool servers, by the names that tasks use."""
+    """Parse the plan's agents, models and tool servers, keyed by the names that tasks use."""
     agents: dict[str, AgentSpec] = {}
     if "agents" in found:
         node = found["agents"]
-        for name, one in reader.entries(node, "agents", v.AGENT_FORM, _AGENT_HINT).items():
+        for name, entry in reader.entries(node, "agents", v.AGENT_FORM, _AGENT_HINT).items():
             section = name.partition(".")[0]
             if section in _PARTS and "." in name:
                 message = f"{quoted(name)} cannot be a name under agents: it belongs to the section {section}"
                 reader.problem("plan.name", node.keys[name], message, "choose another name")
-            agents[name] = agent(reader, name, one, node.keys[name])
-            if isinstance(one.value, dict) and "key" in one.value:
-                agents[name] = replace(agents[name], key=_key(reader, agents[name], one, inputs))
+            agents[name] = agent(reader, name, entry, node.keys[name])
+            if isinstance(entry.value, dict) and "key" in entry.value:
+                agents[name] = replace(agents[name], key=_key(reader, agents[name], entry, inputs))
     for section, read_entry in _PARTS.items():
         if section in found:
             node = found[section]
-            for name, one in reader.entries(node, section, v.PART_FORM, _PART_HINT).items():
-                agents[f"{section}.{name}"] = read_entry(reader, name, one, node.keys[name])
+            for name, entry in reader.entries(node, section, v.PART_FORM, _PART_HINT).items():
+                agents[f"{section}.{name}"] = read_entry(reader, name, entry, node.keys[name])
     return agents
 
 
 def _key(reader: Reader, agent: AgentSpec, node: Node, inputs: Mapping[str, InputSpec]) -> Template | None:
-    """The key of an agent that all runs share."""
+    """Parse the `key` of an agent that all runs share."""
     what, key = f"agents.{agent.name}.key", node.value["key"]
     if reader.text(key, what) is None:
         return None
     template, references = reader.template(key, what)
-    for one in references:
-        if one.reference.path[0] != "inputs":
+    for located in references:
+        if located.reference.path[0] != "inputs":
             message = f"{what} can only refer to inputs, because it is read before the first task"
-            reader.problem("plan.unknown_reference", one, message, "add an input for it")
+            reader.problem("plan.unknown_reference", located, message, "add an input for it")
         else:
-            _check_reference(reader, one, {}, inputs, item_known=False)
+            _check_reference(reader, located, {}, inputs, item_known=False)
     if (agent.replicas_min, agent.replicas_max) != (1, 1) or agent.isolation is Isolation.PROCESS:
         message = f"agents.{agent.name} is one agent for all runs, without replicas or a process of its own"
         reader.problem("plan.value", key, message, "remove replicas and isolation: process, or the key")
@@ -387,15 +392,15 @@ def _key(reader: Reader, agent: AgentSpec, node: Node, inputs: Mapping[str, Inpu
 
 
 def _together(reader: Reader, node: Node, agents: Iterable[AgentSpec]) -> bool:
-    """Whether the plan's own agents run on one node. A problem if they ask for nodes of different kinds."""
+    """Parse `together`, and report a problem if it is true while the plan's agents need different kinds of nodes."""
     if not reader.is_kind(node, bool, "together", "true or false"):
         return False
     own = (agent for agent in agents if not agent.use.startswith(OWN_CODE))
     kinds = {"the control node" if agent.data else agent.node: agent.name for agent in own}
     if node.value and len(kinds) > 1:
-        asked = ", ".join(f"{name} on {kind or 'an ordinary one'}" for kind, name in sorted(kinds.items()))
+        listing = ", ".join(f"{name} on {kind or 'an ordinary one'}" for kind, name in sorted(kinds.items()))
         message = (
-            f"agents that are together run on one node, but these need nodes of different kinds: {asked}"
+            f"agents that are together run on one node, but these need nodes of different kinds: {listing}"
         )
         reader.problem("plan.value", node, message, "give them the same `node` or `data`, or remove together")
     return bool(node.value)
@@ -408,16 +413,17 @@ def _drafts(
         return {}
     node = found[section]
     entries = reader.entries(node, section, v.NAME_FORM, _NAME_HINT, v.RESERVED_NAMES)
-    most = reader.limits.plan_tasks_max
-    if len(entries) > most:
+    limit = reader.limits.plan_tasks_max
+    if len(entries) > limit:
         hint = "use for_each for tasks that differ only in their data"
-        reader.problem("plan.tasks", node, f"{len(entries)} {section}; the limit is {most}", hint)
+        reader.problem("plan.tasks", node, f"{len(entries)} {section}; the limit is {limit}", hint)
         return {}
     if not entries and isinstance(node.value, dict):
         reader.missing(node, "a task", "add at least one" if section == "tasks" else "remove `finally`")
     role = Role.WORK if section == "tasks" else Role.CLOSE
     return {
-        name: task(reader, name, one, node.keys[name], base, agents, role) for name, one in entries.items()
+        name: task(reader, name, entry, node.keys[name], base, agents, role)
+        for name, entry in entries.items()
     }
 
 
@@ -427,7 +433,7 @@ def _drafts(
 def _linked(
     reader: Reader, draft: TaskDraft, drafts: Mapping[str, TaskDraft], inputs: Mapping[str, InputSpec]
 ) -> TaskSpec:
-    """The task with its dependencies: those under `needs`, then those that its expressions refer to."""
+    """Return the task's spec with all its dependencies: those under `needs`, then those that its expressions refer to."""
     needs: dict[str, None] = {}
     for name, node in draft.needs:
         if name in drafts:
@@ -437,12 +443,12 @@ def _linked(
     _refuse_unrateable(reader, draft, drafts)
     in_items = draft.spec.for_each is not None
     for item_known, references in ((False, draft.references), (in_items, draft.item_references)):
-        for one in references:
-            root, *rest = one.reference.path
-            if _check_reference(reader, one, drafts, inputs, item_known) and root == "tasks":
+        for located in references:
+            root, *rest = located.reference.path
+            if _check_reference(reader, located, drafts, inputs, item_known) and root == "tasks":
                 needs[rest[0]] = None
-    for one in draft.late_references:
-        _check_reference(reader, one, drafts, inputs, item_known=False, late=True)
+    for located in draft.late_references:
+        _check_reference(reader, located, drafts, inputs, item_known=False, late=True)
     linked = tuple(needs)
     return draft.spec if linked == draft.spec.needs else replace(draft.spec, needs=linked)
 
@@ -460,15 +466,15 @@ def _linked_closing(
     work: Mapping[str, TaskDraft],
     inputs: Mapping[str, InputSpec],
 ) -> dict[str, TaskSpec]:
-    """The tasks of `finally`. They wait only for each other, since all work has ended when they start."""
+    """Resolve the dependencies of the `finally` tasks. They wait only for each other, since all work ends before they start."""
     linked = {}
     both = {**work, **closing}
     for name, draft in closing.items():
         if name in work:
             message = f"{quoted(name)} is already the name of a task under `tasks`"
             reader.problem("plan.name", draft.spec.position, message, "choose another name")
-        references = [(one, False) for one in draft.references]
-        references += [(one, draft.spec.for_each is not None) for one in draft.item_references]
+        references = [(located, False) for located in draft.references]
+        references += [(located, draft.spec.for_each is not None) for located in draft.item_references]
         needs: dict[str, None] = {}
         for need, node in draft.needs:
             if need in closing:
@@ -478,10 +484,10 @@ def _linked_closing(
                 reader.problem("plan.unknown_task", node, message, "remove it from `needs`")
             else:
                 _unknown_task(reader, node, need, closing)
-        for one, item_known in references:
-            root, *rest = one.reference.path
-            known = _check_reference(reader, one, both, inputs, item_known, late=True)
-            if known and root == "tasks" and rest[0] in closing:
+        for located, item_known in references:
+            root, *rest = located.reference.path
+            exists = _check_reference(reader, located, both, inputs, item_known, late=True)
+            if exists and root == "tasks" and rest[0] in closing:
                 needs[rest[0]] = None
         linked[name] = replace(draft.spec, needs=tuple(needs))
     return linked
@@ -489,32 +495,36 @@ def _linked_closing(
 
 def _check_reference(
     reader: Reader,
-    one: LocatedReference,
+    located: LocatedReference,
     drafts: Mapping[str, TaskDraft],
     inputs: Mapping[str, InputSpec],
     item_known: bool,
     late: bool = False,
 ) -> bool:
-    """Whether the value exists that the expression refers to. `late`: it is evaluated after all work has ended."""
-    root, *rest = one.reference.path
+    """Return whether a referenced value exists, and report a problem if not. `late` means evaluated after all work."""
+    root, *rest = located.reference.path
     if root in ("item", "index") and not item_known:
         message = f"{quoted(root)} exists only in `with` and `idempotency_key` of a task with for_each"
-        reader.problem("plan.unknown_reference", one, message, "add for_each, or refer to the list itself")
+        reader.problem(
+            "plan.unknown_reference", located, message, "add for_each, or refer to the list itself"
+        )
         return False
     if root == "run" and rest and rest[0] in LATE_RUN_FIELDS and not late:
         message = f"run.{rest[0]} exists only in `finally` and in `compensate.with`, after all work has ended"
-        reader.problem("plan.unknown_reference", one, message, "use `when`, or move the task to `finally`")
+        reader.problem(
+            "plan.unknown_reference", located, message, "use `when`, or move the task to `finally`"
+        )
         return False
     if root == "inputs" and rest and rest[0] not in inputs:
         hint = nearest(rest[0], inputs) or "add it under `inputs`"
-        reader.problem("plan.unknown_reference", one, f"there is no input {quoted(rest[0])}", hint)
+        reader.problem("plan.unknown_reference", located, f"there is no input {quoted(rest[0])}", hint)
         return False
     if root == "tasks" and rest[0] not in drafts:
-        _unknown_task(reader, one, rest[0], drafts)
+        _unknown_task(reader, located, rest[0], drafts)
         return False
     if root == "tasks" and rest[1] == "outputs" and drafts[rest[0]].spec.for_each is None:
         message = f"{quoted(rest[0])} has no for_each, so it has a single output"
-        reader.problem("plan.unknown_reference", one, message, f"write tasks.{rest[0]}.output")
+        reader.problem("plan.unknown_reference", located, message, f"write tasks.{rest[0]}.output")
         return False
     return True
 
@@ -527,7 +537,7 @@ def _unknown_task(reader: Reader, place: Place, name: str, drafts: Mapping[str, 
 def _refuse_unused_labels(
     reader: Reader, found: Section, limits: PlanLimits, tasks: Iterable[TaskSpec]
 ) -> None:
-    """A limit for a label that no task has is most likely a misspelling."""
+    """Report a concurrency limit for a label that no task has, which is most likely a misspelling."""
     if not limits.concurrency_by_label:
         return
     labels = {f"{key}={value}" for task in tasks for key, value in task.labels.items()}
@@ -547,8 +557,8 @@ def _refuse_cycle(reader: Reader, tasks: Mapping[str, TaskSpec]) -> None:
     first = min(names, key=lambda name: (tasks[name].position.line, tasks[name].position.column))
     turn = names.index(first)
     ring = [*names[turn:-1], *names[:turn], first]
-    shown = " → ".join(ring if len(ring) <= CYCLE_NAMES_MAX else [*ring[:CYCLE_NAMES_MAX], "…"])
-    message = f"these tasks wait for each other: {shown}"
+    chain = " → ".join(ring if len(ring) <= CYCLE_NAMES_MAX else [*ring[:CYCLE_NAMES_MAX], "…"])
+    message = f"these tasks wait for each other: {chain}"
     hint = "remove one of these dependencies: a name under `needs`, or a reference in an expression"
     reader.problem("plan.cycle", tasks[first].position, message, hint)
 
@@ -557,7 +567,7 @@ def _refuse_cycle(reader: Reader, tasks: Mapping[str, TaskSpec]) -> None:
 
 
 def added_source(tasks: Mapping[str, Any]) -> bytes:
-    """The tasks that an agent adds, as JSON. Raises `InvalidPayload`, `UsageError`."""
+    """Encode the tasks that an agent adds as JSON. Raises `InvalidPayload`, `UsageError`."""
     if not tasks:
         hint = 'pass tasks by name, such as {"draft": {"agent": "writer", "capability": "draft"}}'
         raise UsageError("add_tasks: there are no tasks to add", hint=hint)
@@ -574,17 +584,17 @@ def added_source(tasks: Mapping[str, Any]) -> bytes:
 
 
 def added_entries(source: bytes) -> dict[str, Any]:
-    """The definitions of added tasks by name, as plain values, to compare repeated additions."""
-    found = json.loads(source)
-    if not isinstance(found, dict):
+    """Decode added tasks into plain values by name, so that repeated additions can be compared."""
+    entries = json.loads(source)
+    if not isinstance(entries, dict):
         raise UsageError("add_tasks: pass a map of tasks by name")
-    return found
+    return entries
 
 
 def parse_added(
     source: bytes, plan: Plan, known: Mapping[str, TaskSpec], by: str, limits: Limits = DEFAULT_LIMITS
 ) -> dict[str, TaskSpec]:
-    """The tasks that the task `by` adds. They may refer to the tasks in `known`. Raises `PlanInvalid`."""
+    """Parse the tasks that the task `by` adds. They may refer to the tasks in `known`. Raises `PlanInvalid`."""
     file = f"added by {by}"
     root = read(source, file, limits)
     reader = Reader(file, source.decode("utf-8"), limits)
@@ -605,7 +615,10 @@ def parse_added(
     }
     _refuse_cycle(
         reader,
-        {name: replace(one, needs=tuple(n for n in one.needs if n in specs)) for name, one in specs.items()},
+        {
+            name: replace(spec, needs=tuple(n for n in spec.needs if n in specs))
+            for name, spec in specs.items()
+        },
     )
     if reader.problems:
         raise invalid(reader.problems)

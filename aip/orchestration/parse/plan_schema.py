@@ -25,7 +25,7 @@ Schema = dict[str, Any]
 
 
 def plan_schema() -> Schema:
-    """The schema of a whole file."""
+    """Return the JSON Schema of a complete plan file."""
     return {
         "$schema": DIALECT,
         "title": f"AIP plan, {v.API_VERSION}",
@@ -47,14 +47,14 @@ def plan_schema() -> Schema:
 
 
 def _section(name: str, properties: Schema, required: tuple[str, ...] = ()) -> Schema:
-    """An object with the keys of a section of the vocabulary, and their meanings as hover texts."""
+    """Return the schema of a plan section, with each key's description from the vocabulary as its hover text."""
     meaning = v.KNOWN[name]
     assert properties.keys() == meaning.keys(), (
         f"{name}: schema and vocabulary differ: {properties.keys() ^ meaning.keys()}"
     )
     described = {key: {"description": meaning[key], **schema} for key, schema in properties.items()}
-    made: Schema = {"type": "object", "properties": described, "additionalProperties": False}
-    return made | ({"required": list(required)} if required else {})
+    result: Schema = {"type": "object", "properties": described, "additionalProperties": False}
+    return result | ({"required": list(required)} if required else {})
 
 
 def _plan() -> Schema:
@@ -96,7 +96,7 @@ def _plan() -> Schema:
                 "concurrency_by_label": _named(v.LABEL_LIMIT_FORM, _integer(1, v.CONCURRENCY_MAX)),
                 "dynamic_tasks": _integer(0, DEFAULT_LIMITS.plan_tasks_max),
                 "budget": _plan_budget(),
-                "on_exceeded": {"enum": [str(one) for one in OnExceeded]},
+                "on_exceeded": {"enum": [str(action) for action in OnExceeded]},
                 "slot_price": _named(v.NODE_FORM, _usd(v.SLOT_PRICE_USD_MAX))
                 | {"minProperties": 1, "maxProperties": 1},
             },
@@ -163,14 +163,18 @@ def _agent() -> Schema:
 
 
 def _model_entry() -> Schema:
-    """`PROVIDER:NAME`, or a map that has such a name or an address."""
+    """Return the schema of a model: `PROVIDER:NAME`, or a map with such a name or with an address."""
     with_provider = _text(f"^({'|'.join(PROVIDERS)}):.+$")
-    ways = [{"required": ["base_url"]}, {"required": ["provider"]}, {"properties": {"model": with_provider}}]
+    forms = [
+        {"required": ["base_url"]},
+        {"required": ["provider"]},
+        {"properties": {"model": with_provider}},
+    ]
     # A pattern applies to texts only, the other keywords to maps only.
     return (
         _section("model", _model(), ("model",))
         | with_provider
-        | {"type": ["object", "string"], "anyOf": ways}
+        | {"type": ["object", "string"], "anyOf": forms}
     )
 
 
@@ -207,17 +211,17 @@ def _model() -> Schema:
 
 
 def _tool() -> Schema:
-    """A tool server: a program that is started, or a URL that is called."""
+    """Return the schema of a tool server, which has either a command to start or a URL to call."""
     properties = {
         "command": {**_WORDS, "items": {"type": "string"}},
         "url": _text(v.TOOL_URL_FORM),
         **_tool_config(),
     }
-    ways: list[Schema] = [
+    variants: list[Schema] = [
         {"required": ["command"], "properties": _PROGRAM_ONLY},
         {"required": ["url"], "properties": _URL_ONLY},
     ]
-    return {**_section("tool", properties, ("allow",)), "oneOf": ways}
+    return {**_section("tool", properties, ("allow",)), "oneOf": variants}
 
 
 _WORDS: Schema = {"type": "array", "minItems": 1, "maxItems": v.WORDS_MAX}
@@ -257,10 +261,10 @@ def _tool_config() -> Schema:
 
 
 def _tool_agent() -> list[Schema]:
-    """An agent with an address for `use` has only `config`, with the keys of an entry of `tools:`, or some of them."""
+    """Return the rules for an agent whose `use` is an address: it may have only `config`, with keys of a `tools:` entry."""
     config = _section("tool_config", _tool_config(), ("allow",))
-    known = _tool_config()
-    remote = _section("a2a_config", {key: known[key] for key in v.KNOWN["a2a_config"]})
+    tool_keys = _tool_config()
+    remote = _section("a2a_config", {key: tool_keys[key] for key in v.KNOWN["a2a_config"]})
     by_a2a: Schema = {
         "if": {"properties": {"use": _text(v.A2A_FORM)}, "required": ["use"]},
         "then": {"propertyNames": {"enum": ["use", "config"]}, "properties": {"config": remote}},
@@ -287,12 +291,12 @@ def _plan_budget() -> dict[str, Any]:
         {key: {"$ref": "#/$defs/budget"} for key in v.KNOWN["per_person"]},
     )
     scopes = {**periods, "per_person": _section("per_person", periods)}
-    described = _section("budget", {key: {"anyOf": [one, amount]} for key, one in scopes.items()})
+    described = _section("budget", {key: {"anyOf": [scope, amount]} for key, scope in scopes.items()})
     return _named(v.UNIT_FORM, amount) | {"properties": {"usd": _usd(v.USD_MAX), **described["properties"]}}
 
 
 def _task() -> Schema:
-    """A task has a capability, another plan, or a gate."""
+    """Return the schema of a task, which has exactly one of `capability`, `plan` and `gate`."""
     gate = _section(
         "gate",
         {
@@ -340,7 +344,7 @@ _ITEMS_ONLY: Schema = {"dependentRequired": {"max_parallel": ["for_each"], "allo
 
 
 def _work() -> Schema:
-    """The keys of a task that calls an agent."""
+    """Return the schemas of the keys of a task that calls an agent."""
     dollars = {
         "type": "object",
         "properties": {"usd": _usd(v.USD_MAX)},
@@ -389,7 +393,7 @@ def _work() -> Schema:
         "needs": {"$ref": "#/$defs/names"},
         "for_each": {"anyOf": [EXPRESSION, {"type": "array"}]},
         "if": {"anyOf": [EXPRESSION, {"type": "boolean"}]},
-        "when": {"enum": [str(one) for one in When]},
+        "when": {"enum": [str(when) for when in When]},
         "retry": {"$ref": "#/$defs/retry"},
         "timeout": _text(DURATION_FORM),
         "deadline": _text(DURATION_FORM),
@@ -425,12 +429,12 @@ def _retry() -> Schema:
 
 
 def _value_schema() -> Schema:
-    """The schema of a result: the keywords of an input, and those that combine schemas."""
+    """Return the keywords allowed in a result's schema: those of an input, plus those that combine schemas."""
     below = {"$ref": "#/$defs/schema"}
-    kept = {key: schema for key, schema in _input(below).items() if key not in ("default", "format")}
+    shared = {key: schema for key, schema in _input(below).items() if key not in ("default", "format")}
     schemas = {"type": "array", "items": below}
     kinds = {"enum": list(v.INPUT_TYPES)}
-    return kept | {
+    return shared | {
         "type": {"anyOf": [kinds, {"type": "array", "items": kinds}]},
         "required": {"$ref": "#/$defs/names"},
         "title": {"type": "string"},
@@ -461,7 +465,7 @@ def _input(below: Schema) -> Schema:
 
 
 def _named(form: str, schema: Schema) -> Schema:
-    """A map whose keys are names that the author chooses."""
+    """Return the schema of a map whose keys the author chooses. The keys must match `form`, unless it is empty."""
     names: Schema = {"propertyNames": {"pattern": form}} if form else {}
     return {"type": "object", "additionalProperties": schema, **names}
 

@@ -1,4 +1,4 @@
-"""Rewrites the text of an `aip/v1` plan as `aip/v2`, with the former defaults spelled out. Comments and layout stay. Pure."""
+"""Rewrites the text of an `aip/v1` plan as `aip/v2`, with the v1 defaults spelled out. Keeps comments and layout. Pure."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .triggers import unwritten_defaults
 FORMER_DEFAULTS = {"ungoverned": "allow", "untrusted": "allow", "repeat_framework_tools": ["*"]}
 _LINE = re.compile(
     r"[^\r\n\x85\u2028\u2029]*(?:\r\n|[\r\n\x85\u2028\u2029]|\Z)"
-)  # These end a line for libyaml.
+)  # These are the characters that end a line for libyaml.
 _FLOW_MAP = re.compile(r"(&\S+\s+)?\{")
 
 
@@ -29,7 +29,7 @@ class Upgraded(NamedTuple):
 
 
 def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Upgraded:
-    """Raises `PlanInvalid`, and `UsageError` for a layout in which the new text would mean something else.
+    """Return the plan rewritten as `aip/v2`. Raises `PlanInvalid`, or `UsageError` if its layout cannot be edited safely.
 
     A plan without the key `rules` gets the given value for it.
     """
@@ -77,7 +77,7 @@ def upgraded(data: bytes, file: str, rules: str | list[Any] | None = None) -> Up
 
 
 def _has_only(result: Upgraded, before: Node, file: str) -> bool:
-    """Whether the new text has the values of the old one, the new version and the added settings."""
+    """Return whether the new text differs from the old one only in the version and the added settings."""
     expected = before.plain() | {"apiVersion": v.API_VERSION}
     for path, value in result.settings.items():
         *parents, key = path.split(".")
@@ -96,7 +96,7 @@ class _Editor:
         self._text = text
         self._starts = [0, *accumulate(map(len, _LINE.findall(text)))]
         self._newline = "\r\n" if "\r\n" in text else "\n"
-        self.edits: dict[int, tuple[int, str]] = {}  # By offset: the length to remove, and the new text.
+        self.edits: dict[int, tuple[int, str]] = {}  # Maps offset to (length to remove, new text).
 
     def offset(self, line: int, column: int) -> int:
         return self._starts[line - 1] + column - 1

@@ -1,4 +1,4 @@
-"""Problems of a plan, each with its place and a suggestion, and how a terminal shows them."""
+"""Problems found in a plan, each with its position and a suggestion, and their display in a terminal."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _QUOTED_CHARS_MAX = 60
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """`code` is for programs and never changes. Lines and columns count from 1."""
+    """A mistake in a plan. `code` is a stable identifier for programs. Lines and columns count from 1."""
 
     code: str
     file: str
@@ -32,24 +32,24 @@ class Problem:
 
 
 def invalid(problems: Iterable[Problem]) -> PlanInvalid:
-    """The error with all problems, in the order of the file."""
-    found = sorted(dict.fromkeys(problems), key=lambda problem: (problem.line, problem.column))[:PROBLEMS_MAX]
-    more = f" (and {len(found) - 1} more)" if len(found) > 1 else ""
+    """Return a `PlanInvalid` error that lists the problems in file order."""
+    items = sorted(dict.fromkeys(problems), key=lambda problem: (problem.line, problem.column))[:PROBLEMS_MAX]
+    more = f" (and {len(items) - 1} more)" if len(items) > 1 else ""
     return PlanInvalid(
-        f"{found[0]}{more}",
+        f"{items[0]}{more}",
         hint="run `aip plan check FILE` to see every problem with its line",
-        problems=[asdict(problem) for problem in found],
+        problems=[asdict(problem) for problem in items],
     )
 
 
 def pointed(problems: Iterable[Problem], text: str) -> list[Problem]:
-    """Only the problems that a look-alike character causes (a typographic quote, a no-break space), if there are any.
+    """Return only the problems caused by a look-alike character (a typographic quote, a no-break space), or all if none is.
 
     Such a character causes further problems in the lines after it, which would hide the one that has to be corrected.
     """
-    lines, found = text.split("\n"), list(problems)
-    strays = {line: stray_in(lines, line) for line in {problem.line for problem in found}}
-    return [_of_character(problem, one) for problem in found if (one := strays[problem.line])] or found
+    lines, listed = text.split("\n"), list(problems)
+    strays = {line: stray_in(lines, line) for line in {problem.line for problem in listed}}
+    return [_of_character(problem, stray) for problem in listed if (stray := strays[problem.line])] or listed
 
 
 def _of_character(problem: Problem, found: Stray) -> Problem:
@@ -58,7 +58,7 @@ def _of_character(problem: Problem, found: Stray) -> Problem:
 
 
 def render(problems: Iterable[Problem | Mapping[str, Any]], source: str | bytes) -> str:
-    """Each problem with its line of the source and a caret under the place, for a terminal."""
+    """Format problems for a terminal, each with its source line and a caret under the position."""
     text = source if isinstance(source, str) else _readable(source)
     lines = text.removeprefix("\ufeff").split("\n")
     return "\n\n".join(
@@ -74,14 +74,14 @@ def _readable(source: bytes) -> str:
 
 
 def quoted(text: object) -> str:
-    """Text from the file for use in a message: shortened, and without characters that control a terminal."""
+    """Quote text from the file for use in a message: shortened, and without terminal control characters."""
     short = str(text)
     short = short if len(short) <= _QUOTED_CHARS_MAX else short[: _QUOTED_CHARS_MAX - 1] + "…"
     return f"`{_visible(short)}`"
 
 
 def _shown(problem: Problem, lines: list[str]) -> str:
-    shown = [f"{problem.file}:{problem.line}:{problem.column}: {problem.message}  [{problem.code}]"]
+    output = [f"{problem.file}:{problem.line}:{problem.column}: {problem.message}  [{problem.code}]"]
     # The line of a `plan.secret` problem may contain the secret itself.
     if 0 < problem.line <= len(lines) and problem.code != "plan.secret":
         line = lines[problem.line - 1].rstrip("\r")
@@ -89,15 +89,15 @@ def _shown(problem: Problem, lines: list[str]) -> str:
         start = max(0, column - EXCERPT_CHARS_MAX // 2) if len(line) > EXCERPT_CHARS_MAX else 0
         before = _visible(line[start:column])
         number = f"{problem.line:>5} | "
-        shown.append(f"{number}{before}{_visible(line[column : start + EXCERPT_CHARS_MAX])}")
-        shown.append(f"{' ' * (len(number) - 2)}| {' ' * _width(before)}^")
+        output.append(f"{number}{before}{_visible(line[column : start + EXCERPT_CHARS_MAX])}")
+        output.append(f"{' ' * (len(number) - 2)}| {' ' * _width(before)}^")
     if problem.suggestion:
-        shown.append(f"      = {problem.suggestion}")
-    return "\n".join(shown)
+        output.append(f"      = {problem.suggestion}")
+    return "\n".join(output)
 
 
 def _visible(text: str) -> str:
-    """The text with control and format characters (escape sequences, text direction) as dots, and tabs as one space."""
+    """Replace control and format characters (escape sequences, text direction) with dots, and each tab with a space."""
     return "".join(
         " " if char == "\t" else "·" if unicodedata.category(char) in ("Cc", "Cf", "Cs", "Zl", "Zp") else char
         for char in text
@@ -105,7 +105,7 @@ def _visible(text: str) -> str:
 
 
 def _width(text: str) -> int:
-    """The text's width in a terminal: wide characters take two columns, combining ones none."""
+    """Return the text's width in a terminal: wide characters take two columns, combining ones none."""
     return sum(
         0 if unicodedata.combining(char) else 2 if unicodedata.east_asian_width(char) in "WF" else 1
         for char in text

@@ -22,7 +22,7 @@ from .problem import PROBLEMS_MAX, Problem, invalid, quoted
 
 @dataclass(frozen=True, slots=True)
 class LocatedReference:
-    """A reference of an expression, with its place in the file."""
+    """A reference in an expression, with its line and column in the plan file."""
 
     reference: Reference
     line: int
@@ -55,7 +55,7 @@ class Reader:
         return Position(self.file, *place)
 
     def section(self, node: Node, name: str, what: str) -> Section:
-        """The entries of a map whose keys the vocabulary knows as those of section `name`. Other keys are problems."""
+        """Read a map as the plan section `name`. Keys that the vocabulary does not list for it are reported as problems."""
         if not self.is_kind(node, dict, what, "a map"):
             return Section(self, node, what, {})
         known = v.KNOWN[name]
@@ -154,17 +154,17 @@ class Reader:
         value = self.text(node, what)
         if value is None:
             return None
-        found = size_bytes(value)
-        if not found or found > high:
-            wrong = f"{what} must be 1 to {high} bytes" if found else f"{what} is not a size: {quoted(value)}"
+        size = size_bytes(value)
+        if not size or size > high:
+            wrong = f"{what} must be 1 to {high} bytes" if size else f"{what} is not a size: {quoted(value)}"
             self.problem("plan.size", node, wrong, "write it as 64Mi, 2Gi or a number of bytes")
             return None
-        return found
+        return size
 
     def entries(
         self, node: Node, what: str, form: str, hint: str, reserved: Iterable[str] = ()
     ) -> dict[str, Node]:
-        """A map whose keys are names that the author chooses."""
+        """Read a map whose keys the author chooses, and report each key that does not match `form` or is reserved."""
         if not self.is_kind(node, dict, what, "a map"):
             return {}
         for key in node.value:
@@ -175,15 +175,15 @@ class Reader:
         return dict(node.value)
 
     def amounts(self, node: Node, what: str) -> dict[str, int]:
-        """Integer amounts by unit. `usd: 1.50` is another way to write `usd_micro: 1500000`."""
-        found = self.entries(
+        """Read a map of integer amounts by unit. `usd: 1.50` is another way to write `usd_micro: 1500000`."""
+        entries = self.entries(
             node, what, v.UNIT_FORM, "write units in lower case, such as tokens or usd_micro"
         )
-        if "usd" in found and "usd_micro" in found:
+        if "usd" in entries and "usd_micro" in entries:
             message = f"{what} has both usd and usd_micro"
             self.problem("plan.duplicate", node.keys["usd"], message, "keep one of them")
         read: dict[str, int | None] = {}
-        for unit, value in found.items():
+        for unit, value in entries.items():
             if unit == "usd":
                 read["usd_micro"] = self.usd_micro(value, f"{what}.usd", v.USD_MAX)
             else:
@@ -191,7 +191,7 @@ class Reader:
         return {unit: amount for unit, amount in read.items() if amount is not None}
 
     def usd_micro(self, node: Node, what: str, high_usd: int) -> int | None:
-        """An amount of USD, written as a number or a text of digits, in micro-dollars."""
+        """Read an amount of USD, written as a number or a string of digits, and return it in micro-dollars."""
         if isinstance(node.value, bool) or not isinstance(node.value, int | float | str):
             message = f"{what} is {node.kind}, not an amount of USD"
             self.problem("plan.type", node, message, "write it as 2, 1.50 or '0.15'")
@@ -206,7 +206,7 @@ class Reader:
         return amount
 
     def secret(self, node: Node, what: str, *, word: bool = False) -> str | None:
-        """A reference to a secret. `word`: one word may precede it, as in the header `Bearer secret:NAME`.
+        """Read a reference to a secret. With `word`, one word may precede it, as in the header `Bearer secret:NAME`.
 
         Anything else is refused and never quoted in a message, since it may be the secret itself.
         """
@@ -223,7 +223,7 @@ class Reader:
         return None
 
     def constant(self, node: Node, what: str) -> Any:
-        """A value without expressions, since it is read before there is a run."""
+        """Read a value that is needed before a run exists, and report a problem if it contains an expression."""
         before = len(self.problems)
         template, _ = self.template(node, what)
         self._expressions(node, what, [])
@@ -237,25 +237,25 @@ class Reader:
         return node.plain()
 
     def texts(self, node: Node, what: str, form: str = "", hint: str = "") -> list[tuple[str, Node]]:
-        """A list of texts without repeats, each with its node."""
+        """Read a list of unique strings, and return each with its node."""
         if isinstance(node.value, str):
             self.problem("plan.type", node, f"{what} is a text, not a list", f"write [{node.value[:40]}]")
             return []
         if not self.is_kind(node, list, what, "a list"):
             return []
-        found: dict[str, Node] = {}
+        items: dict[str, Node] = {}
         for item in node.value:
             value = self.text(item, f"an item of {what}", form, hint)
-            if value is not None and value in found:
+            if value is not None and value in items:
                 self.problem(
                     "plan.duplicate", item, f"{what} has {quoted(value)} twice", "remove one of them"
                 )
             elif value is not None:
-                found[value] = item
-        return list(found.items())
+                items[value] = item
+        return list(items.items())
 
     def template(self, node: Node, what: str) -> tuple[Template, list[LocatedReference]]:
-        """The value as a template, and the references of its expressions."""
+        """Read a value as a template, and return it with the references of its expressions."""
         uses: list[LocatedReference] = []
         self._expressions(node, what, uses)
         return Template(node.plain()), uses
@@ -263,7 +263,7 @@ class Reader:
     def whole_expression(
         self, node: Node, what: str, also: type | tuple[type, ...]
     ) -> tuple[Template, list[LocatedReference]] | None:
-        """A template that consists of one expression, or a constant of one of the types `also`."""
+        """Read a template that is either a single expression or a constant of one of the types in `also`."""
         template, uses = self.template(node, what)
         if isinstance(node.value, also):
             return template, uses
@@ -315,11 +315,11 @@ class Reader:
             if isinstance(part, Expression):
                 start = node.value.find("${{" + part.text, start) + 3
                 uses.extend(
-                    LocatedReference(one, *self._inside(node, start + one.at)) for one in part.references
+                    LocatedReference(ref, *self._inside(node, start + ref.at)) for ref in part.references
                 )
 
     def _inside(self, node: Node, offset: int) -> tuple[int, int]:
-        """The place in the file of a character of a scalar; that of the scalar if the file has it escaped or on a later line."""
+        """Return the file position of a character in a scalar, or of the scalar's start if escapes or line breaks shift it."""
         column = node.column - 1 + (node.style in ("'", '"'))
         line = self._lines[node.line - 1] if node.line <= len(self._lines) else ""
         if line.startswith(node.value[: offset + 1], column):
@@ -343,7 +343,7 @@ class Section:
         return self.entries[key]
 
     def path(self, key: str) -> str:
-        """The name of the value in messages."""
+        """Return the dotted name of a key for use in messages."""
         return f"{self.what}.{key}"
 
     def problem(self, key: str, code: str, message: str, suggestion: str = "") -> None:

@@ -1,4 +1,4 @@
-"""The `schedules` of a service: plans beside it that run at set times."""
+"""Parses the `schedules` of a service, which run other plans from the same folder at set times."""
 
 from __future__ import annotations
 
@@ -17,20 +17,22 @@ def schedules(plan: Section) -> Iterator[tuple[Schedule, Any]]:
         plan.problem("schedules", "plan.value", "only a service has schedules", "use `aip schedule create`")
     entries = reader.entries(plan["schedules"], "schedules", v.PART_FORM, "use a-z, digits, - and _")
     for name, node in entries.items():
-        found = reader.section(node, "schedule", f"schedules.{name}")
-        found.require("plan", "name a plan with tasks, such as report.yaml")
-        found.require("cron", 'such as "0 9 * * 1-5"')
-        has_inputs = "with" in found and reader.is_kind(found["with"], dict, found.path("with"), "a map")
-        inputs = reader.constant(found["with"], found.path("with")) if has_inputs else {}
-        file = found.text("plan", v.BESIDE_FORM, "name a YAML file in the same folder") or ""
+        section = reader.section(node, "schedule", f"schedules.{name}")
+        section.require("plan", "name a plan with tasks, such as report.yaml")
+        section.require("cron", 'such as "0 9 * * 1-5"')
+        has_inputs = "with" in section and reader.is_kind(
+            section["with"], dict, section.path("with"), "a map"
+        )
+        inputs = reader.constant(section["with"], section.path("with")) if has_inputs else {}
+        file = section.text("plan", v.BESIDE_FORM, "name a YAML file in the same folder") or ""
         declared = Schedule(
             name,
-            found.text("cron") or "",
+            section.text("cron") or "",
             0.0,
             plan=file,
-            timezone=found.text("timezone") or "UTC",
-            overlap=Overlap(found.choice("overlap", list(Overlap)) or Overlap.SKIP),
-            catch_up=CatchUp(found.choice("catch_up", list(CatchUp)) or CatchUp.ONE),
+            timezone=section.text("timezone") or "UTC",
+            overlap=Overlap(section.choice("overlap", list(Overlap)) or Overlap.SKIP),
+            catch_up=CatchUp(section.choice("catch_up", list(CatchUp)) or CatchUp.ONE),
         )
         try:
             yield checked(declared), inputs

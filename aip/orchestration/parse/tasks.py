@@ -1,4 +1,4 @@
-"""`tasks:`, `finally:` and `defaults:` of a plan: each task with its retries, gate, vote or auction.
+"""Parses `tasks:`, `finally:` and `defaults:` of a plan, including each task's retries, gate, vote or auction.
 
 A task that was read is a `TaskDraft`: `plan_file` resolves the references of its expressions once all tasks are known.
 """
@@ -40,9 +40,9 @@ from .reader import LocatedReference, Reader, Section
 
 GATE_FIELDS = frozenset({"gate", "needs", "if", "when", "rates"})
 CALL_FIELDS = frozenset({"agent", "capability", "assign", "heartbeat", "may"})
-# For compensations and tasks of `finally` without a timeout: a run must come to its end.
+# The default timeout of compensations and `finally` tasks, so that a run always ends.
 LAST_TIMEOUT_S = 300.0
-# Long enough to look at the work, short enough that a lost bidder does not delay it for long.
+# This is long enough to assess the work, and short enough that a lost bidder causes little delay.
 BID_TIMEOUT_S = 5.0
 
 _WHENS = tuple(map(str, When))
@@ -56,10 +56,10 @@ class TaskDraft:
 
     spec: TaskSpec
     references: list[LocatedReference]
-    item_references: list[LocatedReference]  # From places where `item` and `index` are known.
+    item_references: list[LocatedReference]  # References in keys that may use `item` and `index`.
     needs: list[tuple[str, Node]]
     node: Node
-    # Read after all work: they add no dependencies.
+    # These references are evaluated after all work has ended, so they add no dependencies.
     late_references: list[LocatedReference] = field(default_factory=list)
 
 
@@ -81,74 +81,74 @@ def task(
     agents: Mapping[str, AgentSpec],
     role: Role = Role.WORK,
 ) -> TaskDraft:
-    """An entry of `tasks:`, or of `finally:` with the role CLOSE."""
+    """Parse an entry of `tasks:`, or of `finally:` if `role` is CLOSE."""
     section, what = ("task", f"tasks.{name}") if role is Role.WORK else ("closing_task", f"finally.{name}")
-    found = reader.section(node, section, what)
+    fields = reader.section(node, section, what)
     references: list[LocatedReference] = []
     item_references: list[LocatedReference] = []
     late_references: list[LocatedReference] = []
 
     def template(key: str) -> Template:
-        made, refers = reader.template(found[key], found.path(key))
+        parsed, refers = reader.template(fields[key], fields.path(key))
         item_references.extend(refers)
-        return made
+        return parsed
 
     def whole(key: str, also: type) -> Template | None:
-        read = reader.whole_expression(found[key], found.path(key), also) if key in found else None
+        read = reader.whole_expression(fields[key], fields.path(key), also) if key in fields else None
         references.extend(read[1] if read else [])
         return read[0] if read else None
 
-    if "with" in found:
-        reader.is_kind(found["with"], dict, found.path("with"), "a map of arguments")
-    when = found.choice("when", _WHENS)
-    agent = _known_agent(found, agents)
-    # A named agent may be an MCP server, whose tools have their own spelling. `check` knows what other agents have.
-    capability = found.text(
-        "capability", v.TOOL_FORM if "agent" in found else v.CAPABILITY_FORM, _CAPABILITY_HINT
+    if "with" in fields:
+        reader.is_kind(fields["with"], dict, fields.path("with"), "a map of arguments")
+    when = fields.choice("when", _WHENS)
+    agent = _known_agent(fields, agents)
+    # A named agent may be an MCP server, whose tool names have their own form. `check` validates other agents' capabilities.
+    capability = fields.text(
+        "capability", v.TOOL_FORM if "agent" in fields else v.CAPABILITY_FORM, _CAPABILITY_HINT
     )
-    if "gate" not in found and "plan" not in found:
-        found.require("capability", "name what the agent has to do, or add a gate instead")
-    _refuse_mixed_kinds(found)
-    how = _assign(found, _Candidates(found.entries.get("agent"), agent, agents))
+    if "gate" not in fields and "plan" not in fields:
+        fields.require("capability", "name what the agent has to do, or add a gate instead")
+    _refuse_mixed_kinds(fields)
+    assignment = _assign(fields, _Candidates(fields.entries.get("agent"), agent, agents))
     spec = TaskSpec(
         name=name,
         agent=agent,
         capability=capability,
-        arguments=template("with") if "with" in found else Template({}),
+        arguments=template("with") if "with" in fields else Template({}),
         for_each=whole("for_each", list),
         condition=whole("if", bool),
         when=When(when) if when else When.ALL_OK,
-        retry=retry(found, base.retry),
-        timeout_s=found.duration_s("timeout")
-        if "timeout" in found
+        retry=retry(fields, base.retry),
+        timeout_s=fields.duration_s("timeout")
+        if "timeout" in fields
         else base.timeout_s or (None if role is Role.WORK else LAST_TIMEOUT_S),
-        deadline_s=found.duration_s("deadline"),
-        idempotency_key=template("idempotency_key") if found.text("idempotency_key") is not None else None,
-        gate=_gate(found, references),
-        vote=how if isinstance(how, Vote) else None,
-        budget=found.amounts("budget"),
+        deadline_s=fields.duration_s("deadline"),
+        idempotency_key=template("idempotency_key") if fields.text("idempotency_key") is not None else None,
+        gate=_gate(fields, references),
+        vote=assignment if isinstance(assignment, Vote) else None,
+        budget=fields.amounts("budget"),
         position=reader.position(place),
         role=role,
-        priority=_priority(found),
-        max_parallel=_max_parallel(found),
-        allow_failures=_tolerance(found),
-        labels=_labels(found),
-        may=_may(found),
-        heartbeat_s=found.duration_s("heartbeat"),
-        output=_output(found),
-        compensate=_compensation(found, agent, base, agents, late_references),
-        market=how if isinstance(how, Market) else None,
-        plan=found.text("plan", v.PLAN_FILE_FORM, _PLAN_FILE_HINT),
-        rates=found.text("rates"),
-        needs=tuple(dict(needs := found.texts("needs"))),
+        priority=_priority(fields),
+        max_parallel=_max_parallel(fields),
+        allow_failures=_tolerance(fields),
+        labels=_labels(fields),
+        may=_may(fields),
+        heartbeat_s=fields.duration_s("heartbeat"),
+        output=_output(fields),
+        compensate=_compensation(fields, agent, base, agents, late_references),
+        market=assignment if isinstance(assignment, Market) else None,
+        plan=fields.text("plan", v.PLAN_FILE_FORM, _PLAN_FILE_HINT),
+        rates=fields.text("rates"),
+        needs=tuple(dict(needs := fields.texts("needs"))),
     )
-    if spec.rates is not None:  # A task is rated when it has ended.
-        needs.append((spec.rates, found["rates"]))
+    if spec.rates is not None:  # A task can be rated only after it has ended.
+        needs.append((spec.rates, fields["rates"]))
     return TaskDraft(spec, references, item_references, needs, node, late_references)
 
 
 def _refuse_mixed_kinds(found: Section) -> None:
-    """A task asks an agent, a person (`gate`), or runs another plan (`plan`)."""
+    """Report keys that mix the three kinds of task: a call of an agent, a `gate`, and a run of another `plan`."""
     if "gate" in found:
         for key in sorted(set(found.entries) - GATE_FIELDS):
             message = f"{found.what} is a gate, which has no {quoted(key)}"
@@ -177,44 +177,46 @@ def _refuse_unknown_agent(reader: Reader, node: Node, name: str, agents: Mapping
 
 
 def defaults(reader: Reader, node: Node) -> Defaults:
-    found = reader.section(node, "defaults", "defaults")
-    return Defaults(found.duration_s("timeout"), retry(found, Retry()))
+    section = reader.section(node, "defaults", "defaults")
+    return Defaults(section.duration_s("timeout"), retry(section, Retry()))
 
 
 def retry(section: Section, base: Retry) -> Retry:
-    """The section's `retry`; what it does not set is as in `base`."""
-    found = section.section("retry", "retry")
-    if found is None:
+    """Parse the section's `retry`, taking unset values from `base`."""
+    settings = section.section("retry", "retry")
+    if settings is None:
         return base
     on = base.on
-    if "on" in found:
-        families = found.texts("on")
+    if "on" in settings:
+        families = settings.texts("on")
         for name, item in families:
             if name not in v.RETRY_ON:
                 hint = nearest(name, v.RETRY_ON) or f"one of {', '.join(v.RETRY_ON)}"
-                found.reader.problem("plan.value", item, f"{found.path('on')} cannot be {quoted(name)}", hint)
+                settings.reader.problem(
+                    "plan.value", item, f"{settings.path('on')} cannot be {quoted(name)}", hint
+                )
         on = frozenset(name for name, _ in families)
     return Retry(
-        found.integer("attempts", 1, v.ATTEMPTS_MAX) or base.attempts, _backoff(found, base.backoff), on
+        settings.integer("attempts", 1, v.ATTEMPTS_MAX) or base.attempts, _backoff(settings, base.backoff), on
     )
 
 
 def _backoff(section: Section, base: Backoff) -> Backoff:
-    found = section.section("backoff", "backoff")
-    if found is None:
+    settings = section.section("backoff", "backoff")
+    if settings is None:
         return base
-    initial_s, max_s = found.duration_s("initial"), found.duration_s("max")
-    factor, jitter = found.number("factor", 1, 100), found.number("jitter", 0, 1)
-    made = Backoff(
+    initial_s, max_s = settings.duration_s("initial"), settings.duration_s("max")
+    factor, jitter = settings.number("factor", 1, 100), settings.number("jitter", 0, 1)
+    backoff = Backoff(
         base.initial_s if initial_s is None else initial_s,
         base.factor if factor is None else factor,
         base.max_s if max_s is None else max_s,
         base.jitter if jitter is None else jitter,
     )
-    if made.initial_s > made.max_s:
-        message = f"{found.what}: initial ({made.initial_s:g}s) is longer than max ({made.max_s:g}s)"
-        found.reader.problem("plan.value", found.node, message, "raise max, or lower initial")
-    return made
+    if backoff.initial_s > backoff.max_s:
+        message = f"{settings.what}: initial ({backoff.initial_s:g}s) is longer than max ({backoff.max_s:g}s)"
+        settings.reader.problem("plan.value", settings.node, message, "raise max, or lower initial")
+    return backoff
 
 
 # Single keys
@@ -226,10 +228,11 @@ def _priority(found: Section) -> Priority:
 
 
 def _may(found: Section) -> tuple[str, ...]:
-    """The capabilities that the work is limited to. An empty list is refused, since it could be read as "no limit"."""
+    """Parse `may`, the capabilities that a task's work may call. An empty list is an error: it could mean "no limit"."""
     if "may" not in found:
         return ()
-    from ...runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX  # Few plans need it.
+    # Imported late because few plans need it.
+    from ...runtime.guard.credential import CAPABILITIES_FORM, PATTERNS_MAX
 
     reader, node, what = found.reader, found["may"], found.path("may")
     names = found.texts("may")
@@ -250,7 +253,7 @@ def _max_parallel(found: Section) -> int | None:
 
 
 def _tolerance(found: Section) -> Tolerance | None:
-    """A number of items, or a percentage of them."""
+    """Parse `allow_failures`, which is a number of items or a percentage of them."""
     _require_for_each(found, "allow_failures")
     if "allow_failures" in found and isinstance(found["allow_failures"].value, str):
         text = found.text(
@@ -300,24 +303,26 @@ def _compensation(
     agents: Mapping[str, AgentSpec],
     references: list[LocatedReference],
 ) -> Compensation | None:
-    how = found.section("compensate", "compensate")
-    if how is None:
+    section = found.section("compensate", "compensate")
+    if section is None:
         return None
-    reader = how.reader
-    if "agent" in how:
-        agent = _known_agent(how, agents)
-    how.require("capability", "name the capability that undoes the task")
+    reader = section.reader
+    if "agent" in section:
+        agent = _known_agent(section, agents)
+    section.require("capability", "name the capability that undoes the task")
     arguments = Template({})
-    if "with" in how and reader.is_kind(how["with"], dict, how.path("with"), "a map of arguments"):
-        arguments, refers = reader.template(how["with"], how.path("with"))
+    if "with" in section and reader.is_kind(
+        section["with"], dict, section.path("with"), "a map of arguments"
+    ):
+        arguments, refers = reader.template(section["with"], section.path("with"))
         references.extend(refers)
     return Compensation(
         agent,
-        how.text("capability", v.TOOL_FORM, _CAPABILITY_HINT) or "",
+        section.text("capability", v.TOOL_FORM, _CAPABILITY_HINT) or "",
         arguments,
-        retry(how, base.retry),
-        how.duration_s("timeout") or base.timeout_s or LAST_TIMEOUT_S,
-        reader.position((how.node.line, how.node.column)),
+        retry(section, base.retry),
+        section.duration_s("timeout") or base.timeout_s or LAST_TIMEOUT_S,
+        reader.position((section.node.line, section.node.column)),
     )
 
 
@@ -338,13 +343,13 @@ def _gate(found: Section, references: list[LocatedReference]) -> Gate | None:
         and gate[key].value
     )
     approvers = _approvers(gate)
-    if excludes and any(one.startswith("council:") for one in approvers):
+    if excludes and any(name.startswith("council:") for name in approvers):
         gate.problem(key, "plan.value", f"{gate.path(key)} does not go with a council", "leave it out")
     return Gate(question, approvers, gate.duration_s("expires"), default or "deny", None, excludes is True)
 
 
 def _approvers(gate: Section) -> tuple[str, ...]:
-    """Persons by name or by role, or one council. An empty list is refused, since it could be read as "anybody"."""
+    """Parse a gate's approvers: users and roles, or a single council. An empty list is an error: it could mean "anybody"."""
     what = gate.path("approvers")
     names = gate.texts("approvers")
     for name, item in names:
@@ -364,21 +369,23 @@ def _approvers(gate: Section) -> tuple[str, ...]:
 
 
 def _assign(section: Section, who: _Candidates) -> Vote | Market | None:
-    """How the task is assigned; None if a single agent does it."""
-    found = section.section("assign", "assign")
-    if found is None:
+    """Parse `assign` into a vote or an auction. Return None if a single agent does the task."""
+    assign = section.section("assign", "assign")
+    if assign is None:
         return None
-    found.require("mode", f"one of {', '.join(v.ASSIGN_MODES)}")
-    mode = found.choice("mode", v.ASSIGN_MODES, v.NOT_YET_VALUES["mode"]) if "mode" in found else "direct"
+    assign.require("mode", f"one of {', '.join(v.ASSIGN_MODES)}")
+    mode = assign.choice("mode", v.ASSIGN_MODES, v.NOT_YET_VALUES["mode"]) if "mode" in assign else "direct"
     if mode is None:
         return None
-    for key in found.entries:
+    for key in assign.entries:
         if key != "mode" and key not in v.ASSIGN_FIELDS[mode]:
-            modes = " and ".join(one for one, keys in v.ASSIGN_FIELDS.items() if key in keys)
-            found.problem(key, "plan.value", f"{found.path(key)} is for mode: {modes} only", f"remove {key}")
+            modes = " and ".join(name for name, keys in v.ASSIGN_FIELDS.items() if key in keys)
+            assign.problem(
+                key, "plan.value", f"{assign.path(key)} is for mode: {modes} only", f"remove {key}"
+            )
     if mode == "vote":
-        return _vote(found, who)
-    return _market(found, who) if mode == "market" else None
+        return _vote(assign, who)
+    return _market(assign, who) if mode == "market" else None
 
 
 def _vote(found: Section, who: _Candidates) -> Vote | None:
@@ -413,27 +420,29 @@ def _voters(found: Section, who: _Candidates) -> tuple[str, ...]:
         reader.problem("plan.missing", node, message, "add `agent` to the task, or list the voters by name")
         return ()
     if who.name is not None and who.agents[who.name].replicas_max < number:
-        most = who.agents[who.name].replicas_max
-        message = f"{number} voters need as many replicas, but {quoted(who.name)} has at most {most}"
+        replicas = who.agents[who.name].replicas_max
+        message = f"{number} voters need as many replicas, but {quoted(who.name)} has at most {replicas}"
         reader.problem("plan.voters", node, message, f"set agents.{who.name}.replicas to {number}")
     return (who.name or "",) * number
 
 
 def _method(found: Section) -> Method:
-    """The method that the plan names. Votes have weights exactly if the plan says where the weights come from."""
-    ways = [key for key in ("weights", "weight") if key in found]
-    if len(ways) > 1:
+    """Return the vote's counting method. It is weighted if the plan gives `weights` or `weight`, and must not be otherwise."""
+    weight_keys = [key for key in ("weights", "weight") if key in found]
+    if len(weight_keys) > 1:
         message = f"{found.what} has both weights and weight"
         found.reader.problem("plan.value", found["weight"], message, "keep one of them")
     chosen = found.choice("method", v.VOTE_METHODS, v.NOT_YET_VALUES["method"])
-    method = Method(chosen) if chosen else Method.WEIGHTED if ways else Method.MAJORITY
-    if method is Method.WEIGHTED and not ways:
+    method = Method(chosen) if chosen else Method.WEIGHTED if weight_keys else Method.MAJORITY
+    if method is Method.WEIGHTED and not weight_keys:
         message = f"{found.path('method')} is weighted, but the votes have no weights"
         found.reader.problem("plan.missing", found["method"], message, "add weights, or weight: reputation")
-    elif ways and method is Method.RANKED:
-        message = f"{found.path(ways[0])} has no effect, because every ranking counts once"
-        found.reader.problem("plan.value", found[ways[0]], message, "remove it, or write method: weighted")
-    elif ways:
+    elif weight_keys and method is Method.RANKED:
+        message = f"{found.path(weight_keys[0])} has no effect, because every ranking counts once"
+        found.reader.problem(
+            "plan.value", found[weight_keys[0]], message, "remove it, or write method: weighted"
+        )
+    elif weight_keys:
         method = Method.WEIGHTED
     return method
 
@@ -447,12 +456,12 @@ def _weights(found: Section, voters: tuple[str, ...]) -> dict[str, int] | None:
         if name not in voters and voters:
             hint = nearest(name, voters) or f"the voters are {', '.join(dict.fromkeys(voters))}"
             reader.problem("plan.voters", node.keys[name], f"{quoted(name)} is not among the voters", hint)
-    read = {name: reader.integer(one, f"{what}.{name}", 0, v.WEIGHT_MAX) for name, one in entries.items()}
+    read = {name: reader.integer(entry, f"{what}.{name}", 0, v.WEIGHT_MAX) for name, entry in entries.items()}
     return {name: weight for name, weight in read.items() if weight is not None}
 
 
 def _market(found: Section, who: _Candidates) -> Market:
-    """The bidders are the agents that the plan names, or else all agents of its author. Models and tool servers do not bid."""
+    """Parse an auction. The bidders default to all of the plan's agents except its models and tool servers."""
     if who.node is not None:
         message = f"{found.what} chooses the agent by auction"
         found.reader.problem("plan.value", who.node, message, "remove `agent`, or name the bidders")
@@ -477,7 +486,7 @@ def _market(found: Section, who: _Candidates) -> Market:
 
 
 def _dollars(found: Section) -> int | None:
-    """The highest price of a market among sellers, `{usd: 0.01}`, in micro-dollars."""
+    """Parse a `max_price` of the form `{usd: 0.01}` into micro-dollars."""
     node, what = found["max_price"], found.path("max_price")
     if list(node.value) != ["usd"]:
         found.reader.problem("plan.value", node, f"{what} has other keys than usd", "write {usd: 0.01}")

@@ -1,4 +1,4 @@
-"""The `triggers` of a service: messages to its agents at set times, or for signed webhooks."""
+"""Parses the `triggers` of a service, which send messages to its agents at set times or for signed webhooks."""
 
 from __future__ import annotations
 
@@ -20,25 +20,26 @@ from .problem import Problem, quoted
 from .reader import Section
 
 _OF_WORK = ("agent", "capability", "prompt", "with", "key", "attempts", "deadline", "budget")
-_SENDERS = {"follow_ups": ("github", "slack"), "mode": ("stripe",)}  # Of the keys that only some have.
-# By key: the default of `aip/v1`, then that of `aip/v2`.
+# The keys that only these senders support.
+_SENDERS = {"follow_ups": ("github", "slack"), "mode": ("stripe",)}
+# Each key's defaults in `aip/v1` and in `aip/v2`.
 _DEFAULTS = {"role": ("operator", "user"), "follow_ups": ("take", "drop"), "mode": ("both", "live")}
 
 
 def with_triggers(plan: Plan, written: Section) -> Plan:
-    """The plan with its triggers. Their budgets become limits of the service, under their paths."""
+    """Return the plan with its triggers added. Each trigger's budget joins the plan's limits, under the trigger's name."""
     reader, triggers, positions, limits = written.reader, [], {}, dict(plan.limits.budget)
-    for fields, found in _triggers(written, plan.serves, plan.defaults.retry):
+    for fields, section in _triggers(written, plan.serves, plan.defaults.retry):
         triggers.append(fields)
         positions[fields["name"]] = reader.position(written["triggers"].keys[fields["name"]])
         if plan.is_explicit:
             fields |= unwritten_defaults(fields, is_explicit=True)
-        if "budget" in found:
-            limits |= (own := _budget(found, fields["name"]))
-            refuse_unpriced(reader, plan.agents.values(), {found.path("budget"): own})
+        if "budget" in section:
+            limits |= (budget := _budget(section, fields["name"]))
+            refuse_unpriced(reader, plan.agents.values(), {section.path("budget"): budget})
             if len(limits) > v.LIMITS_MAX:
                 message = f"the plan's budget and those of its triggers have {len(limits)} limits, at most {v.LIMITS_MAX}"
-                found.problem("budget", "plan.value", message, "remove some")
+                section.problem("budget", "plan.value", message, "remove some")
     return replace(
         plan,
         triggers=tuple(triggers),
@@ -55,9 +56,10 @@ def unwritten_defaults(trigger: Mapping[str, Any], *, is_explicit: bool) -> dict
 
 
 def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
-    """Yield the items of `events` that match no known event: those that are `refused`, or else those that get a warning.
+    """Yield a problem for each `events` item that matches no known event: the errors if `refused`, else the warnings.
 
-    The parser leaves them alone, since it also reads the plans of running services. `aip/v1` accepts a name that may be new.
+    The parser does not check these, since it also reads the plans of running services. In `aip/v1`, a name that may be new is
+    only a warning.
     """
     for trigger in plan.triggers:
         at = plan.trigger_positions[trigger["name"]]
@@ -69,7 +71,7 @@ def dead_filters(plan: Plan, *, refused: bool) -> Iterator[Problem]:
 
 
 def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
-    """Triggers whose work is trusted further than their plan says. `policy_tracks`: it labels untrusted text in all plans."""
+    """Yield warnings about triggers with risky defaults. `policy_tracks` means the policy labels untrusted text in all plans."""
     yield from dead_filters(plan, refused=False)
     for trigger in plan.triggers:
         name, at = trigger["name"], plan.trigger_positions[trigger["name"]]
@@ -95,8 +97,8 @@ def trigger_warnings(plan: Plan, *, policy_tracks: bool) -> Iterator[Problem]:
 def _budget(trigger: Section, name: str) -> dict[str, int]:
     reader, what, limits = trigger.reader, trigger.path("budget"), {}
     for period, node in reader.section(trigger["budget"], "per_person", what).entries.items():
-        for unit, most in reader.amounts(node, f"{what}.{period}").items():
-            limits[f"{OF_TRIGGER}{name}.{period}.{unit}"] = most
+        for unit, limit in reader.amounts(node, f"{what}.{period}").items():
+            limits[f"{OF_TRIGGER}{name}.{period}.{unit}"] = limit
             if unit in ("messages", "credits"):
                 reader.problem(
                     "plan.value", node, f"{unit} are not counted by period", f"write limits.budget.{unit}"
@@ -107,55 +109,59 @@ def _budget(trigger: Section, name: str) -> dict[str, int]:
 def _triggers(
     plan: Section, agents: Collection[str], base: Retry
 ) -> Iterator[tuple[dict[str, Any], Section]]:
-    """The fields of each `aip.actors.records.triggers.Trigger`. `base` is the `retry` of the plan's `defaults`."""
+    """Yield the fields of each `aip.actors.records.triggers.Trigger`, with its section. `base` is the plan's default `retry`."""
     reader = plan.reader
     if "tasks" in plan:
         plan.problem("triggers", "plan.value", "only a service has triggers", "use `aip schedule create`")
         return
     entries = reader.entries(plan["triggers"], "triggers", v.PART_FORM, "use a-z, digits, - and _")
     for name, node in entries.items():
-        found = reader.section(node, "trigger", f"triggers.{name}")
-        if "delivers" in found:
-            _check_delivers(found)
+        section = reader.section(node, "trigger", f"triggers.{name}")
+        if "delivers" in section:
+            _check_delivers(section)
         else:
-            found.require("agent", f"name one of: {', '.join(agents)}")
+            section.require("agent", f"name one of: {', '.join(agents)}")
         kind, others = (
             ("cron", ("webhook", "secret", "events", "delivers"))
-            if "cron" in found
+            if "cron" in section
             else ("webhook", ("timezone",))
         )
-        found.require(kind, f"one of {', '.join(v.WEBHOOKS)}; or write `cron`")
-        for key in filter(found.__contains__, others):
-            found.problem(key, "plan.value", f"{found.path(key)} does not go with `{kind}`", "leave it out")
+        section.require(kind, f"one of {', '.join(v.WEBHOOKS)}; or write `cron`")
+        for key in filter(section.__contains__, others):
+            section.problem(
+                key, "plan.value", f"{section.path(key)} does not go with `{kind}`", "leave it out"
+            )
         for key, senders in _SENDERS.items():
-            if key in found and ("webhook" not in found or found["webhook"].value not in senders):
-                message = f"{found.path(key)} is only for a webhook of {' or '.join(senders)}"
-                found.problem(key, "plan.value", message, "leave it out")
-        if "webhook" in found:
-            found.require("secret", "write secret:NAME, and store it: aip secret set NAME")
-        has_arguments = "with" in found and reader.is_kind(found["with"], dict, found.path("with"), "a map")
+            if key in section and ("webhook" not in section or section["webhook"].value not in senders):
+                message = f"{section.path(key)} is only for a webhook of {' or '.join(senders)}"
+                section.problem(key, "plan.value", message, "leave it out")
+        if "webhook" in section:
+            section.require("secret", "write secret:NAME, and store it: aip secret set NAME")
+        has_arguments = "with" in section and reader.is_kind(
+            section["with"], dict, section.path("with"), "a map"
+        )
         fields: dict[str, Any] = {
-            # The description of an agent carries each trigger, also one that delivers to none.
-            "agent": next(iter(agents), "") if "delivers" in found else found.choice("agent", agents),
-            "webhook": found.choice("webhook", v.WEBHOOKS),
-            "secret": "secret" in found and reader.secret(found["secret"], found.path("secret")),
-            "events": [text for text, _ in found.texts("events")],
-            "follow_ups": found.choice("follow_ups", v.FOLLOW_UPS),
-            "mode": found.choice("mode", v.STRIPE_MODES),
-            "arguments": has_arguments and reader.constant(found["with"], found.path("with")),
-            "key": found.text("key", v.PART_FORM, "use a-z, digits, - and _"),
-            "attempts": found.integer("attempts", 1, v.ATTEMPTS_MAX)
+            # Triggers are stored in an agent's description, so one with `delivers` is attached to the first agent.
+            "agent": next(iter(agents), "") if "delivers" in section else section.choice("agent", agents),
+            "webhook": section.choice("webhook", v.WEBHOOKS),
+            "secret": "secret" in section and reader.secret(section["secret"], section.path("secret")),
+            "events": [text for text, _ in section.texts("events")],
+            "follow_ups": section.choice("follow_ups", v.FOLLOW_UPS),
+            "mode": section.choice("mode", v.STRIPE_MODES),
+            "arguments": has_arguments and reader.constant(section["with"], section.path("with")),
+            "key": section.text("key", v.PART_FORM, "use a-z, digits, - and _"),
+            "attempts": section.integer("attempts", 1, v.ATTEMPTS_MAX)
             or (_has_attempts(plan) and base.attempts),
-            "role": found.choice("role", v.TRIGGER_ROLES),
-            "within_s": found.duration_s("deadline"),
-            **{key: found.text(key) for key in ("capability", "prompt", "cron", "timezone", "delivers")},
+            "role": section.choice("role", v.TRIGGER_ROLES),
+            "within_s": section.duration_s("deadline"),
+            **{key: section.text(key) for key in ("capability", "prompt", "cron", "timezone", "delivers")},
         }
         try:
             if kind == "cron":
                 checked(Schedule(name, fields["cron"] or "", 0.0, timezone=fields["timezone"] or "UTC"))
         except UsageError as error:
             reader.problem("plan.value", node, f"triggers.{name}.{error.message}", error.hint)
-        yield {"name": name, **{key: value for key, value in fields.items() if value}}, found
+        yield {"name": name, **{key: value for key, value in fields.items() if value}}, section
 
 
 def _check_delivers(trigger: Section) -> None:
@@ -164,13 +170,13 @@ def _check_delivers(trigger: Section) -> None:
     if not isinstance(text := trigger["delivers"].value, str):
         return
     try:
-        event_queue("".join(one if isinstance(one, str) else "x" for one in parts_of(text)))
+        event_queue("".join(part if isinstance(part, str) else "x" for part in parts_of(text)))
     except AIPError as error:
         trigger.problem("delivers", "plan.value", f"{trigger.path('delivers')}: {error.message}", error.hint)
 
 
 def _has_attempts(plan: Section) -> bool:
-    """Whether `defaults.retry.attempts` is written. Its default is one for tasks."""
+    """Return whether the plan sets `defaults.retry.attempts` explicitly. The built-in default applies only to tasks."""
     value: Any = plan.entries
     for key in ("defaults", "retry", "attempts"):
         if not isinstance(value, dict) or key not in value:

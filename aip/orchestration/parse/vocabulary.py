@@ -284,10 +284,10 @@ KNOWN["closing_task"] = {
     for key, meaning in KNOWN["task"].items()
     if key not in ("gate", "budget", "compensate", "plan", "rates")
 }
-KNOWN["tool_config"] = {  # `use` of the agent has the command or URL already.
+KNOWN["tool_config"] = {  # The agent's `use` already gives the command or URL.
     key: meaning for key, meaning in KNOWN["tool"].items() if key not in ("command", "url")
 }
-KNOWN["a2a_config"] = {  # `use` of the agent has the URL.
+KNOWN["a2a_config"] = {  # The agent's `use` already gives the URL.
     "timeout": "The longest time of one call; 5m if left out.",
     **{key: KNOWN["tool"][key] for key in ("headers", "result_bytes_max")},
 }
@@ -336,9 +336,11 @@ STRATEGIES = ("one_for_one", "one_for_all", "rest_for_one")
 DECISIONS = ("approve", "deny")
 
 _FILE_NAME = r"[A-Za-z0-9_-][A-Za-z0-9_.-]{0,99}"
-PLAN_FILE_FORM = rf"^(\./)?({_FILE_NAME}/){{0,9}}{_FILE_NAME}\.ya?ml$"  # Beside the plan or below it, so that it is sent along.
+# The file must be in or below the plan's folder, so that it is uploaded too.
+PLAN_FILE_FORM = rf"^(\./)?({_FILE_NAME}/){{0,9}}{_FILE_NAME}\.ya?ml$"
 PLAN_NAME_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"
-NAME_FORM = r"^[A-Za-z][A-Za-z0-9_]{0,62}$"  # Tasks, inputs and outputs: names that an expression can have after a dot.
+# Names of tasks, inputs and outputs, which must be valid after a dot.
+NAME_FORM = r"^[A-Za-z][A-Za-z0-9_]{0,62}$"
 AGENT_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"  # The type part of an address.
 USE_FORM = r"^[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*:[A-Za-z_][A-Za-z0-9_]*$"
 # The digest is required, because a tag can be moved to another image. A tag beside it is only a comment.
@@ -348,24 +350,24 @@ IMAGE_FORM = (
 )
 CAPABILITY_FORM = r"^[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}$"
 APPROVER_FORM = r"^((user|role):[^\s:]{1,128}|council:[a-z][a-z0-9-]{0,23})$"
-PERSON_OR_ROLE_FORM = r"^(user|role):[^\s:=]{1,128}$"  # As in `aip.Approval`.
-APPROVERS_MAX = 64  # Likewise.
-LIMITS_MAX = (
-    10  # Of a budget with periods. A ledger has room for 16 names, with the units that it only counts.
-)
-UNTRUSTED_CHARS_MAX = 180  # Of the approvers under `untrusted`, which travel with each message as a label.
+PERSON_OR_ROLE_FORM = r"^(user|role):[^\s:=]{1,128}$"  # The same form as in `aip.Approval`.
+APPROVERS_MAX = 64  # The same limit as in `aip.Approval`.
+# The most limits in a budget with periods. A ledger holds 16 units, including those that it only counts.
+LIMITS_MAX = 10
+UNTRUSTED_CHARS_MAX = 180  # The longest approver list under `untrusted`; each message carries it as a label.
 TRIGGER_ROLES = ("user", "viewer", "operator")
 FOLLOW_UPS = ("drop", "take")
 STRIPE_MODES = ("live", "test", "both")
 UNIT_FORM = r"^[a-z][a-z0-9_]{0,62}$"
-# Models and tools. Without dots, so that `tools.git.log` is unambiguous.
 BESIDE_FORM = r"^\w[\w.-]{0,100}\.ya?ml$"
+# Model and tool names have no dots, so `tools.git.log` is unambiguous.
 PART_FORM = r"^[a-z][a-z0-9_-]{0,54}$"
-PERSONAL = "personal"  # As a tool server's `login`.
-REFERENCE_FORM = r"^secret:[A-Za-z_][A-Za-z0-9_]{0,127}$"  # As aip.secret names them.
-# `Bearer secret:NAME` too.
+PERSONAL = "personal"  # The `login` value that gives each person their own login to a tool server.
+REFERENCE_FORM = r"^secret:[A-Za-z_][A-Za-z0-9_]{0,127}$"  # The names are those that aip.secret accepts.
+# A secret reference with an optional word before it, as in `Bearer secret:NAME`.
 HIDDEN_FORM = r"^([A-Za-z][A-Za-z0-9_-]{0,31} )?secret:[A-Za-z_][A-Za-z0-9_]{0,127}$"
-MODEL_URL_FORM = r"^https?://[^\s/@?#]+(/[^\s@?#]*)?$"  # Without a password, because the plan's text is stored in the journal.
+# Passwords are not allowed, because the plan's text is stored in the journal.
+MODEL_URL_FORM = r"^https?://[^\s/@?#]+(/[^\s@?#]*)?$"
 MODEL_FORM = r"^[^\x00-\x1f]{1,200}$"
 TOOL_URL_FORM = r"^https?://[^\s/@]+(/[^\s@]*)?$"
 MCP = "mcp://"
@@ -376,11 +378,11 @@ MCP_HOST_FORM = (
 )
 A2A = "a2a://"
 A2A_FORM = r"^a2a://[A-Za-z0-9][A-Za-z0-9.-]{0,252}(:[0-9]{1,5})?(/[A-Za-z0-9._~/-]{0,1000})?$"
-DATA_FORM = r"^[a-z][a-z0-9_-]{0,62}$"  # It becomes the name of a folder.
-NODE_FORM = r"^[a-z][a-z0-9_]{0,30}$"  # It becomes part of the name of a Ray resource.
-CONNECTOR_FORM = r"^[a-z][a-z0-9_-]{0,62}$"  # Names in effects.yaml.
-CONNECTORS_MAX = 64  # For one agent.
-TOOL_FORM = r"^[A-Za-z0-9_][A-Za-z0-9_./-]{0,127}$"  # MCP, 2025-11-25.
+DATA_FORM = r"^[a-z][a-z0-9_-]{0,62}$"  # The value becomes the name of a folder.
+NODE_FORM = r"^[a-z][a-z0-9_]{0,30}$"  # The value becomes part of a Ray resource name.
+CONNECTOR_FORM = r"^[a-z][a-z0-9_-]{0,62}$"  # The form of connector names in effects.yaml.
+CONNECTORS_MAX = 64  # The most connectors that one agent may use.
+TOOL_FORM = r"^[A-Za-z0-9_][A-Za-z0-9_./-]{0,127}$"  # The form of tool names in MCP 2025-11-25.
 TOOL_OR_ANY_FORM = rf"^(\*|{TOOL_FORM[1:-1]})$"
 ENVIRONMENT_KEYS = ("env_file", "env", "workdir", "scratch_files")
 PLATFORM_VARIABLES = ("AIP_", "RAY_")
@@ -398,21 +400,21 @@ RESERVED_NAMES = frozenset({"in", "true", "false", "null"})  # Words with a mean
 
 ATTEMPTS_MAX = 100  # A task that has failed this often will fail again.
 CONCURRENCY_MAX = 100_000
-PRICE_MAX = 10**9  # Credits for one item; the sum of a `for_each` stays below 2**53.
+PRICE_MAX = 10**9  # The most credits for one item, so that a `for_each` sums to below 2**53.
 WEIGHT_MAX = 10**9
 VOTERS_MAX = 1_000
 USD_MAX = AMOUNT_MAX // 1_000_000
-PRICE_USD_MAX = 10_000  # Per million tokens; a higher price is a mistake.
-SLOT_PRICE_USD_MAX = 10_000  # Of a slot and hour, likewise.
-TRANSCRIPTS = "aip.transcripts"  # The label with `transcripts`: "off", or whole seconds.
+PRICE_USD_MAX = 10_000  # The highest price per million tokens; more is surely a mistake.
+SLOT_PRICE_USD_MAX = 10_000  # The highest price per slot and hour; more is surely a mistake.
+TRANSCRIPTS = "aip.transcripts"  # The label that holds a plan's `transcripts`: "off", or whole seconds.
 TOOL_PATTERN_FORM = r"^[A-Za-z0-9_.*-]{1,128}$"
 CHAT_APPROVALS = ("background", "blocking")
 APPROVERS_SEE = ("call", "steps")
 UNGOVERNED = ("allow", "refuse")
 UNTRUSTED = ("approval", "deny", "allow")
 TRANSCRIPTS_S_MIN, TRANSCRIPTS_S_MAX = 60.0, 3_660 * 86_400.0
-LABELS_MAX = 32  # Every message of the task has them.
-CALLS_MAX = 1_000  # Calls of one model at the same time.
+LABELS_MAX = 32  # The most labels on a task, since each of its messages carries them.
+CALLS_MAX = 1_000  # The most concurrent calls to one model.
 CALL_RETRIES_MAX = 10
 TOKENS_MAX = 100_000_000
 CALL_S_MAX = 3_600.0
@@ -421,18 +423,19 @@ API_VERSION_FORM = r"^[A-Za-z0-9.-]{1,40}$"
 NO_KEY = "none"
 TIERS_MAX = 8
 MODEL_APIS = ("chat", "responses", "messages")
-EFFORT_FORM = r"^[a-z]{1,16}$"  # Vendors add efforts with their models.
+EFFORT_FORM = r"^[a-z]{1,16}$"  # Any word is allowed, since vendors add effort levels with new models.
 SEED_MAX = 2**53 - 1
 FALLBACKS_MAX = 8
-SERVED_MAX = 32  # Patterns of one model. Each pair is compared when a plan is checked.
+SERVED_MAX = 32  # The most `serves` patterns of one model; the plan check compares every pair.
 SERVED_FORM = r"^(?!.*\*\*)[A-Za-z0-9*][A-Za-z0-9*._:/@+-]{0,199}$"
 OUTPUT_LIMIT_FIELDS = ("max_tokens", "max_completion_tokens")
 STRUCTURED_OUTPUTS = ("json_schema", "validate")
-WORDS_MAX = 256  # In a command, its environment, its headers, and the list of its tools.
+WORDS_MAX = 256  # The most entries in a command, an environment, a set of headers or a tool list.
 # The limits of tool servers (aip.protocols.mcp), so that a plan is refused before a server starts.
 TOOL_START_S_MAX = 55.0  # Less than the time that a cell gives an agent to start.
-TOOL_RESULT_BYTES_MAX = 8 * 2**20  # The largest message.
+TOOL_RESULT_BYTES_MAX = 8 * 2**20  # This equals the largest message size.
 TOOL_CALLS_MAX = 256
 PROTOCOLS = ("auto", "2025-11-25", "2026-07-28")
-SANDBOX_MEMORY_BYTES_MIN = 128 * 2**20  # With less the interpreter does not start (aip.compute.sandbox).
-TEXT_CHARS_MAX = 4_096  # Questions, labels, descriptions.
+# With less memory, the interpreter does not start (aip.compute.sandbox).
+SANDBOX_MEMORY_BYTES_MIN = 128 * 2**20
+TEXT_CHARS_MAX = 4_096  # The longest question, label or description.

@@ -1,4 +1,4 @@
-"""Plans before they run: made from goals, compared and simulated."""
+"""Makes plans from goals, and compares and simulates plans before they run."""
 
 from .capabilities import Capabilities, capabilities_of, capabilities_of_registry
 from .difference import Difference, difference, runs_again

@@ -41,7 +41,7 @@ from .methods import inert
 
 EDGES = STOP_WORDS | PREPOSITIONS  # Words that data does not begin or end with, unless it is in quotes.
 SEVERAL = frozenset({"each", "every", "all", "both", "them", "these", "those"})
-ANY_TEXT = "?"  # A key under `with`: the value for the first text parameter that gets none by its name.
+ANY_TEXT = "?"  # A `with` key whose value goes to the first text parameter that is not matched by name.
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class ArgumentBuilder:
     results: Mapping[str, Result]
     data: list[Any]
     given: Mapping[str, Any]
-    several: bool = True  # Whether the task may become a `for_each` of its own accord.
+    several: bool = True  # Whether the builder may turn the task into a `for_each`.
     arguments: dict[str, Any] = field(default_factory=dict)
     for_each: str | None = None
     item: Any = None
@@ -69,7 +69,7 @@ class ArgumentBuilder:
     _used: set[str] = field(default_factory=set)
 
     def find(self, written: Mapping[str, Any]) -> str:
-        """Find a value for every required parameter. Returns why that is not possible; empty if it is."""
+        """Find a value for every required parameter. Return "" on success, or else the reason for the failure."""
         data = [written[ANY_TEXT]] if ANY_TEXT in written else []
         self.data = [*data, *self.data]
         self.arguments = {name: value for name, value in written.items() if name != ANY_TEXT}
@@ -107,10 +107,10 @@ class ArgumentBuilder:
     def _by_name(self, name: str) -> bool:
         schema = self._schema(name)
         if name in self.given or name in self.draft.inputs:
-            known = self.draft.inputs.get(name) or schema_of(self.given[name])
-            if compatibility(known, schema) is not Compatibility.NEVER:
+            actual = self.draft.inputs.get(name) or schema_of(self.given[name])
+            if compatibility(actual, schema) is not Compatibility.NEVER:
                 if name not in self.draft.inputs:
-                    self.draft = self.draft.with_input(name, {**known, "default": self.given[name]})
+                    self.draft = self.draft.with_input(name, {**actual, "default": self.given[name]})
                 return self._set(name, f"${{{{ inputs.{name} }}}}", f"the input {name}")
         result = self.results.get(name)
         if result is not None and compatibility(result.gives, schema) is not Compatibility.NEVER:
@@ -156,7 +156,7 @@ class ArgumentBuilder:
         return False
 
     def _before(self) -> Iterator[Result]:
-        """The previous result, then those of the other steps of the same method, latest first."""
+        """Yield the previous result, then the results of the same method's other steps, latest first."""
         last = self.draft.last
         if last is not None:
             yield last
@@ -168,36 +168,36 @@ class ArgumentBuilder:
         schema = self._schema(name)
         for index, value in enumerate(self.data):
             if isinstance(value, InputMention):
-                known = schema_of(self.given[value.name])
-                if compatibility(known, schema) is Compatibility.NEVER:
+                actual = schema_of(self.given[value.name])
+                if compatibility(actual, schema) is Compatibility.NEVER:
                     continue
-                self.draft = self.draft.with_input(value.name, {**known, "default": self.given[value.name]})
+                self.draft = self.draft.with_input(value.name, {**actual, "default": self.given[value.name]})
                 del self.data[index]
                 return self._set(name, f"${{{{ inputs.{value.name} }}}}", f"the input {value.name}")
             if compatibility(schema_of(value), schema) is not Compatibility.NEVER:
                 del self.data[index]
-                shown = inert(value) if isinstance(value, str) else value
-                return self._set(name, shown, "from the goal")
+                literal = inert(value) if isinstance(value, str) else value
+                return self._set(name, literal, "from the goal")
         return False
 
     def _by_asking(self, name: str) -> bool:
-        asked = as_input(self._schema(name))
-        if asked is None:
+        schema = as_input(self._schema(name))
+        if schema is None:
             return False
-        self.draft = self.draft.with_input(name, asked)
+        self.draft = self.draft.with_input(name, schema)
         return self._set(name, f"${{{{ inputs.{name} }}}}", f"not in the goal: give it with -i {name}=…")
 
 
 def data_in(pieces: list[Piece], capability: Capability) -> list[Any]:
-    """The data in a phrase: quoted texts, numbers, inputs, and words that the capability does not have."""
-    known = {
+    """Return the data in a phrase: quoted text, numbers, inputs, and words that do not describe the capability."""
+    vocabulary = {
         stem(word) for word in words(f"{capability.name} {capability.doc} {' '.join(capability.parameters)}")
     }
-    found: list[Any] = []
+    data: list[Any] = []
     run: list[str] = []
     for piece in [*pieces, Piece("", PieceKind.END)]:
         is_word = piece.kind is PieceKind.WORD
-        if is_word and not piece.text.isdigit() and stem(piece.text) not in known:
+        if is_word and not piece.text.isdigit() and stem(piece.text) not in vocabulary:
             run.append(piece.text)
             continue
         while run and run[0].lower() in EDGES:
@@ -205,29 +205,29 @@ def data_in(pieces: list[Piece], capability: Capability) -> list[Any]:
         while run and run[-1] in EDGES:  # A capitalised word at the end is a name.
             del run[-1]
         if run:
-            found.append(" ".join(run))
+            data.append(" ".join(run))
         run = []
         match piece.kind:
             case PieceKind.QUOTED:
-                found.append(piece.text)
+                data.append(piece.text)
             case PieceKind.INPUT:
-                found.append(InputMention(piece.text))
+                data.append(InputMention(piece.text))
             case PieceKind.WORD if piece.text.isdigit():
-                found.append(int(piece.text))
+                data.append(int(piece.text))
             case _:
                 pass
-    return found
+    return data
 
 
 def means_several(phrase: str) -> bool:
-    """Whether the words mean several things: `each`, `them`, or a plural noun after the verb."""
-    found = [word.lower() for word in re.findall(r"[A-Za-z]+", phrase)]
-    plural = any(len(word) > STEM_CHARS_MIN and re.search(r"[^s]s$", word) for word in found[1:])
-    return plural or not SEVERAL.isdisjoint(found)
+    """Return whether the phrase refers to several things, by `each`, `them` or a plural noun after the verb."""
+    lowered = [word.lower() for word in re.findall(r"[A-Za-z]+", phrase)]
+    plural = any(len(word) > STEM_CHARS_MIN and re.search(r"[^s]s$", word) for word in lowered[1:])
+    return plural or not SEVERAL.isdisjoint(lowered)
 
 
 def schema_of(value: Any) -> dict[str, Any]:
-    """The schema of a value, in the form of a plan's inputs."""
+    """Infer a value's schema, in the form used by a plan's inputs."""
     match value:
         case None:
             return {"type": "null"}
@@ -247,28 +247,28 @@ def schema_of(value: Any) -> dict[str, Any]:
 
 
 def given_input(value: Any) -> dict[str, Any]:
-    """The entry of `inputs:` that has this value as its default."""
+    """Return an `inputs:` entry that has this value as its default."""
     return {**schema_of(value), "default": value}
 
 
 def as_input(schema: Any) -> dict[str, Any] | None:
-    """The schema of a parameter as that of a plan's input; None if an input cannot have it."""
+    """Convert a parameter's schema into that of a plan input. Return None if no input can have this schema."""
     if not isinstance(schema, Mapping):
         return None
-    branches = [one for one in schema.get("anyOf") or () if one != {"type": "null"}]
+    branches = [branch for branch in schema.get("anyOf") or () if branch != {"type": "null"}]
     if len(branches) == 1:
         return as_input(branches[0])
     if schema.get("type") not in INPUT_TYPES:
         return None
-    kept: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     for key, value in schema.items():
         if key in ("items", "additionalProperties") and isinstance(value, Mapping):
             below = as_input(value)
             if below is not None:
-                kept[key] = below
+                result[key] = below
         elif key == "properties":
-            below_each = {name: as_input(one) for name, one in value.items()}
-            kept[key] = {name: one for name, one in below_each.items() if one is not None}
+            below_each = {name: as_input(member) for name, member in value.items()}
+            result[key] = {name: member for name, member in below_each.items() if member is not None}
         elif key in KNOWN["input"]:
-            kept[key] = value
-    return kept
+            result[key] = value
+    return result

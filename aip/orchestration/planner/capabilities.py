@@ -12,7 +12,7 @@ from .goal_text import WordIndex, WordMatch
 
 CAPABILITIES_MAX = 2_000
 NAME_WEIGHT, DOC_WEIGHT, PARAMETER_WEIGHT = 3, 2, 1
-DOC_CHARS_MAX = 2_000  # Of a docstring: its first paragraphs say what the capability does.
+DOC_CHARS_MAX = 2_000  # Only the start of a docstring is indexed, since it says what the capability does.
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,8 +32,8 @@ class Capability:
 
     @property
     def parameters(self) -> Mapping[str, Any]:
-        found: Mapping[str, Any] = self.takes.get("properties") or {}
-        return found
+        properties: Mapping[str, Any] = self.takes.get("properties") or {}
+        return properties
 
     @property
     def summary(self) -> str:
@@ -45,12 +45,12 @@ class Capability:
 
 
 class Capabilities:
-    """All capabilities in the order of the agents, with a search by words."""
+    """All capabilities that the planner may use, in the order of their agents, searchable by words."""
 
     def __init__(self, capabilities: Iterable[Capability]) -> None:
         self.by_key: dict[str, Capability] = {}
-        for one in capabilities:
-            self.by_key.setdefault(one.key, one)
+        for capability in capabilities:
+            self.by_key.setdefault(capability.key, capability)
         if len(self.by_key) > CAPABILITIES_MAX:
             raise UsageError(
                 f"there are {len(self.by_key)} capabilities to plan with; the limit is {CAPABILITIES_MAX}",
@@ -65,19 +65,19 @@ class Capabilities:
 
     @property
     def names(self) -> frozenset[str]:
-        return frozenset(one.name for one in self)
+        return frozenset(capability.name for capability in self)
 
     def named(self, name: str) -> list[Capability]:
-        """The capabilities with this name, one for each agent that has it."""
-        return [one for one in self if one.name == name]
+        """Return the capabilities with this name, one for each agent that has it."""
+        return [capability for capability in self if capability.name == name]
 
     def near(self, phrase: str) -> list[tuple[Capability, WordMatch]]:
-        """The capabilities that share words with the phrase, nearest first."""
+        """Return the capabilities that share words with the phrase, best match first."""
         return [(self.by_key[match.name], match) for match in self.words.search(phrase)]
 
     @cached_property
     def words(self) -> WordIndex:
-        return WordIndex({key: _texts(one) for key, one in self.by_key.items()})
+        return WordIndex({key: _texts(capability) for key, capability in self.by_key.items()})
 
 
 def _texts(capability: Capability) -> list[tuple[str, int]]:
@@ -95,8 +95,8 @@ def _texts(capability: Capability) -> list[tuple[str, int]]:
 
 
 def capabilities_of(manifests: Mapping[str, Mapping[str, Any]]) -> Capabilities:
-    """The capabilities of agents' code, by `module:Class`. Agents whose classes have the same name are numbered."""
-    found: list[Capability] = []
+    """Collect the capabilities from manifests keyed by `module:Class`. Agents with the same type name are numbered."""
+    capabilities: list[Capability] = []
     names: set[str] = set()
     for use, manifest in manifests.items():
         name = str(manifest["type"]).partition("@")[0]
@@ -105,19 +105,21 @@ def capabilities_of(manifests: Mapping[str, Mapping[str, Any]]) -> Capabilities:
             number += 1
             name = f"{manifest['type']}-{number}"
         names.add(name)
-        found += [_capability(name, use, one, declared) for one, declared in manifest["capabilities"].items()]
-    return Capabilities(found)
+        capabilities += [
+            _capability(name, use, key, declared) for key, declared in manifest["capabilities"].items()
+        ]
+    return Capabilities(capabilities)
 
 
 def capabilities_of_registry(types: Iterable[Mapping[str, Any]]) -> Capabilities:
-    """The capabilities of a running platform, for tasks whose agents the registry finds. The newest version of a type counts."""
+    """Collect the capabilities of a running platform's registry, using the newest version of each agent type."""
     newest: dict[str, Mapping[str, Any]] = {}
-    for one in types:
-        newest[str(one["type"]).partition("@")[0]] = one
+    for entry in types:
+        newest[str(entry["type"]).partition("@")[0]] = entry
     return Capabilities(
         _capability(None, kind, name, declared)
-        for kind, one in newest.items()
-        for name, declared in (one.get("capabilities") or {}).items()
+        for kind, entry in newest.items()
+        for name, declared in (entry.get("capabilities") or {}).items()
     )
 
 

@@ -76,7 +76,7 @@ class Sides:
 @dataclass(frozen=True, slots=True)
 class Difference:
     tasks: Sides
-    edges_added: tuple[tuple[str, str], ...]  # (needed, by)
+    edges_added: tuple[tuple[str, str], ...]  # Each edge is (dependency, dependant).
     edges_removed: tuple[tuple[str, str], ...]
     agents: Sides
     inputs: Sides
@@ -103,7 +103,7 @@ def difference(old: Plan, new: Plan) -> Difference:
 
 
 def runs_again(old: Plan, new: Plan, finished: Iterable[str]) -> tuple[str, ...]:
-    """The tasks of the new plan that still have to run, if a run of the old plan has finished these tasks."""
+    """Return the tasks of the new plan that must still run, given the tasks that a run of the old plan has finished."""
     done = set(finished)
     again: list[str] = []
     open_tasks: set[str] = set()
@@ -129,25 +129,25 @@ def runs_again(old: Plan, new: Plan, finished: Iterable[str]) -> tuple[str, ...]
 def sides(
     old: Mapping[str, Any], new: Mapping[str, Any], changed: Callable[[Any, Any], tuple[str, ...]]
 ) -> Sides:
-    found = {name: changed(old[name], new[name]) for name in old if name in new}
+    changes = {name: changed(old[name], new[name]) for name in old if name in new}
     return Sides(
         added=tuple(name for name in new if name not in old),
         removed=tuple(name for name in old if name not in new),
-        changed={name: keys for name, keys in found.items() if keys},
+        changed={name: keys for name, keys in changes.items() if keys},
     )
 
 
 def changed_keys(old: Any, new: Any) -> tuple[str, ...]:
-    """The keys of plan.yaml under which two tasks, agents or inputs of one name differ."""
-    found: dict[str, None] = {}
-    for one in fields(old):
-        if one.name not in DERIVED and plain(getattr(old, one.name)) != plain(getattr(new, one.name)):
-            found[KEYS.get(one.name, one.name)] = None
-    return tuple(found)
+    """Return the plan.yaml keys in which two versions of a task, agent or input differ."""
+    keys: dict[str, None] = {}
+    for field in fields(old):
+        if field.name not in DERIVED and plain(getattr(old, field.name)) != plain(getattr(new, field.name)):
+            keys[KEYS.get(field.name, field.name)] = None
+    return tuple(keys)
 
 
 def plain(value: Any) -> Any:
-    """The value as JSON, without positions."""
+    """Convert a part of a plan to JSON data, without its source positions."""
     if isinstance(value, Template):
         return plain(value.source)
     if isinstance(value, Enum):
@@ -155,7 +155,11 @@ def plain(value: Any) -> Any:
     if isinstance(value, RulesSpec):
         return value.file or value.inline
     if is_dataclass(value) and not isinstance(value, type):
-        return {one.name: plain(getattr(value, one.name)) for one in fields(value) if one.name not in DERIVED}
+        return {
+            field.name: plain(getattr(value, field.name))
+            for field in fields(value)
+            if field.name not in DERIVED
+        }
     if isinstance(value, Mapping):
         return {key: plain(item) for key, item in value.items()}
     if isinstance(value, frozenset | set):
@@ -178,14 +182,14 @@ def _agents_of(task: TaskSpec) -> tuple[str, ...]:
 
 
 def _settings(old: Plan, new: Plan) -> tuple[str, ...]:
-    """The changed keys outside of the sections: fields of the plan, and each limit."""
-    found = [f"limits.{key.removesuffix('_s')}" for key in changed_keys(old.limits, new.limits)]
+    """Return the changed plan-wide keys: each limit, and the fields outside the tasks, agents, inputs and outputs."""
+    keys = [f"limits.{key.removesuffix('_s')}" for key in changed_keys(old.limits, new.limits)]
     apart = {"tasks", "agents", "inputs", "outputs", "limits", "closing", *DERIVED}
-    names = [one.name for one in fields(old) if one.name not in apart]
-    found += [f"metadata.{key}" for key in ("name",) if old.name != new.name]
-    found += [
+    names = [field.name for field in fields(old) if field.name not in apart]
+    keys += [f"metadata.{key}" for key in ("name",) if old.name != new.name]
+    keys += [
         f"metadata.{name}" if name == "labels" else name
         for name in names
         if plain(getattr(old, name)) != plain(getattr(new, name))
     ]
-    return tuple(found)
+    return tuple(keys)

@@ -16,7 +16,7 @@ import yaml
 from ..parse.vocabulary import API_VERSION
 
 COMMENT_CHARS_MAX = 140
-COMMENTS_MAX = 12  # For one task.
+COMMENTS_MAX = 12  # The most comment lines for one task.
 NAME_CHARS_MAX = 60
 _REFERENCE = re.compile(r"\btasks\.(\w+)\.(outputs?|status)\b")
 
@@ -25,7 +25,8 @@ _REFERENCE = re.compile(r"\btasks\.(\w+)\.(outputs?|status)\b")
 class Result:
     """The result of a step for later steps: an expression without its braces, and the schema of its value.
 
-    `when` is the value that a task needs to read it: if the result comes from one of several tasks, the others were skipped.
+    `when` is the `when` setting that a reading task needs: if the result comes from one of several tasks, the others were
+    skipped.
     """
 
     expression: str
@@ -62,7 +63,7 @@ class Draft:
         return frozenset(task.name for task in self.tasks)
 
     def free_name(self, wanted: str) -> str:
-        """The name, with a number if there is a task with that name."""
+        """Return `wanted` as a task name, with a number appended if the name is taken."""
         name, number = wanted[:NAME_CHARS_MAX] or "task", 1
         while name in self.names:
             number += 1
@@ -75,8 +76,8 @@ class Draft:
     def with_agent(self, name: str, use: str, replicas: int = 1) -> Draft:
         before = self.agents.get(name, {})
         keys: dict[str, Any] = {"use": use}
-        if (most := max(replicas, before.get("replicas", 1))) > 1:
-            keys["replicas"] = most
+        if (count := max(replicas, before.get("replicas", 1))) > 1:
+            keys["replicas"] = count
         return replace(self, agents={**self.agents, name: keys})
 
     def with_task(self, task: DraftTask, last: Result) -> Draft:
@@ -87,7 +88,7 @@ class Draft:
 
 
 def rewired(value: Any, results: Mapping[str, Result]) -> Any:
-    """A value of a method, in which `tasks.STEP.output` is replaced by the result of the task that the step has become."""
+    """Return a method's value with each `tasks.STEP.output` replaced by the result of the task made for that step."""
     if isinstance(value, str):
         return _rewired(value, results)
     if isinstance(value, Mapping):
@@ -98,13 +99,13 @@ def rewired(value: Any, results: Mapping[str, Result]) -> Any:
 
 
 def read_by(value: Any, results: Mapping[str, Result]) -> list[Result]:
-    """The results that a value of a method refers to."""
-    names = dict.fromkeys(found[1] for found in _REFERENCE.finditer(repr(value)))
+    """Return the results that a value of a method refers to."""
+    names = dict.fromkeys(match[1] for match in _REFERENCE.finditer(repr(value)))
     return [results[name] for name in names if name in results]
 
 
 def _rewired(text: str, results: Mapping[str, Result]) -> str:
-    def one(found: re.Match[str]) -> str:
+    def substitute(found: re.Match[str]) -> str:
         result = results.get(found[1])
         if result is None:
             return found[0]
@@ -113,11 +114,11 @@ def _rewired(text: str, results: Mapping[str, Result]) -> str:
         simple = re.fullmatch(r"[\w.]+", result.expression)
         return result.expression if simple else f"({result.expression})"
 
-    return _REFERENCE.sub(one, text) if "${{" in text else text
+    return _REFERENCE.sub(substitute, text) if "${{" in text else text
 
 
 def as_yaml(draft: Draft, name: str, outputs: Mapping[str, Any], head: Iterable[str] = ()) -> str:
-    """The text of the plan. `head` becomes comments at its beginning."""
+    """Render the draft as plan.yaml. The lines of `head` become comments at the top."""
     lines = [f"# {_comment(line)}".rstrip() for line in (*head, *draft.notes)]
     lines += [f"apiVersion: {API_VERSION}", "kind: Plan", f"metadata: {{name: {name}}}"]
     lines += _map("inputs", draft.inputs)
@@ -132,10 +133,10 @@ def as_yaml(draft: Draft, name: str, outputs: Mapping[str, Any], head: Iterable[
 
 
 def plan_name(goal: str) -> str:
-    """A name for the plan from the first words of the goal."""
+    """Derive a plan name from the first words of the goal."""
     ascii_only = unicodedata.normalize("NFKD", goal).encode("ascii", "ignore").decode().lower()
-    found = re.findall(r"[a-z0-9]+", ascii_only)[:6]
-    name = "-".join(found)[:NAME_CHARS_MAX].strip("-")
+    words = re.findall(r"[a-z0-9]+", ascii_only)[:6]
+    name = "-".join(words)[:NAME_CHARS_MAX].strip("-")
     return name if name[:1].isalpha() else f"plan-{name}".rstrip("-")
 
 
@@ -146,7 +147,7 @@ def _map(key: str, values: Mapping[str, Any]) -> list[str]:
 
 
 def _flow(value: Any) -> str:
-    """The value on one line. Texts such as `on`, `no` and `1e3` are quoted, so that they stay texts."""
+    """Render a value as YAML on one line. Strings such as `on`, `no` and `1e3` are quoted, so that they stay strings."""
     if isinstance(value, str):
         return _scalar(value)
     dumped = yaml.safe_dump(value, default_flow_style=True, width=10**9, allow_unicode=True, sort_keys=False)
@@ -161,6 +162,6 @@ def _scalar(text: str) -> str:
 
 
 def _comment(line: str) -> str:
-    """The text as a single line, so that nothing of a goal or docstring can end the comment."""
+    """Reduce text to one short line, so that no character of a goal or docstring can end the YAML comment."""
     plain = "".join(char if char.isprintable() else " " for char in line)
     return plain if len(plain) <= COMMENT_CHARS_MAX else plain[: COMMENT_CHARS_MAX - 1] + "…"

@@ -1,4 +1,4 @@
-"""The words of a goal: which of them say what is to be done, and how near they are to the words of capabilities.
+"""Analyses the words of a goal: which of them name the action, and how well they match the words of capabilities.
 
 Search. `WordIndex` ranks by BM25 (Robertson and Zaragoza, "The Probabilistic Relevance Framework: BM25 and Beyond", 2009) over
 the words of name, description and parameters, in which a name counts several times. A match also has the words that matched:
@@ -37,7 +37,7 @@ from functools import lru_cache
 from typing import Any
 
 PHRASE_WORDS_MAX = 200  # Later words of a goal are ignored.
-TEXT_WORDS_MAX = 2_000  # Of one description.
+TEXT_WORDS_MAX = 2_000  # The most words that are indexed from one description.
 STEM_CHARS_MIN = 3  # Endings are not cut if less would remain.
 SATURATION, LENGTH_SHARE = 1.2, 0.75  # BM25's k1 and b, at their usual values.
 
@@ -64,7 +64,7 @@ PREPOSITIONS = frozenset(
 
 @lru_cache(maxsize=16_384)  # Enough for a large registry; an entry takes about 200 bytes.
 def stem(word: str) -> str:
-    """The word without its ending, in lower case."""
+    """Return the word in lower case, without its English ending."""
     bare = word.lower()
     for ending in _ENDINGS:
         if bare.endswith(ending) and len(bare) - len(ending) >= STEM_CHARS_MIN and not bare.endswith("ss"):
@@ -74,9 +74,9 @@ def stem(word: str) -> str:
 
 
 def words(text: str, words_max: int = TEXT_WORDS_MAX) -> list[str]:
-    """The words of a text or of a name (`web.fetch_page`, `fetchPage`), without stop words."""
-    found = [word for word in _WORD.findall(text) if word.lower() not in STOP_WORDS]
-    return found[:words_max]
+    """Split a text or an identifier (`web.fetch_page`, `fetchPage`) into words, without stop words."""
+    significant = [word for word in _WORD.findall(text) if word.lower() not in STOP_WORDS]
+    return significant[:words_max]
 
 
 def stems(text: str) -> list[str]:
@@ -96,7 +96,7 @@ class WordIndex:
     """A BM25 index over named entries."""
 
     def __init__(self, entries: Mapping[str, Iterable[tuple[str, int]]]) -> None:
-        """`entries` has the texts of each name with their weights, such as (("web.search", 3), ("Find pages.", 1))."""
+        """`entries` maps each name to its texts and their weights, such as (("web.search", 3), ("Find pages.", 1))."""
         self._counts: dict[str, Counter[str]] = {}
         self._with_word: Counter[str] = Counter()
         for name, texts in entries.items():
@@ -110,10 +110,10 @@ class WordIndex:
         self._size_mean = (sum(sizes) / len(sizes)) if sizes else 1.0
 
     def search(self, phrase: str) -> list[WordMatch]:
-        """The entries that share a word with the phrase, nearest first, equal ones by name."""
-        asked = words(phrase, PHRASE_WORDS_MAX)
-        found = [fit for name in self._counts if (fit := self._fit(name, asked)) is not None]
-        return sorted(found, key=lambda fit: (-fit.score, fit.name))
+        """Return the entries that share a word with the phrase, best match first. Ties are ordered by name."""
+        query = words(phrase, PHRASE_WORDS_MAX)
+        matches = [fit for name in self._counts if (fit := self._fit(name, query)) is not None]
+        return sorted(matches, key=lambda fit: (-fit.score, fit.name))
 
     def knows(self, word: str) -> bool:
         return stem(word) in self._with_word
@@ -165,7 +165,7 @@ class Piece:
 
 
 def one_sentence(goal: str) -> str:
-    """The sentences or lines of a goal as one sentence, with semicolons between them."""
+    """Join the sentences or lines of a goal into one sentence, separated by semicolons."""
 
     def joined(found: re.Match[str]) -> str:
         word = found["word"]
@@ -178,7 +178,7 @@ def one_sentence(goal: str) -> str:
 
 
 def core(goal: str) -> str:
-    """The goal without leading words such as `first`, and without a break at its end."""
+    """Strip a goal of leading words such as `first`, and of trailing separators such as `and`."""
     bare = goal.strip(" ,;")
     while (lead := _LEAD.match(bare)) and lead[1].lower() in LEADS and lead.end() < len(bare):
         bare = bare[lead.end() :]
@@ -188,40 +188,40 @@ def core(goal: str) -> str:
 
 
 def pieces(phrase: str, given: Mapping[str, Any]) -> list[Piece]:
-    """The pieces of a phrase. Quoted text is one piece; inputs are recognised by their names and values.
+    """Split a phrase into pieces. Quoted text is one piece, and inputs are recognised by their names and values.
 
     The first word is never an input, because it says what is done.
     """
     inputs = {str(value).lower(): name for name, value in given.items()} | {
         name.lower(): name for name in given
     }
-    found: list[Piece] = []
-    for one in _PIECE.finditer(phrase):
-        quoted = one[1] if one[1] is not None else one[2]
-        text = (one[3] or one[0]) if quoted is None else quoted
+    result: list[Piece] = []
+    for match in _PIECE.finditer(phrase):
+        quoted = match[1] if match[1] is not None else match[2]
+        text = (match[3] or match[0]) if quoted is None else quoted
         if quoted is None and text.lower() in BREAKS:
-            found.append(Piece(text, PieceKind.BREAK))
-        elif text.lower() in inputs and (found or quoted is not None):
-            found.append(Piece(inputs[text.lower()], PieceKind.INPUT))
+            result.append(Piece(text, PieceKind.BREAK))
+        elif text.lower() in inputs and (result or quoted is not None):
+            result.append(Piece(inputs[text.lower()], PieceKind.INPUT))
         else:
-            found.append(Piece(text, PieceKind.WORD if quoted is None else PieceKind.QUOTED))
-    return found
+            result.append(Piece(text, PieceKind.WORD if quoted is None else PieceKind.QUOTED))
+    return result
 
 
 def is_sequence(phrase: str) -> bool:
-    """Whether the phrase has several steps, one after the other."""
+    """Return whether the phrase describes several consecutive steps."""
     return any(
         piece.kind is PieceKind.BREAK and piece.text.lower() in SEQUENCE for piece in pieces(phrase, {})
     )
 
 
 def has_parts(phrase: str) -> bool:
-    """Whether the phrase has more than one part."""
+    """Return whether a separator such as `and` or a comma divides the phrase."""
     return any(piece.kind is PieceKind.BREAK for piece in pieces(phrase, {}))
 
 
 def actions(phrase: str, given: Mapping[str, Any], knows: Callable[[str], bool]) -> list[list[str]]:
-    """By part of the phrase: the words that say what is done, without data. Parts that consist of data are left out.
+    """Return, for each part of the phrase, the words that name its action. Parts that contain only data are left out.
 
     `knows` returns whether some capability has a word.
     """

@@ -22,7 +22,7 @@ from ..plan import Plan, TaskSpec
 SHARE = 0.2  # The weight of the newest value: about the last ten values matter.
 RUNS_MAX = 50  # Older runs would have no weight.
 
-WorkKey = tuple[str, str]  # An agent's code (`use`; "" for whoever the registry found) and the capability.
+WorkKey = tuple[str, str]  # The agent's `use` ("" if the registry chose the agent) and the capability.
 
 
 @dataclass(slots=True)
@@ -38,7 +38,7 @@ class Estimate:
         if self.count == 1:
             self.mean = value
             return
-        # The first few count alike: the very first is no better than the second.
+        # Early values get equal weights, so that the first one does not dominate.
         share = max(SHARE, 1 / self.count)
         distance = value - self.mean
         self.mean += share * distance
@@ -52,29 +52,29 @@ class Measured:
     seconds: dict[WorkKey, Estimate] = field(default_factory=dict)
     costs: dict[WorkKey, dict[str, Estimate]] = field(default_factory=dict)
     items: dict[str, Estimate] = field(default_factory=dict)
-    # 1 where a task's `if` held, 0 where it did not.
+    # How often each task's `if` was true, as the mean of 1 and 0.
     taken: dict[str, Estimate] = field(default_factory=dict)
     decisions_s: dict[str, Estimate] = field(default_factory=dict)
     runs: int = 0
 
 
 def work_of(plan: Plan, task: TaskSpec, unit: int = 0) -> WorkKey:
-    """The agent's class and the capability of a unit."""
+    """Return the agent class and the capability under which a unit's measurements are stored."""
     agent = task.vote.voters[task.voter_of(unit)] if task.vote else task.agent
     spec = plan.agents.get(agent or "")
     return (spec.use if spec else "", task.capability or "")
 
 
 def measure(runs: Iterable[tuple[Plan, Iterable[Mapping[str, Any]]]]) -> Measured:
-    """The measurements of these runs, which are given oldest first."""
-    found = Measured()
+    """Compute the measurements of these runs, which must be ordered oldest first."""
+    measured = Measured()
     for plan, events in runs:
-        _Reading(plan, found).read(events)
-        found.runs += 1
-    return found
+        _EventReader(plan, measured).read(events)
+        measured.runs += 1
+    return measured
 
 
-class _Reading:
+class _EventReader:
     """Adds the events of one run to the measurements."""
 
     def __init__(self, plan: Plan, found: Measured) -> None:

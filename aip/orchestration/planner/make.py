@@ -53,14 +53,15 @@ from .draft import Draft, DraftTask, Result, as_yaml, plan_name, read_by, rewire
 from .goal_text import WordIndex, WordMatch, actions, core, has_parts, is_sequence, one_sentence, pieces
 from .methods import GOAL_CHARS_MAX, Method, Reading, Step, StepKind, filled, name_of, read, templates
 
-WAYS_MAX = 20  # How many plans that reach the goal are checked.
+WAYS_MAX = 20  # The most candidate plans that are checked for one goal.
 NEAREST_SHOWN_MAX = 3
 FILE = "plan.yaml"
 
 
 class NoMethod(PlanInvalid):
-    """The planner found no way to the goal. `details` has the `nearest` methods, the `missing` capabilities, and the `refused`
-    ones with reasons.
+    """The planner found no plan for the goal.
+
+    `details` lists the `nearest` methods, the `missing` capabilities, and the `refused` ones with reasons.
     """
 
     code = "plan.invalid.no_method"
@@ -85,7 +86,7 @@ def make(
     template: str | None = None,
     limits: Limits = DEFAULT_LIMITS,
 ) -> MadePlan:
-    """The plan for a goal. Raises `NoMethod`, or `UsageError` if the goal is empty or too long."""
+    """Make a plan for a goal. Raises `NoMethod`, or `UsageError` if the goal is empty or too long."""
     goal, as_given = one_sentence(goal), " ".join(goal.split())
     given = given or {}
     if not goal or len(goal) > GOAL_CHARS_MAX:
@@ -93,10 +94,12 @@ def make(
             f"a goal must have 1 to {GOAL_CHARS_MAX} characters, not {len(goal)}",
             hint='write what is to be done: aip plan make "find pages about bees, then summarise them"',
         )
-    known = [*methods, *templates()]
-    search = Decomposer(capabilities, known if template is None else [only(known, template), *known], given)
-    if template is not None and not any(one.method.name == template for one in search.readings(goal)):
-        forms = "; ".join(only(known, template).patterns[:NEAREST_SHOWN_MAX])
+    available = [*methods, *templates()]
+    search = Decomposer(
+        capabilities, available if template is None else [only(available, template), *available], given
+    )
+    if template is not None and not any(reading.method.name == template for reading in search.readings(goal)):
+        forms = "; ".join(only(available, template).patterns[:NEAREST_SHOWN_MAX])
         raise NoMethod(f"the goal does not match the method {template}", hint=f"write it like this: {forms}")
     problems: list[Problem] = []
     for number, (draft, result) in enumerate(search.ways(goal)):
@@ -111,22 +114,22 @@ def make(
             continue
         unused = tuple(name for name in given if name not in plan.inputs)
         return MadePlan(text, plan, draft.notes, unused)
-    raise _no_method(as_given, known, search, problems)
+    raise _no_method(as_given, available, search, problems)
 
 
 def checked_plan(
     text: str, capabilities: Capabilities, limits: Limits = DEFAULT_LIMITS
 ) -> Plan | list[Problem]:
-    """The plan, if it passes the checks of a person's plan; else its problems."""
+    """Parse and check a generated plan like a hand-written one. Return the plan, or else its problems."""
     try:
         plan = parse(text.encode(), FILE, limits)
     except PlanInvalid as error:
-        return [Problem(**one) for one in error.details.get("problems", [])]
+        return [Problem(**fields) for fields in error.details.get("problems", [])]
     return check(plan, manifests_of(capabilities)) or plan
 
 
 def only(methods: Sequence[Method], name: str) -> Method:
-    """The method with this name. Raises `UsageError`."""
+    """Return the method with this name. Raises `UsageError` if there is none."""
     for method in methods:
         if method.name == name:
             return method
@@ -137,16 +140,16 @@ def only(methods: Sequence[Method], name: str) -> Method:
 
 
 def manifests_of(capabilities: Capabilities) -> dict[str, dict[str, Any]]:
-    """The manifests of the agents, for `parse.check`."""
-    found: dict[str, dict[str, Any]] = {}
+    """Build the agents' manifests from their capabilities, for `parse.check`."""
+    manifests: dict[str, dict[str, Any]] = {}
     for capability in capabilities:
         if capability.agent is not None:
-            manifest = found.setdefault(capability.agent, {"capabilities": {}})
+            manifest = manifests.setdefault(capability.agent, {"capabilities": {}})
             manifest["capabilities"][capability.name] = {
                 "input": capability.takes,
                 "output": capability.gives,
             }
-    return found
+    return manifests
 
 
 def _text(goal: str, draft: Draft, result: Result) -> str:
@@ -159,21 +162,21 @@ def _no_method(
 ) -> NoMethod:
     near = WordIndex({method.name: method.texts for method in methods if not method.shipped}).search(goal)
     by_name = {method.name: method for method in methods}
-    shown = [
+    closest = [
         {"method": fit.name, "goal": list(by_name[fit.name].patterns[:1]), "knows": list(fit.matched)}
         for fit in near[:NEAREST_SHOWN_MAX]
     ]
     failures = search.failures
-    reasons = [*(f"missing: {one}" for one in failures.missing), *failures.refused]
+    reasons = [*(f"missing: {name}" for name in failures.missing), *failures.refused]
     if failures.exhausted:
         reasons.insert(0, f"the search ended early: {failures.exhausted}")
-    reasons += [f"nearest method: {one['method']} ({'; '.join(one['goal'])})" for one in shown]
+    reasons += [f"nearest method: {entry['method']} ({'; '.join(entry['goal'])})" for entry in closest]
     reasons += [str(problem) for problem in problems]
     return NoMethod(
         "no method for this goal",
         hint="use the words of the agents' capabilities, put data in quotes, add a method to methods.yaml, or use --model",
         goal=goal,
-        nearest=shown,
+        nearest=closest,
         missing=list(failures.missing),
         refused=list(failures.refused),
         problems=reasons,
@@ -181,16 +184,16 @@ def _no_method(
     )
 
 
-DEPTH_MAX = 24  # Goals within goals. A sequence of n steps is n deep.
-SEARCH_MAX = 5_000  # Ways that are tried, which takes some seconds.
+DEPTH_MAX = 24  # The deepest nesting of goals. A sequence of n steps is n levels deep.
+SEARCH_MAX = 5_000  # The most alternatives that are tried; this many take a few seconds.
 TASKS_MAX = 200
-CANDIDATES_MAX = 4  # Capabilities that are tried for one phrase, nearest first.
+CANDIDATES_MAX = 4  # The most capabilities that are tried for one phrase, best match first.
 COVERAGE_MIN = 0.6
 
 
 @dataclass(slots=True)
 class Failures:
-    """The reasons against other plans, each once, in the order in which they were found."""
+    """The reasons why alternatives were rejected, without duplicates and in the order of discovery."""
 
     missing: dict[str, None] = field(default_factory=dict)
     refused: dict[str, None] = field(default_factory=dict)
@@ -228,9 +231,9 @@ class Decomposer:
         yield from self._capability(Step("", StepKind.FIND, phrase), phrase, {}, draft)
 
     def readings(self, goal: str) -> list[Reading]:
-        """The methods that match the goal: the user's own first, the most specific first, then in the order of the file."""
-        found = [reading for method in self._methods if (reading := read(method, goal)) is not None]
-        return sorted(found, key=lambda one: (one.method.shipped, -one.weight))
+        """Return the methods that match the goal: the user's own first, then the most specific, then in file order."""
+        readings = [reading for method in self._methods if (reading := read(method, goal)) is not None]
+        return sorted(readings, key=lambda reading: (reading.method.shipped, -reading.weight))
 
     def _applies(self, reading: Reading) -> bool:
         method = reading.method
@@ -276,15 +279,15 @@ class Decomposer:
             return
         step = method.steps[index]
         phrase = _phrase(step.text, reading)
-        asked = replace(step, text=phrase, keys=filled(dict(step.keys), reading.slots))
-        ways: Iterator[tuple[Draft, Result]]
+        filled_step = replace(step, text=phrase, keys=filled(dict(step.keys), reading.slots))
+        options: Iterator[tuple[Draft, Result]]
         if step.kind is StepKind.GOAL:
-            ways = self._goal(phrase, draft, depth + 1)
+            options = self._goal(phrase, draft, depth + 1)
         elif step.kind is StepKind.GATE:
-            ways = iter([self._gate(asked, results, draft)])
+            options = iter([self._gate(filled_step, results, draft)])
         else:
-            ways = self._capability(asked, phrase, results, draft, method)
-        for then, result in ways:
+            options = self._capability(filled_step, phrase, results, draft, method)
+        for then, result in options:
             yield from self._steps(reading, index + 1, {**results, step.name: result}, then, depth)
 
     def _outcome(self, reading: Reading, results: Mapping[str, Result], draft: Draft) -> tuple[Draft, Result]:
@@ -293,7 +296,7 @@ class Decomposer:
             return replace(draft, last=results[output]), results[output]
         behind = read_by(output, results)
         expression = rewired(output, results).strip().removeprefix("${{").removesuffix("}}").strip()
-        kinds = {repr(one.gives): one.gives for one in behind}
+        kinds = {repr(source.gives): source.gives for source in behind}
         gives = next(iter(kinds.values())) if len(kinds) == 1 else True
         last = behind[-1].task if behind else (draft.tasks[-1].name if draft.tasks else "")
         result = Result(" ".join(expression.split()), gives, last, when="none_failed")
@@ -322,7 +325,7 @@ class Decomposer:
         draft: Draft,
         method: Method | None = None,
     ) -> Iterator[tuple[Draft, Result]]:
-        """The tasks that a step can become, if it is one capability, best first."""
+        """Yield the ways to implement a step with a single capability, best first."""
         if len(draft.tasks) >= TASKS_MAX:
             self.failures.exhausted = f"more than {TASKS_MAX} tasks"
             return
@@ -334,28 +337,28 @@ class Decomposer:
                 self.failures.missing[f"{step.text} ({whose})"] = None
         else:
             candidates = self._near(phrase)
-        for capability, why, said in _best_answer_first(candidates, step.gives):
-            if self._go_on() and (way := self._task(step, capability, why, said, results, draft)) is not None:
+        for capability, why, data in _best_answer_first(candidates, step.gives):
+            if self._go_on() and (way := self._task(step, capability, why, data, results, draft)) is not None:
                 yield way
 
     def _near(self, phrase: str) -> list[tuple[Capability, str, list[Any]]]:
         parts = actions(phrase, self._given, self._capabilities.words.knows)
         near = self._capabilities.near(" ".join(word for part in parts for word in part) or phrase)
-        found: list[tuple[Capability, str, list[Any]]] = []
+        candidates: list[tuple[Capability, str, list[Any]]] = []
         for index, (capability, fit) in enumerate(near[:CANDIDATES_MAX]):
             if (unknown := misfit(parts, fit)) is None:
                 after = near[index + 1 :]
                 other = f"; next {after[0][0].name} {after[0][1].score:.1f}" if after else ""
-                known = ", ".join(dict.fromkeys(fit.matched))
-                why = f'fits "{phrase}" by {known} (score {fit.score:.1f}{other})'
-                found.append((capability, why, data_in(pieces(phrase, self._given), capability)))
+                matched = ", ".join(dict.fromkeys(fit.matched))
+                why = f'fits "{phrase}" by {matched} (score {fit.score:.1f}{other})'
+                candidates.append((capability, why, data_in(pieces(phrase, self._given), capability)))
             elif index == 0:
                 self._refuse(f'"{phrase}": nearest is {capability.name}, which does not have {unknown}')
         if not near:
             self.failures.missing[f'a capability to "{phrase}"'] = None
-        elif not found:
+        elif not candidates:
             self.failures.missing[f'a capability to "{phrase}" (nearest: {near[0][0].name})'] = None
-        return found
+        return candidates
 
     def _task(
         self,
@@ -390,7 +393,7 @@ class Decomposer:
         name = draft.free_name(step.name or capability.name.rpartition(".")[2])
         if draft.tasks and "gate" in draft.tasks[-1].keys and "needs" not in keys:
             keys["needs"] = [draft.tasks[-1].name]
-        made = _keys(capability, feed, rewired(keys, results), [*read, *feed.read], results)
+        task_keys = _keys(capability, feed, rewired(keys, results), [*read, *feed.read], results)
         voters = (keys.get("assign") or {}).get("voters", 1)
         grown = feed.draft
         if capability.agent is not None:
@@ -401,22 +404,22 @@ class Decomposer:
             self._refuse(f"{capability.name}: a vote needs a named agent; plan from agents, not the registry")
             return None
         comments = [f"{capability.name} {why}", *feed.comments]
-        comments += [f"in the goal, but not used: {one}" for one in feed.unused]
+        comments += [f"in the goal, but not used: {value}" for value in feed.unused]
         gives = VOTE_OUTPUT if "assign" in keys else capability.gives
         if feed.for_each is not None:
             gives = list_of(gives)
         result = Result(f"tasks.{name}.output", gives, name)
-        return grown.with_task(DraftTask(name, made, tuple(comments)), result), result
+        return grown.with_task(DraftTask(name, task_keys, tuple(comments)), result), result
 
 
 def misfit(parts: Sequence[Sequence[str]], fit: WordMatch) -> str | None:
-    """The words of the phrase that the capability does not have, if they mean that it does not match; else None."""
-    known = set(fit.matched)
+    """Return the words that the capability lacks if they rule it out, or None if it matches the phrase well enough."""
+    matched = set(fit.matched)
     head = [word for part in parts for word in part]
     if not head:
         return "any of its words"
-    missing = [word for word in head if word not in known]
-    if any(part[0] not in known for part in parts) or len(missing) > (1 - COVERAGE_MIN) * len(head):
+    missing = [word for word in head if word not in matched]
+    if any(part[0] not in matched for part in parts) or len(missing) > (1 - COVERAGE_MIN) * len(head):
         return ", ".join(missing)
     return None
 
@@ -428,29 +431,29 @@ def _keys(
     read: Sequence[Result],
     results: Mapping[str, Result],
 ) -> dict[str, Any]:
-    """The keys of the task in plan.yaml, in the usual order."""
-    made: dict[str, Any] = {}
+    """Return the task's keys for plan.yaml, in the usual order."""
+    ordered: dict[str, Any] = {}
     if feed.for_each is not None:
-        made["for_each"] = feed.for_each
+        ordered["for_each"] = feed.for_each
     if capability.agent is not None:
-        made["agent"] = capability.agent
-    made["capability"] = capability.name
+        ordered["agent"] = capability.agent
+    ordered["capability"] = capability.name
     if feed.arguments:
-        made["with"] = feed.arguments
+        ordered["with"] = feed.arguments
     if "needs" in keys:
         keys["needs"] = [results[need].task if need in results else need for need in keys["needs"]]
-    if "when" not in keys and any(one.when for one in read):
-        keys["when"] = next(one.when for one in read if one.when)
-    return made | keys
+    if "when" not in keys and any(result.when for result in read):
+        keys["when"] = next(result.when for result in read if result.when)
+    return ordered | keys
 
 
 def _left_alone(
     step: Step, feed: ArgumentBuilder, read: Sequence[Result], keys: dict[str, Any], draft: Draft
 ) -> str:
-    """Why a later step does not depend on the earlier ones; empty if it does.
+    """Return an error if a later step uses no earlier result, else "". A step without required parameters gets `needs` instead.
 
-    Steps in words mean that each uses the result of the one before: tasks that run side by side would look like a plan without
-    being one. A method that names a capability is not checked, because its author has decided the order.
+    A sequence in words implies that each step uses the previous result, so independent tasks would only appear to meet the
+    goal. A step whose method names the capability is not checked, because the method's author has decided the order.
     """
     if step.kind is not StepKind.FIND or draft.last is None or read or feed.read or "needs" in keys:
         return ""
@@ -466,30 +469,30 @@ def _best_answer_first(
     """Sort capabilities: if the step asks for a schema, those whose results always match it come first."""
     if gives is None:
         return list(candidates)
-    return sorted(candidates, key=lambda one: -compatibility(one[0].gives, gives))
+    return sorted(candidates, key=lambda candidate: -compatibility(candidate[0].gives, gives))
 
 
 def _item_schema(for_each: Any, results: Mapping[str, Result], draft: Draft) -> Any:
-    """The schema of the items of a `for_each`; True if it is not known."""
+    """Return the schema of the items of a `for_each`, or True if it is unknown."""
     if isinstance(for_each, list):
         kinds = {repr(schema_of(item)): schema_of(item) for item in for_each}
         return next(iter(kinds.values())) if len(kinds) == 1 else True
     for result in [*results.values(), *([draft.last] if draft.last else [])]:
         if for_each == result.whole and (item := items_of(result.gives)) is not None:
             return item
-    found = re.fullmatch(r"\$\{\{\s*inputs\.(\w+)\s*\}\}", str(for_each))
-    schema = draft.inputs.get(found[1], {}) if found else {}
+    match = re.fullmatch(r"\$\{\{\s*inputs\.(\w+)\s*\}\}", str(for_each))
+    schema = draft.inputs.get(match[1], {}) if match else {}
     return schema.get("items", True)
 
 
 def _phrase(text: str, reading: Reading) -> str:
-    """The words of a step, with its slots filled from the goal. Quotes are kept, so that data stays data."""
+    """Fill the slots in a step's text from the goal. Quotes are kept, so that quoted data is still read as data."""
     for name, slot in reading.slots.items():
         text = text.replace("{" + name + "}", slot)
     return text
 
 
 def _named(inputs: Mapping[str, Any], slots: Mapping[str, str]) -> dict[str, Any]:
-    """A method's inputs. Slots in their names are filled with valid names."""
+    """Return a method's inputs with their slots filled. Slots in input names are converted to valid names."""
     names = {slot: name_of(text) for slot, text in slots.items()}
     return {filled(name, names): filled(schema, slots) for name, schema in inputs.items()}

@@ -50,10 +50,10 @@ _EXPRESSION = re.compile(r"\$\{\{.*?\}\}(?!\})", re.DOTALL)
 
 
 class StepKind(StrEnum):
-    CAPABILITY = "capability"  # A capability, by name.
-    FIND = "find"  # The capability that these words describe.
-    GOAL = "goal"  # Tasks that reach this smaller goal.
-    GATE = "gate"  # A question to a person.
+    CAPABILITY = "capability"  # The step names a capability.
+    FIND = "find"  # The step describes a capability in words.
+    GOAL = "goal"  # The step is a smaller goal, planned as its own tasks.
+    GATE = "gate"  # The step asks a person.
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """`output` is the step whose result is that of the method, or an expression. `place` is the method's file and line."""
+    """A recipe for goals of one kind. `output` is a step's name or an expression. `place` is its file and line."""
 
     name: str
     patterns: tuple[str, ...]
@@ -84,7 +84,7 @@ class Method:
 
     @property
     def texts(self) -> list[tuple[str, int]]:
-        """The texts by which the method can be found."""
+        """The weighted texts under which the method is indexed for search."""
         plain = [_IN_TEXT.sub(" ", pattern) for pattern in self.patterns]
         return [(self.name, 2), *((text, 1) for text in plain), (" ".join(self.words), 2)]
 
@@ -99,21 +99,21 @@ class Reading:
 
 
 def read(method: Method, goal: str) -> Reading | None:
-    """The best match of the method and the goal; None if they do not match."""
-    found = []
+    """Return the most specific match of the method with the goal, or None if they do not match."""
+    readings = []
     for pattern in method.patterns:
         slots = _matched(pattern, goal)
         if slots is not None:
-            literal = [one for one in _TOKEN.findall(pattern) if not _SLOT.match(one)]
-            found.append(Reading(method, slots, len(literal)))
-    asked = set(stems(goal))
-    if method.words and asked.issuperset(stems(" ".join(method.words))):
-        found.append(Reading(method, {}, len(method.words)))
-    return max(found, key=lambda one: one.weight, default=None)
+            literal = [token for token in _TOKEN.findall(pattern) if not _SLOT.match(token)]
+            readings.append(Reading(method, slots, len(literal)))
+    goal_stems = set(stems(goal))
+    if method.words and goal_stems.issuperset(stems(" ".join(method.words))):
+        readings.append(Reading(method, {}, len(method.words)))
+    return max(readings, key=lambda reading: reading.weight, default=None)
 
 
 def filled(value: Any, slots: Mapping[str, str]) -> Any:
-    """The value with every `{slot}` filled: in texts with its words, in expressions with a name that is made of them."""
+    """Fill each `{slot}` in a value: with the slot's words in plain text, or with a name made of them in expressions."""
     if isinstance(value, str):
         return _filled(value, slots)
     if isinstance(value, Mapping):
@@ -124,20 +124,20 @@ def filled(value: Any, slots: Mapping[str, str]) -> Any:
 
 
 def name_of(text: str) -> str:
-    """Words as a name for expressions: `the open files` becomes `open_files`."""
-    found = [word for word in re.findall(r"[A-Za-z0-9]+", text.lower()) if word not in STOP_WORDS]
-    name = "_".join(found)[:60].strip("_")
+    """Convert words into a name for use in expressions: `the open files` becomes `open_files`."""
+    words = [word for word in re.findall(r"[A-Za-z0-9]+", text.lower()) if word not in STOP_WORDS]
+    name = "_".join(words)[:60].strip("_")
     return name if name[:1].isalpha() else f"n_{name}".rstrip("_")
 
 
 def unquoted(text: str) -> str:
-    """The text without quotes around it."""
+    """Return the text without its surrounding quotes."""
     bare = text.strip()
     return bare[1:-1] if len(bare) > 1 and bare[0] == bare[-1] and bare[0] in "\"'" else bare
 
 
 def inert(text: str) -> str:
-    """The text with `${{` escaped, so that words of a goal are never evaluated."""
+    """Escape `${{` in the text, so that words of a goal are never evaluated."""
     return text.replace("${{", "$${{")
 
 
@@ -149,14 +149,14 @@ def _filled(text: str, slots: Mapping[str, str]) -> str:
         return name_of(slots[found[1]]) if found[1] in slots else found[0]
 
     parts, done = [], 0
-    for one in _EXPRESSION.finditer(text):
-        parts += [_IN_TEXT.sub(words, text[done : one.start()]), _IN_TEXT.sub(name, one[0])]
-        done = one.end()
+    for match in _EXPRESSION.finditer(text):
+        parts += [_IN_TEXT.sub(words, text[done : match.start()]), _IN_TEXT.sub(name, match[0])]
+        done = match.end()
     return "".join([*parts, _IN_TEXT.sub(words, text[done:])])
 
 
 def _matched(pattern: str, goal: str) -> dict[str, str] | None:
-    """The text of each slot; None if the pattern does not match. Without backtracking, so linear in the length of the goal."""
+    """Return the text of each slot, or None if the pattern does not match. It never backtracks, so it takes linear time."""
     wanted = _TOKEN.findall(pattern)
     there = list(_TOKEN.finditer(goal[:GOAL_CHARS_MAX].strip().rstrip(".!")))
     slots: dict[str, str] = {}
@@ -168,7 +168,7 @@ def _matched(pattern: str, goal: str) -> dict[str, str] | None:
                 return None
             at += 1
             continue
-        literal = list(takewhile(lambda one: not _SLOT.match(one), wanted[index + 1 :]))
+        literal = list(takewhile(lambda word: not _SLOT.match(word), wanted[index + 1 :]))
         end = len(there) if index + 1 == len(wanted) else _find(literal, there, at + 1, wanted, index)
         if end is None or end <= at:
             return None
@@ -181,12 +181,12 @@ def _matched(pattern: str, goal: str) -> dict[str, str] | None:
 def _find(
     literal: list[str], there: list[re.Match[str]], start: int, wanted: list[str], index: int
 ) -> int | None:
-    """Where the literal text begins: at its first occurrence, or at the end of the goal if the pattern ends with it."""
+    """Return the token index of `literal` in the goal, or None. A literal that ends the pattern must end the goal."""
     places = range(start, len(there) - len(literal) + 1)
     if index + 1 + len(literal) == len(wanted):
         places = range(max(start, len(there) - len(literal)), len(there) - len(literal) + 1)
     for place in places:
-        if all(_same(one, there[place + offset][0]) for offset, one in enumerate(literal)):
+        if all(_same(word, there[place + offset][0]) for offset, word in enumerate(literal)):
             return place
     return None
 
@@ -195,9 +195,9 @@ def _same(left: str, right: str) -> bool:
     return left.lower() == right.lower() or (left[0].isalpha() and stem(left) == stem(right))
 
 
-METHODS_MAX = 1_000  # In one file: every goal is compared with all of them.
+METHODS_MAX = 1_000  # The most methods in one file, since every goal is compared with all of them.
 PATTERNS_MAX = 50
-STEPS_MAX = 100  # In one method.
+STEPS_MAX = 100  # The most steps in one method.
 METHOD_FORM = r"^[a-z][a-z0-9_.-]{0,62}$"
 
 FILE_KEYS = {
@@ -235,70 +235,70 @@ class MethodsInvalid(PlanInvalid):
 def parse_methods(
     text: bytes, file: str, limits: Limits = DEFAULT_LIMITS, *, shipped: bool = False
 ) -> list[Method]:
-    """The methods of a file, in its order. Raises `MethodsInvalid`; `details["problems"]` has the problems."""
+    """Parse a methods file, keeping its order. Raises `MethodsInvalid`, whose `details["problems"]` lists the problems."""
     try:
         root = read_yaml(text, file, limits)
-        found = _File(file, text.decode("utf-8"), limits, shipped)
-        methods = found.read(root)
-        if found.reader.problems:
-            raise invalid(found.reader.problems)
+        parser = _MethodsParser(file, text.decode("utf-8"), limits, shipped)
+        methods = parser.read(root)
+        if parser.reader.problems:
+            raise invalid(parser.reader.problems)
     except PlanInvalid as error:
         raise MethodsInvalid(error.message, **error.details) from None
     return methods
 
 
-class _File:
-    """Reads one file and collects its problems."""
+class _MethodsParser:
+    """Parses one methods file and collects its problems."""
 
     def __init__(self, file: str, text: str, limits: Limits, shipped: bool) -> None:
         self.reader = Reader(file, text, limits)
         self._shipped = shipped
 
     def read(self, root: Node) -> list[Method]:
-        found = self._fields(root, FILE_KEYS, "the file")
+        fields = self._fields(root, FILE_KEYS, "the file")
         for key, known in (("apiVersion", API_VERSIONS), ("kind", ("Methods",))):
-            if key not in found or found[key].value not in known:
+            if key not in fields or fields[key].value not in known:
                 message, hint = f"{key} must be {' or '.join(known)}", f"write {key}: {known[0]}"
-                self.reader.problem("methods.version", found.get(key, root), message, hint)
-        if "methods" not in found:
+                self.reader.problem("methods.version", fields.get(key, root), message, hint)
+        if "methods" not in fields:
             self.reader.missing(root, "methods", "add at least one method")
             return []
         entries = self.reader.entries(
-            found["methods"], "methods", METHOD_FORM, "use lower case letters, digits and - _ ."
+            fields["methods"], "methods", METHOD_FORM, "use lower case letters, digits and - _ ."
         )
         if len(entries) > METHODS_MAX:
-            self.reader.problem("methods.count", found["methods"], f"more than {METHODS_MAX} methods")
+            self.reader.problem("methods.count", fields["methods"], f"more than {METHODS_MAX} methods")
             return []
-        keys = found["methods"].keys
+        keys = fields["methods"].keys
         return [self._method(name, node, keys[name]) for name, node in entries.items()]
 
     def _method(self, name: str, node: Node, place: tuple[int, int]) -> Method:
         what = f"method {quoted(name)}"
-        found = self._fields(node, METHOD_KEYS, what)
-        if not found.keys() & {"goal", "words"}:
+        fields = self._fields(node, METHOD_KEYS, what)
+        if not fields.keys() & {"goal", "words"}:
             self.reader.missing(node, f"`goal` or `words` of {what}", 'write goal: ["research {topic}"]')
-        patterns = self._names(found, "goal", what)
+        patterns = self._names(fields, "goal", what)
         if len(patterns) > PATTERNS_MAX:
             self.reader.problem(
-                "methods.count", found["goal"], f"{what} has more than {PATTERNS_MAX} patterns"
+                "methods.count", fields["goal"], f"{what} has more than {PATTERNS_MAX} patterns"
             )
-        inputs = found["inputs"].plain() if "inputs" in found else {}
-        steps = self._steps(found["steps"], what) if "steps" in found else ()
+        inputs = fields["inputs"].plain() if "inputs" in fields else {}
+        steps = self._steps(fields["steps"], what) if "steps" in fields else ()
         if not steps:
-            self.reader.missing(found.get("steps", node), f"a step of {what}", "add at least one step")
+            self.reader.missing(fields.get("steps", node), f"a step of {what}", "add at least one step")
         method = Method(
             name=name,
             patterns=patterns,
-            words=self._names(found, "words", what),
-            needs=self._names(found, "needs", what, CAPABILITY_FORM),
-            condition=self._text(found, "if", what),
+            words=self._names(fields, "words", what),
+            needs=self._names(fields, "needs", what, CAPABILITY_FORM),
+            condition=self._text(fields, "if", what),
             inputs=inputs if isinstance(inputs, Mapping) else {},
             steps=steps,
-            output=self._text(found, "output", what) or (steps[-1].name if steps else ""),
+            output=self._text(fields, "output", what) or (steps[-1].name if steps else ""),
             place=f"{self.reader.file}:{place[0]}",
             shipped=self._shipped,
         )
-        self._refuse_unknown_output(method, found.get("output", node))
+        self._refuse_unknown_output(method, fields.get("output", node))
         return method
 
     def _refuse_unknown_output(self, method: Method, node: Node) -> None:
@@ -314,21 +314,21 @@ class _File:
         if len(entries) > STEPS_MAX:
             self.reader.problem("methods.count", node, f"{what} has more than {STEPS_MAX} steps")
             return ()
-        steps = [self._step(name, one, f"step {quoted(name)} of {what}") for name, one in entries.items()]
+        steps = [self._step(name, entry, f"step {quoted(name)} of {what}") for name, entry in entries.items()]
         return tuple(step for step in steps if step is not None)
 
     def _step(self, name: str, node: Node, what: str) -> Step | None:
-        found = self._fields(node, (*STEP_KEYS, *TASK_KEYS), what)
-        kinds = [kind for kind in StepKind if kind.value in found]
+        fields = self._fields(node, (*STEP_KEYS, *TASK_KEYS), what)
+        kinds = [kind for kind in StepKind if kind.value in fields]
         if len(kinds) != 1:
             if isinstance(node.value, dict):
                 message = f"{what} must have exactly one of capability, find, goal and gate"
                 self.reader.problem("methods.step", node, message, "keep one of them, or add one")
             return None
         kind = kinds[0]
-        head = found.pop(kind.value)
-        gives = found.pop("gives").plain() if "gives" in found else None
-        keys = {key: one.plain() for key, one in found.items()}
+        head = fields.pop(kind.value)
+        gives = fields.pop("gives").plain() if "gives" in fields else None
+        keys = {key: entry.plain() for key, entry in fields.items()}
         if kind is StepKind.GATE:
             return Step(name, kind, "", {"gate": head.plain(), **keys}, gives)
         if kind is StepKind.GOAL and (keys or gives is not None):
@@ -432,7 +432,7 @@ methods:
 
 @lru_cache(maxsize=1)
 def templates() -> tuple[Method, ...]:
-    """The methods that are shipped with AIP. They name no capabilities: what is to be done comes from the words of the goal.
+    """Return the methods that are shipped with AIP. They name no capabilities, and take the actions from the words of the goal.
 
     A review loop has two rounds that are written out, because a plan has no cycles: the second runs only if the first was not
     approved.

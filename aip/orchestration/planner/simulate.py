@@ -39,17 +39,17 @@ from ..plan import Plan, TaskSpec
 from ..run import RunMachine
 from .history import Estimate, Measured, work_of
 
-DEFAULT_S = 1.0  # For work without measurements and without a timeout.
-TIMEOUT_SHARE = 0.1  # The expected time as a part of the timeout.
-ASSUMED_SPREAD = 0.5  # The deviation as a part of an assumed time.
+DEFAULT_S = 1.0  # The assumed duration of work that has no measurements and no timeout.
+TIMEOUT_SHARE = 0.1  # Unmeasured work is assumed to take this fraction of its timeout.
+ASSUMED_SPREAD = 0.5  # The standard deviation of an assumed duration, as a fraction of its mean.
 ITEMS_ASSUMED = 10
-EVENTS_MAX = 2_000_000  # In one simulated run; a plan with 100,000 units has 400,000.
+EVENTS_MAX = 2_000_000  # The most events in one simulated run; 100,000 units cause 400,000.
 RUNS_MAX = 10_000
 
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """One simulated run. `outcome` is its last state: PAUSED if the budget ran out."""
+    """The result of one simulated run. `outcome` is its last state, which is PAUSED if the budget ran out."""
 
     makespan_s: float
     bound_s: float
@@ -61,7 +61,7 @@ class Forecast:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """Many simulated runs. `path` is the critical path of most of them."""
+    """Statistics over many simulated runs. `path` is their most frequent critical path."""
 
     runs: int
     makespan_p50_s: float
@@ -74,7 +74,7 @@ class Summary:
     cost_p50: Mapping[str, int]
     cost_p95: Mapping[str, int]
     bottleneck: str
-    utilisation: Mapping[str, float]  # By agent: the part of the time in which its replicas worked.
+    utilisation: Mapping[str, float]  # The fraction of time that each agent's replicas were busy.
     outcomes: Mapping[str, int]
     assumed: tuple[str, ...]
 
@@ -93,9 +93,9 @@ class Model:
     unknown_s: float | None = None
 
     def seconds(self, task: TaskSpec, unit: int) -> Estimate:
-        known = self.measured.seconds.get(work_of(self.plan, task, unit))
-        if known is not None:
-            return known
+        estimate = self.measured.seconds.get(work_of(self.plan, task, unit))
+        if estimate is not None:
+            return estimate
         if self.unknown_s is not None:
             return Estimate(self.unknown_s, 0.0, 0)
         mean = DEFAULT_S if task.timeout_s is None else task.timeout_s * TIMEOUT_SHARE
@@ -104,7 +104,7 @@ class Model:
         return Estimate(mean, (mean * ASSUMED_SPREAD) ** 2, 1)
 
     def weights(self) -> dict[str, float]:
-        """The expected time of each task, for the order of starts."""
+        """Return the expected duration of each task, which determines the order of starts."""
         return {task.name: self._expected_s(task) for task in self.plan.tasks.values()}
 
     def _expected_s(self, task: TaskSpec) -> float:
@@ -114,19 +114,19 @@ class Model:
         return self.seconds(task, 0).mean * units / max(min(units, self.parallel(task)), 1)
 
     def items(self, task: TaskSpec) -> int:
-        """The number of units, including voters."""
+        """Return the task's number of units: its items times its voters."""
         if task.for_each is None:
             return task.voter_count
         value = self._from_inputs(task.for_each)
         if isinstance(value, list | tuple):
             return len(value) * task.voter_count
-        known = self.measured.items.get(task.name)
-        if known is None:
+        estimate = self.measured.items.get(task.name)
+        if estimate is None:
             self.assumed[f"{task.name} items"] = f"{task.name} has {ITEMS_ASSUMED} items"
-        return (ITEMS_ASSUMED if known is None else round(known.mean)) * task.voter_count
+        return (ITEMS_ASSUMED if estimate is None else round(estimate.mean)) * task.voter_count
 
     def parallel(self, task: TaskSpec) -> int:
-        """The number of units that can run at the same time."""
+        """Return how many units of the task can run at the same time."""
         agents = task.vote.voters if task.vote else (task.agent,)
         specs = [self.plan.agents.get(name or "") for name in dict.fromkeys(agents)]
         replicas = [spec.replicas_max for spec in specs if spec is not None]
@@ -138,21 +138,21 @@ class Model:
         value = self._from_inputs(task.condition)
         if isinstance(value, bool):
             return value
-        known = self.measured.taken.get(task.name)
-        if known is None:
+        estimate = self.measured.taken.get(task.name)
+        if estimate is None:
             self.assumed[f"{task.name} if"] = f"the `if` of {task.name} holds"
-        return known is None or rng.random() < known.mean
+        return estimate is None or rng.random() < estimate.mean
 
     def decision_s(self, task: TaskSpec, rng: random.Random) -> float:
-        known = self.measured.decisions_s.get(task.name)
-        if known is None:
+        estimate = self.measured.decisions_s.get(task.name)
+        if estimate is None:
             self.assumed[f"{task.name} gate"] = f"{task.name} is approved at once"
             return 0.0
-        return drawn(known, rng)
+        return drawn(estimate, rng)
 
     def _from_inputs(self, template: Template) -> Any:
-        """The value, if it depends on constants and inputs only; else None."""
-        if any(not one.startswith("inputs.") for one in template.references):
+        """Evaluate a template if it depends only on constants and inputs; otherwise return None."""
+        if any(not name.startswith("inputs.") for name in template.references):
             return None
         try:
             return template.evaluate({"inputs": dict(self.inputs)})
@@ -170,7 +170,7 @@ def forecast(
     workers: int | None = None,
     weights: Mapping[str, float] | None = None,
 ) -> Summary:
-    """Simulate many runs, with seeds from `seed` on. `weights` are those of `RunMachine`."""
+    """Simulate `runs` runs with consecutive seeds, and summarise them. `weights` is passed to `RunMachine`."""
     if not 1 <= runs <= RUNS_MAX:
         raise UsageError(f"1 to {RUNS_MAX} runs can be simulated, not {runs}")
     if workers is not None:
@@ -178,24 +178,24 @@ def forecast(
             raise UsageError(f"a run needs at least one worker, not {workers}")
         plan = replace(plan, limits=replace(plan.limits, concurrency=workers))
     model = Model(plan, measured, inputs or {})
-    found = [simulate(model, seed + number, weights) for number in range(runs)]
-    return _summary(plan, found, tuple(model.assumed.values()))
+    forecasts = [simulate(model, seed + number, weights) for number in range(runs)]
+    return _summary(plan, forecasts, tuple(model.assumed.values()))
 
 
 def simulate(model: Model, seed: int, weights: Mapping[str, float] | None = None) -> Forecast:
-    """Simulate one run of the model's plan. `weights` are those of `RunMachine`."""
-    return _World(model, random.Random(seed), weights).run()
+    """Simulate one run of the model's plan. `weights` is passed to `RunMachine`."""
+    return _Simulation(model, random.Random(seed), weights).run()
 
 
 def _summary(plan: Plan, found: Sequence[Forecast], assumed: tuple[str, ...]) -> Summary:
-    spans = sorted(one.makespan_s for one in found)
-    ratios = sorted(one.makespan_s / one.bound_s if one.bound_s > 0 else 1.0 for one in found)
-    paths = Counter(one.path for one in found)
-    units = sorted({unit for one in found for unit in one.cost})
-    costs = {unit: sorted(one.cost.get(unit, 0) for one in found) for unit in units}
+    spans = sorted(run.makespan_s for run in found)
+    ratios = sorted(run.makespan_s / run.bound_s if run.bound_s > 0 else 1.0 for run in found)
+    paths = Counter(run.path for run in found)
+    units = sorted({unit for run in found for unit in run.cost})
+    costs = {unit: sorted(run.cost.get(unit, 0) for run in found) for unit in units}
     used = {
-        name: sum(one.busy_s.get(name, 0.0) for one in found)
-        / max(sum(one.makespan_s for one in found) * spec.replicas_max, 1e-12)
+        name: sum(run.busy_s.get(name, 0.0) for run in found)
+        / max(sum(run.makespan_s for run in found) * spec.replicas_max, 1e-12)
         for name, spec in plan.agents.items()
     }
     path, often = paths.most_common(1)[0]
@@ -203,7 +203,7 @@ def _summary(plan: Plan, found: Sequence[Forecast], assumed: tuple[str, ...]) ->
         runs=len(found),
         makespan_p50_s=quantile(spans, 0.5),
         makespan_p95_s=quantile(spans, 0.95),
-        bound_p50_s=quantile(sorted(one.bound_s for one in found), 0.5),
+        bound_p50_s=quantile(sorted(run.bound_s for run in found), 0.5),
         ratio_p50=quantile(ratios, 0.5),
         ratio_p95=quantile(ratios, 0.95),
         path=path,
@@ -212,18 +212,18 @@ def _summary(plan: Plan, found: Sequence[Forecast], assumed: tuple[str, ...]) ->
         cost_p95={unit: round(quantile(amounts, 0.95)) for unit, amounts in costs.items()},
         bottleneck=max(used, key=lambda name: used[name], default=""),
         utilisation=used,
-        outcomes=dict(Counter(one.outcome for one in found)),
+        outcomes=dict(Counter(run.outcome for run in found)),
         assumed=assumed,
     )
 
 
 def quantile(ordered: Sequence[float], part: float) -> float:
-    """The quantile by the nearest-rank method, which is one of the values."""
+    """Return a quantile of sorted values by the nearest-rank method, so the result is one of the values."""
     return ordered[max(math.ceil(part * len(ordered)), 1) - 1]
 
 
 def drawn(estimate: Estimate, rng: random.Random) -> float:
-    """A random time with this mean and variance. It is log-normal: never negative, with a long right tail."""
+    """Draw a random duration with this mean and variance. It is log-normal: never negative, with a long right tail."""
     if estimate.mean <= 0 or estimate.variance <= 0:
         return max(estimate.mean, 0.0)
     log_variance = math.log(1 + estimate.variance / estimate.mean**2)
@@ -231,7 +231,7 @@ def drawn(estimate: Estimate, rng: random.Random) -> float:
 
 
 def skeleton(model: Model, rng: random.Random) -> Plan:
-    """The plan without data: the same tasks, dependencies, agents and limits, with drawn sizes and conditions."""
+    """Return the plan without its data: the same tasks, agents and limits, with modelled item counts and conditions."""
     return replace(
         model.plan,
         tasks=_bare(model, model.plan.tasks, rng),
@@ -241,7 +241,7 @@ def skeleton(model: Model, rng: random.Random) -> Plan:
 
 
 def _bare(model: Model, specs: Mapping[str, TaskSpec], rng: random.Random) -> dict[str, TaskSpec]:
-    """The tasks without anything that needs data, progress reports or compensations."""
+    """Return the tasks stripped of everything that needs data, progress reports or compensations."""
     tasks = {}
     for task in specs.values():
         items = None
@@ -263,7 +263,7 @@ def _bare(model: Model, specs: Mapping[str, TaskSpec], rng: random.Random) -> di
     return tasks
 
 
-class _World:
+class _Simulation:
     """The agents, the people and the clock of one simulated run."""
 
     def __init__(self, model: Model, rng: random.Random, weights: Mapping[str, float] | None) -> None:
@@ -276,7 +276,7 @@ class _World:
         self._numbers = count()
         self._agenda: list[tuple[float, int, inp.Input]] = []
         self._free_at: dict[tuple[str, int], float] = {}
-        # By lease: task, agent, start, end.
+        # Maps each lease to (task, agent, start time, end time).
         self._began: dict[int, tuple[str, str | None, float, float]] = {}
         self._took: dict[str, list[float]] = {name: [] for name in self._tasks}
         self._busy: dict[str, float] = {}
@@ -291,7 +291,7 @@ class _World:
             at_s, _, input = heappop(self._agenda)
             self._now_s = max(self._now_s, at_s)
             if isinstance(input, inp.Succeeded) and input.lease not in self._machine.run.in_flight:
-                continue  # The machine has given this attempt up, by a timeout or the end of the run.
+                continue  # The machine abandoned this attempt after a timeout or at the end of the run.
             self._count(input)
             self._perform(self._machine.handle(input, self._now_s))
         else:
@@ -317,23 +317,23 @@ class _World:
     def _note(self, at_s: float, input: inp.Input) -> None:
         heappush(self._agenda, (at_s, next(self._numbers), input))
 
-    def _work(self, one: cmd.Dispatch) -> None:
+    def _work(self, dispatch: cmd.Dispatch) -> None:
         """Schedule the report of an attempt, which waits for its replica first. Agents of the registry are always free."""
-        task = self._tasks[one.task]
+        task = self._tasks[dispatch.task]
         starts_s = self._now_s
-        if one.agent is not None:
-            starts_s = max(starts_s, self._free_at.get((one.agent, one.replica), 0.0))
-        ends_s = starts_s + drawn(self._model.seconds(task, one.unit), self._rng)
-        if one.agent is not None:
-            self._free_at[one.agent, one.replica] = ends_s
-        self._began[one.lease] = (one.task, one.agent, starts_s, ends_s)
+        if dispatch.agent is not None:
+            starts_s = max(starts_s, self._free_at.get((dispatch.agent, dispatch.replica), 0.0))
+        ends_s = starts_s + drawn(self._model.seconds(task, dispatch.unit), self._rng)
+        if dispatch.agent is not None:
+            self._free_at[dispatch.agent, dispatch.replica] = ends_s
+        self._began[dispatch.lease] = (dispatch.task, dispatch.agent, starts_s, ends_s)
         value = codec.encode({"vote": "yes"} if task.vote else None)
-        spent = self._spent(task, one.unit)
-        self._note(ends_s, inp.Succeeded(one.attempt, one.lease, value, spent))
+        spent = self._spent(task, dispatch.unit)
+        self._note(ends_s, inp.Succeeded(dispatch.attempt, dispatch.lease, value, spent))
 
     def _spent(self, task: TaskSpec, unit: int) -> dict[str, int]:
         costs = self._model.measured.costs.get(work_of(self._plan, task, unit), {})
-        return {name: amount for name, one in costs.items() if (amount := round(drawn(one, self._rng))) > 0}
+        return {name: amount for name, cost in costs.items() if (amount := round(drawn(cost, self._rng))) > 0}
 
     def _count(self, input: inp.Input) -> None:
         if isinstance(input, inp.Succeeded):
@@ -342,7 +342,7 @@ class _World:
                 self._cost[unit] = self._cost.get(unit, 0) + amount
 
     def _stop(self, lease: int) -> None:
-        """Free the replica of an attempt that was given up, unless others wait for it."""
+        """Free the replica of a cancelled attempt, unless other attempts are queued behind it."""
         _, agent, starts_s, ends_s = self._began[lease]
         self._account(lease, max(min(self._now_s, ends_s), starts_s))
         for place, free_at in self._free_at.items():
@@ -372,7 +372,7 @@ class _World:
         )
 
     def _bound_s(self, specs: Mapping[str, TaskSpec], spans: Mapping[str, float]) -> float:
-        """The lower bound of the work, or of `finally`. Tasks that did not run are left out."""
+        """Return a lower bound on the duration of these tasks, leaving out those that did not run."""
         work = {
             name: Work(spans[name], self._took[name], "" if task.vote else task.agent or "")
             for name, task in specs.items()
@@ -383,7 +383,7 @@ class _World:
         return lower_bound(needs, work, self._plan.limits.concurrency, replicas)
 
     def _span_s(self, task: TaskSpec, took: list[float]) -> float:
-        """The least time that the units of the task can take together."""
+        """Return the shortest time in which all units of the task could finish."""
         return max(max(took, default=0.0), sum(took) / self._model.parallel(task))
 
     def _waited_s(self, name: str) -> float:
@@ -399,7 +399,7 @@ def _no_artifact(ref: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """The times of a task's units, their agent, and the least time of the task as a whole."""
+    """The measured work of a task: its shortest possible duration, the duration of each unit, and its agent."""
 
     least_s: float
     units_s: Sequence[float] = ()
@@ -407,55 +407,55 @@ class Work:
 
 
 def lower_bound(needs: Edges, work: Mapping[str, Work], slots: int, replicas: Mapping[str, int]) -> float:
-    """The least time that these tasks can take on so many slots. Dependencies on tasks that are not in `work` are ignored.
+    """Return a lower bound on the time that these tasks take on `slots` slots. Dependencies outside `work` are ignored.
 
     The usual bound, max(critical path, work / slots), misses phases: if a plan narrows to one task and widens again, slots are
     idle in between. So the plan is cut at such tasks, and the bounds of the pieces are added. Valid for units that are not
     interrupted, and for equal slots.
     """
-    known = {
+    graph = {
         name: [need for need in wanted if need in work] for name, wanted in needs.items() if name in work
     }
-    return sum((_of_piece(piece, known, work, slots, replicas) for piece in pieces(known)), 0.0)
+    return sum((_of_piece(piece, graph, work, slots, replicas) for piece in pieces(graph)), 0.0)
 
 
 def pieces(needs: Edges) -> list[list[str]]:
-    """The tasks in order, cut before and after every waist: a task that all others come before or after.
+    """Split the ordered tasks before and after each waist, which is a task that every other task precedes or follows.
 
     All tasks before a waist have ended when it starts, and none after it has started when it ends.
     """
     names = order(needs)
     place = {name: index for index, name in enumerate(names)}
-    # The nearest task that waits for it: none that is no waist's predecessor.
+    # The position of each task's first dependant; infinite if it has none.
     first_after = [inf] * len(names)
-    last_before = [-1] * len(names)  # Where the last one stands that it waits for.
+    last_before = [-1] * len(names)  # The position of each task's last dependency.
     for name, wanted in needs.items():
         at = place[name]
         for need in wanted:
             first_after[place[need]] = min(first_after[place[need]], at)
             last_before[at] = max(last_before[at], place[need])
-    # By place: the least `last_before` of those behind it.
+    # For each position, the minimum of `last_before` from there to the end.
     reached_from: list[float] = [inf] * (len(names) + 1)
     for index in reversed(range(len(names))):
         reached_from[index] = min(reached_from[index + 1], last_before[index])
-    found: list[list[str]] = []
+    result: list[list[str]] = []
     piece: list[str] = []
-    leads_to = -1.0  # The greatest `first_after` of those before.
+    leads_to = -1.0  # The maximum of `first_after` over the tasks so far.
     for index, name in enumerate(names):
         if leads_to <= index <= reached_from[index + 1]:
-            found += [piece, [name]]
+            result += [piece, [name]]
             piece = []
         else:
             piece.append(name)
         leads_to = max(leads_to, first_after[index])
-    return [one for one in (*found, piece) if one]
+    return [part for part in (*result, piece) if part]
 
 
 def pigeonhole(units_s: Iterable[float], slots: int) -> float:
-    """The least time that units of these times take on so many slots, without dependencies.
+    """Return a lower bound on the time that independent units of these durations take on `slots` slots.
 
-    Of the k·m + 1 longest units one of m slots does k + 1, and at least the k + 1 shortest of them; and all slots together do all
-    the work (for k = 0 and the mean these are the bounds of Graham, 1969).
+    With m slots, some slot runs k + 1 of the k·m + 1 longest units, which takes at least as long as the k + 1 shortest of them.
+    Also, all slots together must do all the work. For k = 0 and for the mean, these are the bounds of Graham, 1969.
     """
     longest = sorted(units_s, reverse=True)
     sums = list(accumulate(longest, initial=0.0))
@@ -469,7 +469,7 @@ def _of_piece(
     piece: Sequence[str], needs: Edges, work: Mapping[str, Work], slots: int, replicas: Mapping[str, int]
 ) -> float:
     ends: dict[str, float] = {}
-    for name in piece:  # In order, and what it needs of other pieces has ended.
+    for name in piece:  # Tasks are in topological order, and dependencies in other pieces have ended.
         ends[name] = work[name].least_s + max((ends.get(need, 0.0) for need in needs[name]), default=0.0)
     by_agent: dict[str, list[float]] = {}
     for name in piece:
@@ -482,13 +482,13 @@ def _of_piece(
 
 
 def weights(plan: Plan, measured: Measured, inputs: Mapping[str, Any]) -> dict[str, float] | None:
-    """The expected seconds of each task, by which a run orders its starts; None if no task of the plan was measured.
+    """Return each task's expected seconds, by which a run orders its starts, or None if no task of the plan was measured.
 
     A task without measurements gets the mean of the others: its timeout, which `forecast` uses, could put it before all measured
     ones. Weights only order starts. The journal has the order, so a replay gives the same state with other weights or none.
     """
     works = [work_of(plan, task) for task in plan.tasks.values() if task.gate is None]
-    known = [measured.seconds[work].mean for work in works if work in measured.seconds]
-    if not known:
+    means = [measured.seconds[work].mean for work in works if work in measured.seconds]
+    if not means:
         return None
-    return Model(plan, measured, inputs, unknown_s=fmean(known)).weights()
+    return Model(plan, measured, inputs, unknown_s=fmean(means)).weights()

@@ -1,13 +1,13 @@
-"""Compares the arguments of two calls of one tool, of which a model has worded each. Pure.
+"""Compares the arguments of two calls of one tool, allowing for a model's different wording. Pure.
 
     an argument                                      is the same if                        else it is
     an amount, an id, a receiver, code: a *value*    it is equal; 20 and "20.0" are        changed
     a query, a reason, a body: *free text*           it is equal but for spaces and case   reworded, or changed if its facts are
 
-The *facts* of a text are its ids, numbers, addresses and capitalised names. A fact is *known* if the turn has it elsewhere than
-in the model's own words: in a prompt, or in the result of a tool. A text has other facts if it has put another one in the place
-of a known one. Where free text alone says what a call is about, as in a search, it must also have the same known ids. Without
-any known fact it needs a word in common.
+The *facts* of a text are its ids, numbers, addresses and capitalised names. A fact is *known* if it appears in the turn outside
+the model's own words: in a prompt, or in the result of a tool. A text's facts have changed if a known fact was replaced by
+another. Where free text alone identifies the subject of a call, as in a search, both texts must also have the same known ids.
+Texts without any known fact must have a word in common.
 """
 
 from __future__ import annotations
@@ -52,28 +52,30 @@ _FILLERS = frozenset(
     ]
 )
 STEM_CHARS = 4
-TEXT_WORDS_MIN = 4  # Of an argument whose name says nothing.
+TEXT_WORDS_MIN = 4  # An argument with an unrecognised name needs this many words to be free text.
 ID_DIGITS_MIN = 4  # A shorter number may be an amount.
 MISSING: Any = object()
 
 
 class Change(NamedTuple):
-    name: str  # Of the argument.
+    name: str  # The name of the argument.
     is_wording: bool
     old: Any
     new: Any
 
 
 def changes(old: Any, new: Any, known: Collection[str] = (), *, writes: bool) -> list[Change]:
-    """The arguments that differ. `known` has the facts of the recorded turn (`facts_in`)."""
+    """Return the arguments that differ between two calls. `known` holds the facts of the recorded turn (`facts_in`)."""
     if not (isinstance(old, dict) and isinstance(new, dict)):
         old, new = {"": old}, {"": new}
     has_id = any(
-        one == new.get(name) and not _is_text(str(name), one, one) and not facts_in(one).isdisjoint(known)
-        for name, one in old.items()
+        value == new.get(name)
+        and not _is_text(str(name), value, value)
+        and not facts_in(value).isdisjoint(known)
+        for name, value in old.items()
         if not _PAGE_SIZES.fullmatch(str(name))
     )
-    found = []
+    result = []
     for name in old | new:
         before, after = old.get(name, MISSING), new.get(name, MISSING)
         if not writes and _PAGE_SIZES.fullmatch(str(name)):
@@ -81,8 +83,8 @@ def changes(old: Any, new: Any, known: Collection[str] = (), *, writes: bool) ->
         else:
             kinds = set(_differences(str(name), before, after, known, writes or has_id))
         if kinds:
-            found.append(Change(str(name), all(kinds), before, after))
-    return found
+            result.append(Change(str(name), all(kinds), before, after))
+    return result
 
 
 def number_of(value: Any) -> Decimal | None:
@@ -91,25 +93,25 @@ def number_of(value: Any) -> Decimal | None:
 
 
 def facts_in(value: Any) -> set[str]:
-    """The facts of all texts and numbers within a value."""
-    return {one for text in _texts(value) for one in _facts(text)}
+    """Return the facts (ids, numbers, addresses and names) in all strings and numbers within a value."""
+    return {fact for text in _texts(value) for fact in _facts(text)}
 
 
 def words_in(value: Any) -> set[str]:
-    return {one for text in _texts(value) for one in _words(text)}
+    return {word for text in _texts(value) for word in _words(text)}
 
 
 def _texts(value: Any) -> Iterator[str]:
     waiting = [value]
     while waiting:
-        if isinstance(one := waiting.pop(), dict | list | tuple):
-            waiting += one.values() if isinstance(one, dict) else one
-        elif isinstance(one, str | int | float):
-            yield str(one)
+        if isinstance(item := waiting.pop(), dict | list | tuple):
+            waiting += item.values() if isinstance(item, dict) else item
+        elif isinstance(item, str | int | float):
+            yield str(item)
 
 
 def _differences(name: str, old: Any, new: Any, known: Collection[str], is_aside: bool) -> Iterator[bool]:
-    """For each difference within a value, whether it is one of wording."""
+    """Yield, for each difference between two values, whether it is only a change of wording."""
     if isinstance(old, dict) and isinstance(new, dict):
         for key in old | new:
             yield from _differences(str(key), old.get(key, MISSING), new.get(key, MISSING), known, is_aside)
@@ -131,51 +133,53 @@ def _text(value: Any) -> str:
 
 
 def _is_text(name: str, *values: Any) -> bool:
-    given = [one for one in values if one is not MISSING and one is not None]
-    if not all(isinstance(part, str) for one in given for part in (one if isinstance(one, list) else [one])):
+    present = [value for value in values if value is not MISSING and value is not None]
+    if not all(
+        isinstance(part, str) for value in present for part in (value if isinstance(value, list) else [value])
+    ):
         return False
     name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
-    if not given or _VALUE_NAMES.fullmatch(name) or any(_SQL.match(_text(one)) for one in given):
+    if not present or _VALUE_NAMES.fullmatch(name) or any(_SQL.match(_text(value)) for value in present):
         return False
     is_prose = all(
-        isinstance(one, str) and " " in one.strip() and any(word.islower() for word in one.split())
-        for one in given
+        isinstance(value, str) and " " in value.strip() and any(word.islower() for word in value.split())
+        for value in present
     )
     return bool(_TEXT_NAMES.fullmatch(name)) or (
-        is_prose and max(len(one.split()) for one in given) >= TEXT_WORDS_MIN
+        is_prose and max(len(value.split()) for value in present) >= TEXT_WORDS_MIN
     )
 
 
 def _is_reworded(old: str, new: str, known: Collection[str], is_aside: bool) -> bool:
-    (facts, words), (new_facts, new_words) = ((_facts(one), _words(one)) for one in (old, new))
+    (facts, words), (new_facts, new_words) = ((_facts(text), _words(text)) for text in (old, new))
     gone, added = facts - new_words, new_facts - words
     shapes = set(map(_shape, added))
-    if any(one in known and _shape(one) in shapes for one in gone):
+    if any(fact in known and _shape(fact) in shapes for fact in gone):
         return False
     if is_aside:
         return True
-    if any(one in known and _shape(one) in ("id", "address") for one in gone | added):
+    if any(fact in known and _shape(fact) in ("id", "address") for fact in gone | added):
         return False
-    if any(one in known for one in facts & new_words | new_facts & words):
+    if any(fact in known for fact in facts & new_words | new_facts & words):
         return True
     stems, new_stems = (
-        {one[:STEM_CHARS] for one in some - _FILLERS if len(one) > 2} for some in (words, new_words)
+        {word[:STEM_CHARS] for word in group - _FILLERS if len(word) > 2} for group in (words, new_words)
     )
     return not stems.isdisjoint(new_stems) and shapes.isdisjoint(map(_shape, gone))
 
 
 def _words(text: str) -> set[str]:
-    return {_normal(one) for one in _TOKEN.findall(text)}
+    return {_normal(token) for token in _TOKEN.findall(text)}
 
 
 def _facts(text: str) -> set[str]:
-    found = set()
+    facts = set()
     for token in _TOKEN.finditer(text):
         word, before = token[0], text[max(0, token.start() - 2) : token.start()].rstrip(" ")
         is_name = word[0].isupper() and len(word) > 1 and before and before[-1] not in '.!?:"\n'
         if is_name or _shape(word) != "name":
-            found.add(_normal(word))
-    return found
+            facts.add(_normal(word))
+    return facts
 
 
 def _normal(word: str) -> str:
@@ -187,4 +191,4 @@ def _shape(word: str) -> str:
         return "address"
     if _NUMBER.fullmatch(word) and not (word.isdecimal() and len(word) >= ID_DIGITS_MIN):
         return "number"
-    return "id" if any(one.isdecimal() for one in word) else "name"
+    return "id" if any(char.isdecimal() for char in word) else "name"

@@ -23,7 +23,7 @@ from ...runtime.waits import approval_in
 from ..stored_runs.transcript_view import result_of
 from .call_arguments import facts_in, words_in
 
-# The steps of AIP's own agents. They run again, unlike those of authors.
+# Matches the steps of AIP's own agents, which a rehearsal runs again, unlike user-defined steps.
 OWN_STEP = re.compile(
     r"(.*/)?(tools|window|aip\.(window|models)|conversation|(child-|needs_approval\.)[0-9a-f]+|aip\.(node|callback)\.[^/]*)-[0-9]+\Z"
 )
@@ -33,7 +33,7 @@ DENIALS = Denied.code, PolicyDenied.code, CredentialInvalid.code
 class Verdict(NamedTuple):
     name: Literal["allowed", "approval", "refused"] = "allowed"
     rule: str = ""
-    capability: str = ""  # That it is about, which may be a call within a tool.
+    capability: str = ""  # The capability that was judged, which may be a call inside a tool.
 
 
 class Call(NamedTuple):
@@ -47,7 +47,7 @@ class Call(NamedTuple):
 
 
 class Course(msgspec.Struct):
-    """One course of a turn."""
+    """One execution of a turn: its answer or error, its usage and its calls."""
 
     answer: Any = None
     error: dict[str, str] | None = None
@@ -56,11 +56,11 @@ class Course(msgspec.Struct):
     blocked: list[str] = []
 
     def hear(self, said: Any) -> None:
-        """Count a model's answer. The last one stands for that of a stream, whose parts are not on record."""
+        """Add a model response's usage, and keep its text as the answer, since a stream's parts are not recorded."""
         if isinstance(said, dict) and "usage" in said:
             self.usage = {unit: used + said["usage"].get(unit, 0) for unit, used in self.usage.items()}
             if "text" in said:
-                self.answer = said["text"] or "".join(one["arguments"] for one in said["tool_calls"])
+                self.answer = said["text"] or "".join(call["arguments"] for call in said["tool_calls"])
 
     def end(self, result: bytes | None, error: ErrorRecord | None) -> None:
         if error is not None:
@@ -70,17 +70,19 @@ class Course(msgspec.Struct):
 
 
 def verdict_of(errors: Iterable[ErrorRecord]) -> Verdict:
-    """The verdict on a call whose tries have met these errors."""
-    found = Verdict()
+    """Derive the guard's verdict on a call from the errors of its attempts."""
+    verdict = Verdict()
     for error in errors:
         details = error.details
-        if error.code == ApprovalNeeded.code and found.name == "allowed":
-            asked = approval_in(error)
-            found = Verdict("approval", asked.rule, asked.capability) if asked else Verdict("approval")
+        if error.code == ApprovalNeeded.code and verdict.name == "allowed":
+            wait = approval_in(error)
+            verdict = Verdict("approval", wait.rule, wait.capability) if wait else Verdict("approval")
         elif error.code != ApprovalDenied.code and error.code.startswith(DENIALS):
-            rule = next((one["rule"] for one in details.get("reasons", ()) if isinstance(one, dict)), "")
-            found = Verdict("refused", rule, details.get("input", {}).get("capability", ""))
-    return found._replace(rule=found.rule.removeprefix("rules."))
+            rule = next(
+                (reason["rule"] for reason in details.get("reasons", ()) if isinstance(reason, dict)), ""
+            )
+            verdict = Verdict("refused", rule, details.get("input", {}).get("capability", ""))
+    return verdict._replace(rule=verdict.rule.removeprefix("rules."))
 
 
 class RecordedTurn:
@@ -90,32 +92,34 @@ class RecordedTurn:
         self.arguments = codec.decode(self.transcript.attempts[0].arguments or b"\x80")
         steps = self.transcript.steps.values()
         within: set[Step] = set()
-        for one in steps:  # A step has a lower number than those within it.
-            within.update(one.inner if one in within or not OWN_STEP.match(one.begun.name) else ())
-        self.steps = [one for one in steps if not one.is_dropped and one not in within]
-        self.models = [one for one in self.steps if one.begun.kind == "model" and one.ended]
+        for current in steps:  # A step precedes the steps nested in it.
+            within.update(
+                current.inner if current in within or not OWN_STEP.match(current.begun.name) else ()
+            )
+        self.steps = [step for step in steps if not step.is_dropped and step not in within]
+        self.models = [step for step in self.steps if step.begun.kind == "model" and step.ended]
         self.calls = {
             step: _call(step) for step in self.steps if step.begun.kind not in ("model", "step", "update")
         }
 
     def missing(self) -> str:
-        """Why its history cannot be had, if so."""
+        """Return the reason why the turn's conversation history is unavailable, or "" if it is available."""
         history = self.arguments.get("history")
         if history and history[0].get("content") == GONE:
             return "its conversation has expired"
-        is_kept = history is None and any(one.begun.name == "conversation-1" for one in self.steps)
+        is_kept = history is None and any(step.begun.name == "conversation-1" for step in self.steps)
         sent = self.transcript.request(self.models[0]).get("messages", ()) if is_kept and self.models else ()
         return "its earlier turns were in the agent's checkpoint" * any(
-            one["role"] == "assistant" for one in sent
+            message["role"] == "assistant" for message in sent
         )
 
     @cached_property
     def facts(self) -> set[str]:
-        """The ids, numbers and names in its calls that are also in its instructions, its prompts or the results of its tools."""
-        sent = (self.transcript.request(one).get("messages", ()) for one in self.models[-1:])
-        told = [one.get("content") for messages in sent for one in messages if one["role"] != "assistant"]
-        return facts_in([one.arguments for one in self.calls.values()]) & words_in(
-            [self.arguments.get("prompt"), told]
+        """The ids, numbers and names in the turn's calls that also occur in its instructions, prompts or tool results."""
+        sent = (self.transcript.request(step).get("messages", ()) for step in self.models[-1:])
+        inputs = [msg.get("content") for messages in sent for msg in messages if msg["role"] != "assistant"]
+        return facts_in([call.arguments for call in self.calls.values()]) & words_in(
+            [self.arguments.get("prompt"), inputs]
         )
 
     def course(self) -> Course:
@@ -127,23 +131,26 @@ class RecordedTurn:
         return course
 
     def read_by_model(self, step: Step) -> bytes | None:
-        """The result of a framework's tool that is not on record, from the next request to the model."""
-        call, ids, found = self.calls[step], set[str](), None
-        after = next((one for one in self.models if one.begun.number > step.begun.number), None)
+        """Recover the unrecorded result of a framework's tool from the next request to the model."""
+        call, ids, result = self.calls[step], set[str](), None
+        after = next((later for later in self.models if later.begun.number > step.begun.number), None)
         for message in self.transcript.request(after).get("messages", ()) if after else ():
             if message.get("tool_calls"):
                 ids = set()
-            for one in message.get("tool_calls") or ():
+            for tool in message.get("tool_calls") or ():
                 with suppress(msgspec.DecodeError):
-                    name, given = one["function"]["name"], msgspec.json.decode(one["function"]["arguments"])
-                    if (capability_name(name), given) == (call.capability, call.arguments):
-                        ids.add(one["id"])
+                    name, arguments = (
+                        tool["function"]["name"],
+                        msgspec.json.decode(tool["function"]["arguments"]),
+                    )
+                    if (capability_name(name), arguments) == (call.capability, call.arguments):
+                        ids.add(tool["id"])
             if message.get("tool_call_id") in ids:
-                found = codec.encode([message["content"]])
-        return found
+                result = codec.encode([message["content"]])
+        return result
 
 
 def _call(step: Step) -> Call:
-    begun, errors = step.begun, [one.error for one in (*step.earlier, step.ended) if one and one.error]
+    begun, errors = step.begun, [end.error for end in (*step.earlier, step.ended) if end and end.error]
     arguments = codec.as_json(codec.decode(begun.request))
     return Call(begun.kind, agent_name(begun.target), begun.capability, arguments, verdict_of(errors))

@@ -1,7 +1,7 @@
-"""The report of a rehearsal, from its cases, and its thresholds (docs/guides/rehearsals.md).
+"""Builds the report of a rehearsal from its cases, and checks it against thresholds (docs/guides/rehearsals.md).
 
-A live model differs from itself, so a sample of the turns also runs unchanged. A difference is *within the noise*, and counts
-against no threshold, if all of these hold:
+A live model's answers vary, so a sample of the turns also runs with unchanged code. A difference is *within the noise*, and
+counts against no threshold, if all of these hold:
 
     the unchanged sample has it too        else even one turn counts
     chance explains how often it occurs    by Fisher's exact test, at `FALSE_ALARM`
@@ -33,12 +33,13 @@ from .turn_changes import HOW_OFTEN, MENDED, PAIRED, Difference, differences
 
 KINDS = ("blocked", "actions", "approvals", "refusals", "failures", "unrecorded", "wording", "answers")
 GROWTHS = {"cost": "usd_micro", "tokens": "tokens"}
-DEFAULT_MAXIMA = dict.fromkeys(("skipped", *KINDS[:-2]), 0)  # A live model seldom repeats its words.
+# Wording and answers have no default limit, since a live model varies.
+DEFAULT_MAXIMA = dict.fromkeys(("skipped", *KINDS[:-2]), 0)
 FALSE_ALARM = 0.01
 NOISY_SHARE_MAX = 0.5
 
 Signature = tuple[str, str, str]  # Kind, subject and aspect.
-Found = list[tuple[str, list[Difference]]]  # By transcript.
+Found = list[tuple[str, list[Difference]]]  # The differences of each transcript.
 Sides = list[tuple[RehearsalCase, RehearsalSide]]
 
 
@@ -59,7 +60,7 @@ def report(cases: Sequence[RehearsalCase], scorers: Mapping[str, Any] | None = N
         "control": control,
     }
     changes = _changes(_found(rehearsed, "rehearsed"), _found(control, "control"))
-    first: dict[str, str] = {}  # Of reasons that differ only in numbers, as those of a spent budget do.
+    first: dict[str, str] = {}  # Reasons that differ only in numbers are counted under the first of them.
     reasons = [case["skipped"] for case in cases if not case["rehearsed"]]
     skipped = Counter(first.setdefault(re.sub(r"\b\d[\d.,]*", "", why), why) for why in reasons)
     if hidden := sum("differences" in case for case, _ in rehearsed):
@@ -76,7 +77,9 @@ def report(cases: Sequence[RehearsalCase], scorers: Mapping[str, Any] | None = N
         "skipped": dict(skipped.most_common()),
         "changes": changes,
         "usage": {
-            unit: {name: sum(side["usage"].get(unit, 0) for _, side in some) for name, some in sides.items()}
+            unit: {
+                name: sum(side["usage"].get(unit, 0) for _, side in pairs) for name, pairs in sides.items()
+            }
             for unit in GROWTHS.values()
         },
         "scores": scores,
@@ -85,47 +88,47 @@ def report(cases: Sequence[RehearsalCase], scorers: Mapping[str, Any] | None = N
 
 
 def _found(sides: Sides, which: str) -> Found:
-    found = []
+    result = []
     for case, side in sides:
         if "differences" in case:
-            some = [Difference(*one) for one in case["differences"][which]]
+            diffs = [Difference(*fields) for fields in case["differences"][which]]
         else:
-            some = list(
+            diffs = list(
                 differences(case["recorded"], side, {*case.get("facts", ()), *facts_in(case["prompt"])})
             )
-        found.append(
-            (case["transcript"], [one._replace(subject=one.subject or case["agent"]) for one in some])
+        result.append(
+            (case["transcript"], [diff._replace(subject=diff.subject or case["agent"]) for diff in diffs])
         )
-    return found
+    return result
 
 
-def _signatures(some: list[Difference]) -> set[Signature]:
-    counted = (one for one in some if one.kind != PAIRED and one.phrase != MENDED)
+def _signatures(diffs: list[Difference]) -> set[Signature]:
+    counted = (diff for diff in diffs if diff.kind != PAIRED and diff.phrase != MENDED)
     return {
-        (one.kind, one.subject, one.aspect)
-        for one in counted
-        if one.kind == "wording" or not one.is_of_argument
+        (diff.kind, diff.subject, diff.aspect)
+        for diff in counted
+        if diff.kind == "wording" or not diff.is_of_argument
     }
 
 
 def _changes(rehearsed: Found, control: Found) -> dict[str, RehearsalChange]:
     changes = {kind: RehearsalChange(transcripts=[], noise=0, beyond_noise=0, lines=[]) for kind in KINDS}
     turns, noise = (
-        Counter(one for _, some in found for one in _signatures(some)) for found in (rehearsed, control)
+        Counter(sig for _, diffs in found for sig in _signatures(diffs)) for found in (rehearsed, control)
     )
     beyond = {
-        one for one in turns if not _is_noise(one, turns[one], len(rehearsed), noise[one], len(control))
+        sig for sig in turns if not _is_noise(sig, turns[sig], len(rehearsed), noise[sig], len(control))
     }
-    for transcript, some in rehearsed:
-        signatures = _signatures(some)
-        for kind in {one[0] for one in signatures}:
+    for transcript, diffs in rehearsed:
+        signatures = _signatures(diffs)
+        for kind in {sig[0] for sig in signatures}:
             changes[kind]["transcripts"].append(transcript)
-        for kind in {one[0] for one in signatures & beyond}:
+        for kind in {sig[0] for sig in signatures & beyond}:
             changes[kind]["beyond_noise"] += 1
-    for _, some in control:
-        for kind in {one[0] for one in _signatures(some)}:
+    for _, diffs in control:
+        for kind in {sig[0] for sig in _signatures(diffs)}:
             changes[kind]["noise"] += 1
-    for kind, line in _lines([one for _, some in rehearsed for one in some]):
+    for kind, line in _lines([diff for _, diffs in rehearsed for diff in diffs]):
         changes[kind]["lines"].append(line)
     return changes
 
@@ -141,12 +144,12 @@ def _is_noise(signature: Signature, count: int, turns: int, noise: int, controls
 
 
 def _lines(found: list[Difference]) -> Iterator[tuple[str, str]]:
-    """Each line with its kind. Those of a tool's arguments follow that of its calls."""
-    paired = Counter(one.subject for one in found if one.kind == PAIRED)
+    """Yield (kind, line) for the report. The line about a tool's arguments follows the line about its calls."""
+    paired = Counter(diff.subject for diff in found if diff.kind == PAIRED)
     tallies: dict[tuple[str, str], Counter[tuple[str, bool]]] = defaultdict(Counter)
-    for one in found:
-        if one.kind != PAIRED:
-            tallies[one.kind, one.subject][one.phrase, one.is_of_argument] += 1
+    for diff in found:
+        if diff.kind != PAIRED:
+            tallies[diff.kind, diff.subject][diff.phrase, diff.is_of_argument] += 1
     for (kind, subject), tally in sorted(tallies.items(), key=lambda item: -item[1].total()):
         noun = {"failures": " turn", "blocked": " turn", "answers": " answer"}.get(kind, " call")
         parts, of_arguments = [], []
@@ -158,7 +161,7 @@ def _lines(found: list[Difference]) -> Iterator[tuple[str, str]]:
                     f"1{noun} is {phrase}" if count == 1 else f"{count:,}{noun and noun + 's'} are {phrase}"
                 )
                 noun = ""
-        yield from ((kind, f"{subject}: {', '.join(some)}") for some in (parts, of_arguments) if some)
+        yield from ((kind, f"{subject}: {', '.join(group)}") for group in (parts, of_arguments) if group)
 
 
 def _scores(
@@ -166,24 +169,25 @@ def _scores(
 ) -> tuple[dict[str, dict[str, float]], dict[str, str]]:
     means: dict[str, dict[str, float]] = defaultdict(dict)
     errors = {}
-    with closing(asyncio.Runner()) as runner:  # One loop for all calls: a judge keeps its connections.
+    with closing(asyncio.Runner()) as runner:  # All scorers share one loop, so a judge keeps its connections.
         for name, scorer in scorers.items():
             values = defaultdict(list)
             try:
-                for which, case, side in ((which, *one) for which, some in sides.items() for one in some):
-                    given = (
+                for which, case, side in ((which, *pair) for which, pairs in sides.items() for pair in pairs):
+                    result = (
                         scorer.evaluate(_context(case, side))
                         if hasattr(scorer, "evaluate")
                         else scorer(case, side)
                     )
-                    given = runner.run(given) if inspect.iscoroutine(given) else given
-                    parts = given if isinstance(given, Mapping) else {"": given}
+                    result = runner.run(result) if inspect.iscoroutine(result) else result
+                    parts = result if isinstance(result, Mapping) else {"": result}
                     for part, score in parts.items():
-                        if (value := getattr(score, "value", score)) is not None:  # Of an `EvaluationReason`.
+                        # Unwrap an `EvaluationReason`.
+                        if (value := getattr(score, "value", score)) is not None:
                             if isinstance(value, str) or not math.isfinite(value):
                                 raise ValueError(f"{value!r} is not a number or a bool")
                             values[f"{name}.{part}" if part else name, which].append(value)
-            except Exception as error:  # noqa: BLE001  # The user's code; the rest of the report still holds.
+            except Exception as error:  # noqa: BLE001  # A failing scorer must not abort the report.
                 errors[name] = f"{case['transcript']}: {type(error).__name__}: {error}"
             else:
                 for (label, which), numbers in values.items():
@@ -200,7 +204,7 @@ def _context(case: RehearsalCase, side: RehearsalSide) -> Any:
         metadata=case,
         attributes=dict(side),
         metrics=side["usage"],
-        duration=math.nan,  # Unknown, so no limit on it passes.
+        duration=math.nan,  # The duration is unknown; NaN makes any limit on it fail.
         _span_tree=import_module("pydantic_evals.otel").SpanTreeRecordingError("a rehearsal has no spans"),
     )
 
@@ -210,7 +214,7 @@ def violations(
     at_most: Mapping[str, int | str] | None = None,
     at_least: Mapping[str, float | str] | None = None,
 ) -> list[str]:
-    """The reasons why a report does not pass. One without a compared turn never passes.
+    """Return the reasons why a report does not pass. A report without any compared turn never passes.
 
     Args:
         found: The result of `report`.
@@ -224,8 +228,8 @@ def violations(
     reasons = [] if found["compared"] else ["no turn was rehearsed"]
     reasons += [f"the scorer {name} failed" for name in found["scorer_errors"]]
     counts = dict.fromkeys(KINDS, (0, found["compared"]))  # A saved report may be of an earlier release.
-    for kind, one in found["changes"].items():
-        counts[kind] = one.get("beyond_noise", len(one["transcripts"])), found["compared"]
+    for kind, change in found["changes"].items():
+        counts[kind] = change.get("beyond_noise", len(change["transcripts"])), found["compared"]
     counts["skipped"] = found["cases"] - found["compared"], found["cases"]
     for name, unit in GROWTHS.items():
         used = found["usage"][unit]
@@ -239,9 +243,9 @@ def violations(
                 f"{limit!r} is not a maximum of {name}",
                 hint="write it like actions=3, answers=5% or cost=20%",
             )
-        count, whole = counts[name]
-        if count > (Fraction(share[1]) * whole / 100 if share else int(limit)):
-            amount = growth(whole, whole + count) if name in GROWTHS else f"{count:,} of {whole:,} turns"
+        count, total = counts[name]
+        if count > (Fraction(share[1]) * total / 100 if share else int(limit)):
+            amount = growth(total, total + count) if name in GROWTHS else f"{count:,} of {total:,} turns"
             reasons.append(f"{name}: {amount}, the maximum is {limit}")
     for name, least in (at_least or {}).items():
         if not re.fullmatch(r"-?\d*\.?\d+(e-?\d+)?", str(least)):

@@ -1,4 +1,4 @@
-"""The differences between two courses of one turn, for the report of a rehearsal. Pure.
+"""Finds the differences between two executions of one turn, for the report of a rehearsal. Pure.
 
 An action is a call that writes and is not refused, or a call of any other tool: nothing says that a plain function only reads.
 The order of a turn's calls is ignored.
@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from ...results.rehearsals import RehearsalSide, RehearsedCall
 from .call_arguments import Change, changes, number_of
 
-MENDED = "no longer failing"  # Reported, but not counted as a failure.
-PAIRED = "paired"  # The kind that counts the calls of a tool that both courses have.
+MENDED = "no longer failing"  # This change is reported, but not counted as a failure.
+PAIRED = "paired"  # A pseudo-kind that counts the tool calls present in both executions.
 HOW_OFTEN = "how often"  # The aspect of a read that is made more or less often.
 NAME_CHARS_MAX = 64
 _FACTORS = {Decimal(2): "doubled", Decimal(3): "tripled", Decimal("0.5"): "halved"}
@@ -23,13 +23,13 @@ Pair = tuple[str, RehearsedCall | None, RehearsedCall | None]
 
 
 class Difference(NamedTuple):
-    """It has names of tools, arguments, rules and errors, and none of the turn's values."""
+    """One difference between two executions. It names tools, arguments, rules and errors, but never the turn's values."""
 
     kind: str
     subject: str
     phrase: str
     aspect: str = ""  # Differences with the same kind, subject and aspect have one measure of noise.
-    is_of_argument: bool = False  # Such as `usd doubled`, beside the difference of its call.
+    is_of_argument: bool = False  # True for a detail of a changed call, such as `usd doubled`.
 
 
 def differences(before: RehearsalSide, after: RehearsalSide, known: Collection[str]) -> Iterator[Difference]:
@@ -39,7 +39,7 @@ def differences(before: RehearsalSide, after: RehearsalSide, known: Collection[s
             ("approvals", "approval", "held for approval"),
             ("refusals", "refused", "refused"),
         ):
-            was, now = (one if one and one["verdict"] == verdict else None for one in (old, new))
+            was, now = (call if call and call["verdict"] == verdict else None for call in (old, new))
             if now and not was:
                 yield Difference(
                     kind, name, f"newly {phrase}" + (f" ({now['rule']})" if now["rule"] else ""), "new"
@@ -63,7 +63,8 @@ def _of_actions(
     before: list[RehearsedCall], after: list[RehearsedCall], known: Collection[str]
 ) -> Iterator[Difference]:
     before, after = (
-        [one for one in side if one["verdict"] != "refused" or not one["writes"]] for side in (before, after)
+        [call for call in side if call["verdict"] != "refused" or not call["writes"]]
+        for side in (before, after)
     )
     for name, old, new in _pairs(before, after, known):
         if old and new:
@@ -72,23 +73,23 @@ def _of_actions(
             continue
         alone, others = (old, after) if old else (new, before)
         assert alone is not None
-        if not alone["writes"] and any(_distance(alone, one, known) == 0 for one in others):
+        if not alone["writes"] and any(_distance(alone, other, known) == 0 for other in others):
             yield Difference("actions", name, f"made {'less' if old else 'more'} often", HOW_OFTEN)
-        elif old or alone["writes"]:  # Any other new call has no record, or is live.
+        elif old or alone["writes"]:  # A new read is either reported as unrecorded, or ran live.
             yield Difference("actions", name, "no longer made" if old else "new", "gone" if old else "new")
 
 
 def _of_arguments(old: RehearsedCall, new: RehearsedCall, known: Collection[str]) -> Iterator[Difference]:
     name, writes = new["capability"], old["writes"] or new["writes"]
-    found = changes(old["arguments"], new["arguments"], known, writes=writes)
-    is_answered = not writes and new["is_on_record"]  # As a search of knowledge is, whatever it asks.
-    changed = [] if is_answered else [one for one in found if not one.is_wording]
+    diffs = changes(old["arguments"], new["arguments"], known, writes=writes)
+    is_answered = not writes and new["is_on_record"]  # A knowledge search, for example, is always answered.
+    changed = [] if is_answered else [diff for diff in diffs if not diff.is_wording]
     if changed:
-        keys = ", ".join(sorted(one.name[:NAME_CHARS_MAX] for one in changed))
+        keys = ", ".join(sorted(diff.name[:NAME_CHARS_MAX] for diff in changed))
         yield Difference("actions", name, "made with other arguments" + (keys and f" ({keys})"), keys)
-    for one in found:
-        key = one.name[:NAME_CHARS_MAX] or "its request"
-        kind, how = ("actions", _how(one)) if one in changed else ("wording", "reworded")
+    for diff in diffs:
+        key = diff.name[:NAME_CHARS_MAX] or "its request"
+        kind, how = ("actions", _how(diff)) if diff in changed else ("wording", "reworded")
         yield Difference(kind, name, f"{key} {how}", is_of_argument=True)
 
 
@@ -100,20 +101,20 @@ def _how(change: Change) -> str:
 
 
 def _distance(old: RehearsedCall, new: RehearsedCall, known: Collection[str]) -> int | None:
-    """The number of arguments with other values; None for calls of different tools."""
+    """Return how many arguments differ by more than wording, or None if the calls are to different tools."""
     if old["capability"] != new["capability"]:
         return None
-    found = changes(old["arguments"], new["arguments"], known, writes=old["writes"] or new["writes"])
-    return sum(not one.is_wording for one in found)
+    diffs = changes(old["arguments"], new["arguments"], known, writes=old["writes"] or new["writes"])
+    return sum(not diff.is_wording for diff in diffs)
 
 
 def _pairs(before: list[RehearsedCall], after: list[RehearsedCall], known: Collection[str]) -> Iterator[Pair]:
-    """Each call with its counterpart, if it has one. The most similar calls are paired first."""
+    """Yield each call with its counterpart in the other execution, if any. The most similar calls are paired first."""
     left: dict[int, Any] = dict(enumerate(before))
     right: dict[int, Any] = dict(enumerate(after))
     for same in ("capability", "arguments", "verdict"), ("capability", "arguments"):
         for place, new in list(right.items()):
-            at = next((at for at, one in left.items() if all(one[key] == new[key] for key in same)), None)
+            at = next((at for at, old in left.items() if all(old[key] == new[key] for key in same)), None)
             if at is not None:
                 yield new["capability"], left.pop(at), right.pop(place)
     ranked = sorted(

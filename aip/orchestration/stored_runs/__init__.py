@@ -29,21 +29,21 @@ from ...storage.settings import Home
 if TYPE_CHECKING:
     from ...results.runs import LogLine, RunEvent, RunRow, RunView
 
-SPEC_FILE = "spec.msgpack"  # Of a run (`aip.actors.records.run_spec`).
+SPEC_FILE = "spec.msgpack"  # The file that holds a run's `aip.actors.records.run_spec`.
 VIEW_FILE = "view.json"
 LOG_FILE = "log.jsonl"
 OLD_LOG_FILE = "log.old.jsonl"
 USD = "usd_micro"
-ERROR_CHARS_MAX = 300  # Of the line that a list shows.
+ERROR_CHARS_MAX = 300  # The longest error line that a list of runs shows.
 
-# All files are returned at once. A result has at most 8 MiB, but a run has many.
+# The limit for all files of a run, which are returned at once. One result has at most 8 MiB, but a run has many.
 FILES_CHARS_MAX = 64 * 2**20
 
 
 class LogPlace(NamedTuple):
     """The end of a line in one of the files of a run's log."""
 
-    file: int  # Its inode, since it may be renamed.
+    file: int  # The file's inode, since the file may be renamed.
     offset: int
 
 
@@ -66,7 +66,7 @@ class _Spec(msgspec.Struct):
 
 
 class ShortView(msgspec.Struct):
-    """What a list of runs shows of each. A view is mostly about tasks, and there may be thousands of runs."""
+    """The part of a run's view that a list of runs needs. It skips most task details, since there may be thousands of runs."""
 
     plan: str = ""
     state: str = ""
@@ -106,9 +106,9 @@ class ShortView(msgspec.Struct):
         return row
 
     def _first_line(self) -> str:
-        """The first line of the run's error, or of its first failed task's."""
+        """Return the first line of the run's error, or else of the error of its first failed task."""
         errors = (self.error, *(task.error for task in self.tasks.values() if task.state == "failed"))
-        message = next((one.message for one in errors if one and one.message), "")
+        message = next((error.message for error in errors if error and error.message), "")
         return message.strip().partition("\n")[0][:ERROR_CHARS_MAX]
 
 
@@ -127,14 +127,14 @@ def unknown_run(run: str) -> NotFound:
 
 
 def stored_events(home: Home, run: str, after: int = 0) -> Iterator[RunEvent]:
-    """All events of a run as JSON values, with their index in the journal."""
+    """Yield a run's events after the index `after` as JSON values, each with its index in the journal."""
     from ..stored_journal import journaled_events
 
     yield from journaled_events(_folder(home, run), after)
 
 
 def stored_run(home: Home, run: str) -> RunView:
-    """The view of a run: the stored one of an ended run, otherwise computed from the journal."""
+    """Return a run's view: the stored one if there is one, or else one computed from the journal."""
     if (last := last_view(home, run)) is not None:
         return last
     view = None
@@ -155,14 +155,14 @@ def stored_run(home: Home, run: str) -> RunView:
             "critical_path": [],
             "version": -1,
         }
-    with suppress(FileNotFoundError):  # While the run is being submitted.
+    with suppress(FileNotFoundError):  # The file is missing while the run is being submitted.
         if tried := msgspec.msgpack.decode(read_file(home.runs / run / SPEC_FILE), type=_Spec).rehearsal:
             view["rehearsal"] = msgspec.msgpack.decode(tried["view"])
     return with_warnings(home, {**view, "version": -1})
 
 
 def with_warnings(home: Home, view: RunView) -> RunView:
-    """The view, which says if the run is held after a restore, and whose approvals warn if it is from a backup."""
+    """Adjust an unfinished run's view after a restore from backup: show it as held, or add a warning to its approvals."""
     if view.get("finished_at_s") is not None or not stores.RESTORED.at(home).exists():
         return view
     from ...runtime.guard.restore_note import last_restore
@@ -179,16 +179,16 @@ def with_warnings(home: Home, view: RunView) -> RunView:
 
 
 def last_view(home: Home, run: str) -> RunView | None:
-    """The view that the run's process left when it ended, because the run had ended or waits for a person; else None."""
+    """Return the view that the run's process saved on exit (the run ended or is waiting), or None if there is none."""
     try:
-        shown: RunView = json.loads(read_file(_folder(home, run) / VIEW_FILE))
+        view: RunView = json.loads(read_file(_folder(home, run) / VIEW_FILE))
     except FileNotFoundError:
         return None
-    return with_warnings(home, shown)
+    return with_warnings(home, view)
 
 
 def is_asleep(home: Home, run: str) -> bool:
-    """Whether the run has no process, and continues by itself when a sleep ends."""
+    """Return whether the run has no process and will continue by itself when a sleep ends."""
     try:
         return "wakes_at_s" in (last_view(home, run) or ())
     except NotFound:
@@ -196,7 +196,7 @@ def is_asleep(home: Home, run: str) -> bool:
 
 
 def last_view_changed(home: Home, run: str) -> int:
-    """When the run's last view was written, by the clock of its disk; 0 while there is none."""
+    """Return the modification time of the run's saved view in nanoseconds, or 0 if there is none."""
     try:
         return (_folder(home, run) / VIEW_FILE).stat().st_mtime_ns
     except FileNotFoundError:
@@ -204,12 +204,12 @@ def last_view_changed(home: Home, run: str) -> int:
 
 
 def has_begun(home: Home, run: str) -> bool:
-    """Whether the run ever had a process. Until then it has been submitted only."""
+    """Return whether the run has ever had a process, as opposed to being merely submitted."""
     return (_folder(home, run) / "journal").exists()
 
 
 def stored_files(home: Home, run: str) -> dict[str, str]:
-    """The files that tasks of the run returned (`output.files`), as text by name."""
+    """Return the files that the run's tasks produced (`output.files`), as text by name."""
     from ..stored_journal import journaled_files
 
     files = journaled_files(_folder(home, run), home.artifacts)
@@ -219,21 +219,21 @@ def stored_files(home: Home, run: str) -> dict[str, str]:
 
 
 def _open_logs(folder: Path) -> list[BinaryIO]:
-    """The files of a run's log, the older one first."""
-    found: list[BinaryIO] = []
-    for name in (LOG_FILE, OLD_LOG_FILE):  # In this order none is missed if the log is renamed meanwhile.
+    """Open the files of a run's log, and return them with the older one first."""
+    files: list[BinaryIO] = []
+    for name in (LOG_FILE, OLD_LOG_FILE):  # This order misses no file if the log is rotated meanwhile.
         with suppress(FileNotFoundError):
             file = (folder / name).open("rb")
-            if found and os.path.sameopenfile(found[0].fileno(), file.fileno()):
+            if files and os.path.sameopenfile(files[0].fileno(), file.fileno()):
                 file.close()
             else:
-                found.insert(0, file)
-    return found
+                files.insert(0, file)
+    return files
 
 
 def log_lines(home: Home, run: str, after: LogPlace | None = None) -> Iterator[tuple[LogPlace, LogLine]]:
-    """Whole lines of a run's log, each with its place, behind which a later call goes on."""
-    from ...storage.at_rest.lines import line_opener  # Few commands read logs.
+    """Yield the complete lines of a run's log, each with the position to pass as `after` to continue from it."""
+    from ...storage.at_rest.lines import line_opener  # Imported late because few commands read logs.
 
     folder = _folder(home, run)
     opened = line_opener(folder / LOG_FILE)
@@ -258,14 +258,16 @@ def stored_logs(home: Home, run: str, task: str | None = None) -> Iterator[LogLi
 
 
 def last_logs(home: Home, run: str, task: str | None, most: int) -> list[LogLine]:
-    """The last lines of a run's log, or of one task. Only these are decoded: a log may have 64 MiB."""
+    """Return the last `most` lines of a run's log, or of one task's. Only those are decoded, since a log may have 64 MiB."""
     from ...storage.at_rest.lines import line_opener
 
-    # In a text, quotation marks are escaped.
+    # Quotation marks inside JSON strings are escaped, so this pattern cannot match within a message.
     wanted = b'"task": ' + json.dumps(task, ensure_ascii=False).encode() if task else b""
     folder = _folder(home, run)
     with ExitStack() as stack:
         files = [stack.enter_context(file) for file in _open_logs(folder)]
-        whole = (line for file in files for line in file if line.endswith(b"\n"))
-        lines = deque((line for line in map(line_opener(folder / LOG_FILE), whole) if wanted in line), most)
+        complete = (line for file in files for line in file if line.endswith(b"\n"))
+        lines = deque(
+            (line for line in map(line_opener(folder / LOG_FILE), complete) if wanted in line), most
+        )
     return [json.loads(line) for line in lines]

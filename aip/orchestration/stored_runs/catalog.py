@@ -1,9 +1,9 @@
-"""The catalog of a home's runs, `cache/runs.sqlite`: it answers questions about all runs without reading their folders.
+"""The catalog of a data directory's runs, `cache/runs.sqlite`. It answers queries without reading the runs' folders.
 
-It is a cache. The orchestrator fills it from the files of runs (`actors/retention/catalog.py`), and makes it again if it is
-missing. Any process may read it. It is neither replicated nor encrypted, so names and idempotency keys are in it as hashes.
+It is a cache. The orchestrator fills it from the files of runs (`actors/retention/catalog.py`), and rebuilds it if it is
+missing. Any process may read it. It is neither replicated nor encrypted, so it stores names and idempotency keys as hashes.
 
-    an open run     has not ended, or has not been filed yet. The catalog knows its id, and readers look at its files
+    an open run     has not ended, or its end is not recorded yet. The catalog has its id, and readers use its files
     an ended run    has its state, its size, and the names of what it uses: types, code and artifacts
 
 The catalog records the time of the last change of `runs/`. If anything but the orchestrator has changed that folder, the times
@@ -29,8 +29,8 @@ from ...storage.settings import Home
 FILE = f"{stores.CACHE.path}/runs.sqlite"
 FORMAT = 2
 BUSY_S = 5.0
-LOG_BYTES_MAX = 4 * 2**20  # Of SQLite's write-ahead log after a checkpoint.
-_LAST = "\U0010ffff"  # Sorts behind every id.
+LOG_BYTES_MAX = 4 * 2**20  # The size limit of SQLite's write-ahead log after a checkpoint.
+_LAST = "\U0010ffff"  # This character sorts after every id.
 
 _SCHEMA = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
@@ -69,15 +69,15 @@ CREATE TABLE spent (run TEXT PRIMARY KEY, project BLOB, ended_s REAL, usd_micro 
 
 class Progress(StrEnum):
     BUILDING = "building"
-    CATCHING_UP = "catching up"  # With runs that were copied in or deleted by hand.
+    CATCHING_UP = "catching up"  # Runs were copied in or deleted by hand.
     WHOLE = "whole"
 
 
 class Entry(NamedTuple):
-    """A run as it is entered. An open one has no `state`."""
+    """A run's entry in the catalog. An open run has an empty `state`."""
 
     run: str
-    project: str | None = None  # None: its specification cannot be read.
+    project: str | None = None  # None if the run's specification cannot be read.
     plan: str = ""
     parent: str = ""
     key: str = ""
@@ -86,7 +86,7 @@ class Entry(NamedTuple):
     size_bytes: int = 0
     usd_micro: int = 0
     uses: Collection[str] = ()
-    released: Collection[str] = ()  # Artifacts that it has dropped.
+    released: Collection[str] = ()  # The artifacts that the run has dropped.
     person: str = ""
     accepted_s: float | None = None
 
@@ -107,14 +107,14 @@ def _person(name: str) -> bytes:
 
 def _stamp(home: Home) -> str:
     try:
-        found = os.stat(home.runs)
+        status = os.stat(home.runs)
     except FileNotFoundError:
         return ""
-    return f"{found.st_ino} {found.st_mtime_ns}"
+    return f"{status.st_ino} {status.st_mtime_ns}"
 
 
 class RunCatalog:
-    """Its methods block, and may be called by any thread. A `project` of None means all projects."""
+    """Queries the catalog. The methods block, and any thread may call them. A `project` of None means all projects."""
 
     def __init__(self, home: Home, connection: sqlite3.Connection) -> None:
         self._home = home
@@ -132,80 +132,82 @@ class RunCatalog:
         return next(iter(self._column("SELECT value FROM meta WHERE name = ?", name)), None)
 
     def is_current(self) -> bool:
-        """Whether it has exactly the runs of the folder."""
+        """Return whether the catalog lists exactly the runs that are in the `runs/` folder."""
         with self._lock:
             return bool(
                 self.noted("progress") == Progress.WHOLE and self.noted("stamp") == _stamp(self._home)
             )
 
     def open_runs(self, project: str | None = None) -> list[str]:
-        """Newest first."""
+        """Return the ids of the open runs, newest first."""
         if project is None:
             return self._column("SELECT run FROM runs WHERE state = '' ORDER BY run DESC")
         query = "SELECT run FROM runs WHERE project = ? AND state = '' ORDER BY run DESC"
         return self._column(query, _hash(project))
 
     def ended_runs(self, project: str | None, states: Iterable[str], before: str, limit: int) -> list[str]:
-        """The newest runs in these states whose ids sort `before`; "" is after all."""
+        """Return the newest runs in these states whose ids sort before `before`. An empty `before` sets no bound."""
         whose, values = ("", []) if project is None else ("project = ? AND", [_hash(project)])
         query = f"SELECT run FROM runs WHERE {whose} state = ? AND run < ? ORDER BY run DESC LIMIT ?"  # noqa: S608
-        found = (run for one in states for run in self._column(query, *values, one, before or _LAST, limit))
-        return sorted(found, reverse=True)[:limit]
+        runs = (
+            run for state in states for run in self._column(query, *values, state, before or _LAST, limit)
+        )
+        return sorted(runs, reverse=True)[:limit]
 
     def ended_of(
         self, person: str, project: str | None, states: Collection[str], before: str, limit: int
     ) -> tuple[list[str], int]:
-        """As `ended_runs`, for the runs of one person; and the number of all those in these states."""
-        who, found, count = _person(person), list[str](), 0
+        """Return one person's runs as `ended_runs` does, and the total number of their runs in these states."""
+        digest, page, count = _person(person), list[str](), 0
         groups = "SELECT project, state, runs FROM people WHERE person = ?1 AND (?2 IS NULL OR project = ?2)"
         query = """SELECT run FROM runs INDEXED BY by_person
                    WHERE person = ? AND project = ? AND state = ? AND run < ? ORDER BY run DESC LIMIT ?"""
-        for whose, state, runs in self._rows(groups, who, None if project is None else _hash(project)):
+        for whose, state, runs in self._rows(groups, digest, None if project is None else _hash(project)):
             if state in states:
-                found += self._column(query, who, whose, state, before or _LAST, limit)
+                page += self._column(query, digest, whose, state, before or _LAST, limit)
                 count += runs
-        return sorted(found, reverse=True)[:limit], count
+        return sorted(page, reverse=True)[:limit], count
 
     def ended_accepted(
         self, since_s: float, until_s: float, person: str, project: str | None, states: Collection[str]
     ) -> list[str]:
-        """The ended runs that were accepted in this time, newest first. A `person` of "" means everyone."""
+        """Return the ended runs that were accepted in [since_s, until_s), newest first. A `person` of "" means everyone."""
         query = """SELECT run, state FROM runs INDEXED BY by_start WHERE accepted_s >= ?1 AND accepted_s < ?2
                    AND (?3 IS NULL OR person = ?3) AND (?4 IS NULL OR project = ?4) ORDER BY run DESC"""
         whose = _person(person) if person else None, None if project is None else _hash(project)
         return [run for run, state in self._rows(query, since_s, until_s, *whose) if state in states]
 
     def totals(self, project: str | None = None) -> dict[str, tuple[int, int]]:
-        """The number and the bytes of ended runs, by state."""
+        """Return the number and the total size in bytes of the ended runs, by state."""
         query = """SELECT state, sum(runs), sum(size_bytes) FROM totals
                    WHERE runs > 0 AND (?1 IS NULL OR project = ?1) GROUP BY state"""
         rows = self._rows(query, None if project is None else _hash(project))
         return {state: (runs, size_bytes) for state, runs, size_bytes in rows}
 
     def beginning_with(self, beginning: str, limit: int) -> list[str]:
-        """Newest first."""
+        """Return the run ids that have this prefix, newest first."""
         query = "SELECT run FROM runs WHERE run >= ? AND run < ? ORDER BY run DESC LIMIT ?"
         return self._column(query, beginning, beginning + _LAST, limit)
 
     def of_plan(self, plan: str, limit: int) -> list[str]:
-        """Newest first."""
+        """Return the ids of the runs of this plan, newest first."""
         return self._column(
             "SELECT run FROM runs WHERE plan = ? ORDER BY run DESC LIMIT ?", _hash(plan), limit
         )
 
     def with_key(self, key: str) -> str:
-        """The run that was submitted under an idempotency key, and has begun; "" for none."""
+        """Return the id of the started run that was submitted under this idempotency key, or "" if there is none."""
         return max(self._column("SELECT run FROM runs WHERE key = ?", _hash(key)), default="")
 
     def spent_since(self, project: str, since_s: float) -> list[tuple[str, float, int]]:
-        """Id, end and micro-dollars of the runs that have ended since then, removed ones too. A child's are its parent's."""
+        """Return (id, end time, micro-dollars) of the runs ended since `since_s`, even removed ones. Parents include children."""
         query = """SELECT run, ended_s, usd_micro FROM runs INDEXED BY by_end
                    WHERE ended_s >= ?2 AND project = ?1 AND parent IS NULL AND usd_micro > 0
                    UNION ALL SELECT run, ended_s, usd_micro FROM spent WHERE ended_s >= ?2 AND project = ?1"""
         return self._rows(query, _hash(project), since_s)
 
     def ended_before(self, before_s: float, after: Ended | None, limit: int) -> list[Ended]:
-        """The oldest first, from behind the run `after`."""
+        """Return the runs that ended before `before_s`, oldest first, continuing after the run `after`."""
         query = """SELECT ended_s, run, size_bytes FROM runs
                    WHERE (ended_s, run) > (?, ?) AND ended_s < ? ORDER BY ended_s, run LIMIT ?"""
         start = after or Ended(-1.0, "", 0)
@@ -215,13 +217,13 @@ class RunCatalog:
         return self._column("SELECT run FROM runs WHERE parent = ?", run)
 
     def open_relative(self, run: str) -> str:
-        """The parent or a child of a run that is open; "" if none is."""
+        """Return the id of the run's parent or of one of its children that is still open, or "" if none is."""
         query = """SELECT run FROM runs WHERE run = (SELECT parent FROM runs WHERE run = ?1) AND state = ''
                    UNION ALL SELECT run FROM runs INDEXED BY by_parent WHERE parent = ?1 AND state = ''"""
         return min(self._column(query, run), default="")
 
     def is_used(self, name: str, but: Collection[str] = ()) -> bool:
-        """Whether a run that has ended uses a type, a bundle of code or an artifact. The runs of `but` do not count."""
+        """Return whether any ended run outside `but` uses this agent type, code bundle or artifact."""
         query = "SELECT run FROM uses WHERE name = ? ORDER BY run DESC"
         with self._lock, closing(self.connection.execute(query, (_hash(name),))) as users:
             return any(run not in but for (run,) in users)
@@ -229,9 +231,9 @@ class RunCatalog:
 
 @contextmanager
 def reading(home: Home, *, exact: bool = True) -> Iterator[RunCatalog | None]:
-    """The catalog at one moment; None if the folders have to be read instead.
+    """Yield a consistent snapshot of the catalog, or None if the caller must read the runs' folders instead.
 
-    Without `exact` it may lack runs that the orchestrator has not made.
+    If `exact` is false, the catalog may lack runs that the orchestrator did not create.
     """
     try:
         uri = f"{(home.root / FILE).absolute().as_uri()}?mode=ro"
@@ -241,7 +243,7 @@ def reading(home: Home, *, exact: bool = True) -> Iterator[RunCatalog | None]:
         return
     with closing(connection):
         catalog, is_fit = RunCatalog(home, connection), False
-        with suppress(sqlite3.Error):  # The orchestrator makes a damaged one again.
+        with suppress(sqlite3.Error):  # The orchestrator rebuilds a damaged catalog.
             connection.execute("BEGIN")
             if connection.execute("PRAGMA user_version").fetchone() == (FORMAT,):
                 is_built = catalog.noted("progress") in (Progress.CATCHING_UP, Progress.WHOLE)
@@ -250,10 +252,10 @@ def reading(home: Home, *, exact: bool = True) -> Iterator[RunCatalog | None]:
 
 
 class CatalogWriter(RunCatalog):
-    """The orchestrator's catalog. Each change is durable when its method returns. Raises `sqlite3.Error`."""
+    """The orchestrator's writable catalog. Each change is durable when its method returns. Raises `sqlite3.Error`."""
 
     def __init__(self, home: Home, term: int) -> None:
-        """Open the catalog that the last orchestrator, of this `term`, has left. Any other one is replaced by an empty one."""
+        """Open the catalog left by the previous orchestrator, whose term was `term`. Any other catalog is reset to empty."""
         home.runs.mkdir(mode=0o700, parents=True, exist_ok=True)
         super().__init__(home, _connect(home.root / FILE))
         owned(self, CatalogWriter.close)
@@ -262,7 +264,7 @@ class CatalogWriter(RunCatalog):
         self.note(term=term + 1)
 
     def _is_of(self, term: int) -> bool:
-        """A copy of a home has other inodes, and a catalog that may be older or newer than its runs."""
+        """Return whether the catalog is of this term and folder. A copied data directory's may not match its runs."""
         try:
             return (
                 self._column("PRAGMA user_version") == [FORMAT]
@@ -270,12 +272,12 @@ class CatalogWriter(RunCatalog):
                 and str(self.noted("stamp")).split(" ")[0] == _stamp(self._home).split(" ")[0]
             )
         except sqlite3.OperationalError:
-            raise  # The disk, not the content.
+            raise  # The disk has failed, not the catalog's content.
         except sqlite3.DatabaseError:
             return False
 
     def reset(self, term: int = 0) -> None:
-        """Begin again with an empty catalog."""
+        """Replace the catalog with an empty one."""
         path = self._home.root / FILE
         with self._lock:
             self.connection.close()
@@ -310,7 +312,7 @@ class CatalogWriter(RunCatalog):
 
     @contextmanager
     def changing_folder(self) -> Iterator[None]:
-        """Make or remove folders of runs, and enter that, in one transaction."""
+        """Open a transaction in which the caller creates or removes run folders and updates the catalog to match."""
         with self._transaction():
             was_known = self.noted("stamp") == _stamp(self._home)
             yield
@@ -318,38 +320,38 @@ class CatalogWriter(RunCatalog):
                 self.note(stamp=_stamp(self._home))
 
     def differences(self) -> tuple[list[str], list[str]]:
-        """Begin to catch up: the folders that are not entered, and the entries without a folder."""
+        """Begin catching up. Return the run folders that have no entry, and the entries that have no folder."""
         with self._transaction():
             is_new = self.noted("progress") == Progress.BUILDING
             self.note(
                 stamp=_stamp(self._home), progress=Progress.BUILDING if is_new else Progress.CATCHING_UP
             )
-            there, known = set(os.listdir(self._home.runs)), set(self._column("SELECT run FROM runs"))
-        return sorted(there - known, reverse=True), sorted(known - there)
+            on_disk, listed = set(os.listdir(self._home.runs)), set(self._column("SELECT run FROM runs"))
+        return sorted(on_disk - listed, reverse=True), sorted(listed - on_disk)
 
     def enter(self, entries: Iterable[Entry]) -> None:
-        """Enter runs, in place of what was known of them. One that is open again keeps its key and all that it has used."""
+        """Add or replace the entries of runs. A run that is open again keeps its key and the record of what it uses."""
         run = self.connection.execute
         with self._transaction():
-            for one in entries:
-                keys = self._column("SELECT key FROM runs WHERE run = ?", one.run)
-                key = _hash(one.key) if one.key else next(iter(keys), None)
-                project = None if one.project is None else _hash(one.project)
-                row = (one.run, project, _hash(one.plan), one.parent or None, key)
-                figures = (one.state, one.ended_s, one.size_bytes, one.usd_micro)
-                run("DELETE FROM runs WHERE run = ?", (one.run,))
+            for entry in entries:
+                keys = self._column("SELECT key FROM runs WHERE run = ?", entry.run)
+                key = _hash(entry.key) if entry.key else next(iter(keys), None)
+                project = None if entry.project is None else _hash(entry.project)
+                row = (entry.run, project, _hash(entry.plan), entry.parent or None, key)
+                figures = (entry.state, entry.ended_s, entry.size_bytes, entry.usd_micro)
+                run("DELETE FROM runs WHERE run = ?", (entry.run,))
                 run(
                     "INSERT INTO runs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-                    (*row, *figures, _person(one.person), one.accepted_s),
+                    (*row, *figures, _person(entry.person), entry.accepted_s),
                 )
-                if one.state:
-                    run("DELETE FROM uses WHERE run = ?", (one.run,))
-                    for name in one.uses:
-                        run("INSERT OR IGNORE INTO uses VALUES (?, ?)", (_hash(name), one.run))
-                    self.release(one.released)
+                if entry.state:
+                    run("DELETE FROM uses WHERE run = ?", (entry.run,))
+                    for name in entry.uses:
+                        run("INSERT OR IGNORE INTO uses VALUES (?, ?)", (_hash(name), entry.run))
+                    self.release(entry.released)
 
     def forget(self, runs: Iterable[str], today_s: float) -> None:
-        """Forget runs, but for the money that counts against the quotas of the day that began at `today_s`."""
+        """Remove runs, but keep their spending if it counts against the quotas of the day that began at `today_s`."""
         spent = """INSERT OR REPLACE INTO spent SELECT run, project, ended_s, usd_micro FROM runs
                    WHERE run = ? AND ended_s >= ? AND parent IS NULL AND usd_micro > 0"""
         with self._transaction():
@@ -360,7 +362,7 @@ class CatalogWriter(RunCatalog):
                 self.connection.execute("DELETE FROM uses WHERE run = ?", (run,))
 
     def release(self, digests: Iterable[str]) -> None:
-        """Note artifacts that have lost a user, and perhaps their last one."""
+        """Record artifacts that a run no longer needs, and that may therefore be unused."""
         with self._transaction():
             self.connection.executemany("INSERT OR IGNORE INTO released VALUES (?)", zip(digests))
 
@@ -368,7 +370,7 @@ class CatalogWriter(RunCatalog):
         return self._column("SELECT digest FROM released")
 
     def settle(self, digests: Iterable[str]) -> None:
-        """Forget released artifacts that are deleted, or have another user."""
+        """Remove artifacts from the released list, because they were deleted or another run uses them."""
         with self._transaction():
             self.connection.executemany("DELETE FROM released WHERE digest = ?", zip(digests))
 

@@ -1,7 +1,7 @@
-"""The list of a home's runs, with an index: a short view of each run, which is read only once.
+"""Lists the runs of a data directory, with an index that caches a short view of each run.
 
-The process of a run leaves `view.json` when it ends. The index reads it again only after the file was replaced. Runs at work are
-shown as their processes say, and are not indexed.
+The process of a run writes `view.json` when it exits. The index reads that file again only after it was replaced. Active runs
+are shown as their processes report them, and are not indexed.
 
 `state/runs.index` keeps the index for the next process. It is a cache: without it, or in another format, all views are read
 again.
@@ -25,20 +25,20 @@ from . import SPEC_FILE, VIEW_FILE, ShortView, decode_short, stored_run
 if TYPE_CHECKING:
     from ...results.runs import RunRow, RunView
 
-FORMAT = 1  # Changes with the keys of a row.
-RECENT_MAX = 20_000  # Rows of pages and of open runs that stay in memory, with about a kilobyte each.
-# New entries until the file is written again: reading so many views takes some milliseconds.
+FORMAT = 1  # Increase this when the keys of a row change.
+RECENT_MAX = 20_000  # The most rows that `rows_of` caches in memory; each takes about a kilobyte.
+# The index file is rewritten after this many new entries; reading that many views takes a few milliseconds.
 KEPT_EVERY = 100
 
 
 class RunFilter(msgspec.Struct, frozen=True):
-    """Which runs a list shows; a field that is left out allows all."""
+    """Selects the runs that a list shows. A field that is left out matches all runs."""
 
     states: frozenset[str] = frozenset()
-    search: str = ""  # Part of the run's id, its plan's name, its person or its error, in any case.
+    search: str = ""  # Text to find in the run's id, plan name, person or error, ignoring case.
     by: str = ""  # The person, with or without `user:`.
-    since_s: float | None = None  # Accepted at this time or later.
-    until_s: float | None = None  # Accepted before this time.
+    since_s: float | None = None  # Only runs accepted at this time or later.
+    until_s: float | None = None  # Only runs accepted before this time.
     waits: bool = False  # Only runs that wait for a person: for a decision, an answer, or more budget.
 
     def fits(self, row: Mapping[str, Any]) -> bool:
@@ -73,13 +73,13 @@ _decode_file = msgspec.msgpack.Decoder(_File).decode
 
 class RunIndex:
     def __init__(self, home: Home, *, keeps: bool = False) -> None:
-        """`keeps`: whether it writes its file."""
+        """If `keeps` is true, the index is also saved to its file."""
         self._home = home
         self._path = stores.RUN_INDEX.at(home)
         self._keeps = keeps
         self._entries: dict[str, _Entry] | None = None
-        self._recent: dict[str, _Entry] = {}  # Of `rows_of`.
-        self._new = 0  # Entries that the file does not have.
+        self._recent: dict[str, _Entry] = {}  # The cache of `rows_of`.
+        self._new = 0  # The number of entries that are not in the file yet.
         self._lock = threading.Lock()
 
     def rows(
@@ -87,10 +87,10 @@ class RunIndex:
         only: Callable[[str], bool] = lambda run: True,
         live: Callable[[str], RunView | None] = lambda run: None,
     ) -> list[RunRow]:
-        """Short views of all runs, newest first. An unreadable run is listed with the reason.
+        """Return short views of all runs, newest first. An unreadable run is listed with the reason.
 
-        `live` gives the view of a run that has a process, and None for all others. A row has the run's `project`: "" for the
-        home's own, None while the run is being submitted.
+        `live` returns the view of a run that has a process, and None for any other. Each row has the run's `project`, which is
+        "" for the default project and None while the run is being submitted.
         """
         try:
             names = sorted(os.listdir(self._home.runs), reverse=True)
@@ -110,7 +110,7 @@ class RunIndex:
     def rows_of(
         self, names: Sequence[str], live: Callable[[str], RunView | None] = lambda run: None
     ) -> list[RunRow]:
-        """The rows of some runs, without the file of the index. Those that were removed meanwhile are left out."""
+        """Return the rows of the named runs without loading the index file. Runs that no longer exist are left out."""
         if len(self._recent) > RECENT_MAX:
             self._recent = {}
         runs = str(self._home.runs)
@@ -121,16 +121,16 @@ class RunIndex:
         if live is not None:
             return msgspec.convert(live, ShortView).row(run, project_of_run(self._home, run))
         try:
-            found = os.stat(f"{runs}/{run}/{VIEW_FILE}")  # A `Path` takes five times as long.
-        except OSError:  # It has no last view, or is no run.
+            status = os.stat(f"{runs}/{run}/{VIEW_FILE}")  # A `Path` takes five times as long.
+        except OSError:  # The run has no saved view, or the folder is not a run.
             return self._short(run).row(run, project_of_run(self._home, run))
-        known = entries.get(run)
-        if known is None or (known.mtime_ns, known.size_bytes) != (found.st_mtime_ns, found.st_size):
+        entry = entries.get(run)
+        if entry is None or (entry.mtime_ns, entry.size_bytes) != (status.st_mtime_ns, status.st_size):
             row = self._short(run).row(run, project_of_run(self._home, run))
-            known = entries[run] = _Entry(found.st_mtime_ns, found.st_size, row)
+            entry = entries[run] = _Entry(status.st_mtime_ns, status.st_size, row)
             self._new += entries is self._entries
-        kept: RunRow = known.row
-        return kept
+        cached: RunRow = entry.row
+        return cached
 
     def _short(self, run: str) -> ShortView:
         try:
@@ -143,10 +143,10 @@ class RunIndex:
 
     def _read(self) -> dict[str, _Entry]:
         try:
-            found = _decode_file(read_file(self._path))
+            stored = _decode_file(read_file(self._path))
         except (FileNotFoundError, msgspec.DecodeError, Corrupt):
             return {}
-        return found.entries if found.format == FORMAT else {}
+        return stored.entries if stored.format == FORMAT else {}
 
     def _write(self, entries: dict[str, _Entry]) -> None:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -163,7 +163,7 @@ _decode_owner = msgspec.msgpack.Decoder(_Owner).decode
 
 
 def project_of_run(home: Home, run: str) -> str | None:
-    """The project of a run; None where its specification is lost. Commands that list runs need nothing else of it."""
+    """Return the project of a run, or None if its specification cannot be read. No other field is decoded."""
     try:
         return _decode_owner(read_file(home.runs / run / SPEC_FILE)).project
     except (msgspec.DecodeError, OSError, Corrupt):

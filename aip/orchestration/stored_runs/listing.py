@@ -1,8 +1,8 @@
-"""Questions about a home's runs that cost the same however many have ended: a page, the counts, the open ones, an id.
+"""Queries over a data directory's runs (a page, counts, open runs, an id) whose cost does not grow with the ended runs.
 
-The catalog (`catalog.py`) names the runs, and only their views are read. A search by time also counts the runs of
-that time. A search by text reads all runs (`index.py`), since the catalog has no plain text; so does every question
-without a catalog.
+The catalog (`catalog.py`) selects the runs, and only their views are read. A search by time also counts the runs of that
+period. A search by text reads all runs (`index.py`), since the catalog has no plain text. Without a catalog, so does every
+query.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from .catalog import RunCatalog
     from .index import RunFilter
 
-NAMED_MAX = 10_000  # Runs that an error counts for the beginning of an id.
+NAMED_MAX = 10_000  # The most runs that the error for an ambiguous id prefix counts.
 
 
 class ListsRuns(Protocol):
@@ -30,7 +30,7 @@ class ListsRuns(Protocol):
 
 
 class RunList:
-    """`every` gives the rows of all runs, and `some` those of the runs that it is given, of this `home`.
+    """Queries the runs of the data directory `home`. `every` returns the rows of all runs, `some` those of given ids.
 
     A `project` of None means all projects.
     """
@@ -62,9 +62,11 @@ class RunList:
     def page(
         self, wanted: RunFilter, limit: int, before: str = "", project: str | None = None
     ) -> tuple[list[RunRow], int]:
-        """The newest runs that fit and whose ids sort `before`, and the number of all that fit."""
+        """Return the newest matching runs whose ids sort before `before`, and the total number of matching runs."""
         states = (
-            [] if wanted.waits else [str(one) for one in ENDED if not wanted.states or one in wanted.states]
+            []
+            if wanted.waits
+            else [str(state) for state in ENDED if not wanted.states or state in wanted.states]
         )
         opened: list[str] | None = None
         ended, count = list[str](), 0
@@ -78,14 +80,14 @@ class RunList:
         return sorted(page, key=_id, reverse=True)[:limit], len(rows) + count
 
     def unfinished(self, project: str | None = None) -> list[RunRow]:
-        """The runs that have not ended, newest first."""
+        """Return the runs that have not ended, newest first."""
         with self._catalog() as catalog:
             opened = None if catalog is None else catalog.open_runs(project)
         rows = self._all(project) if opened is None else self._some(opened)
         return [row for row in rows if row.get("state") not in ENDED]
 
     def counts(self, project: str | None = None) -> dict[str, int]:
-        """The number of runs by state."""
+        """Return the number of runs in each state."""
         with self._catalog() as catalog:
             opened = None if catalog is None else catalog.open_runs(project)
             totals = {} if catalog is None else catalog.totals(project)
@@ -94,41 +96,41 @@ class RunList:
         return dict(Counter(row["state"] for row in rows) + ended)
 
     def beginning_with(self, beginning: str, limit: int) -> list[RunRow]:
-        """The newest runs whose ids begin so."""
+        """Return the newest runs whose ids have this prefix."""
         with self._catalog() as catalog:
             if catalog is not None:
                 return self._some(catalog.beginning_with(beginning, limit))
         return [row for row in self._all(None) if _id(row).startswith(beginning)][:limit]
 
     def of_plan(self, plan: str, limit: int) -> list[str]:
-        """The ids of the newest runs of plans with this name."""
+        """Return the ids of the newest runs of plans with this name."""
         with self._catalog() as catalog:
             if catalog is not None:
                 return catalog.of_plan(plan, limit)
         return [_id(row) for row in self._all(None) if row["plan"] == plan][:limit]
 
     def named(self, typed: str) -> str:
-        """The run with this id, or the beginning of its id, or `last`. Raises as `run_named` does."""
+        """Resolve a run id, an id prefix or `last` to a run id. Raises the errors of `run_named`."""
         if self._home is not None and RUN.match(typed) and (self._home.runs / typed).is_dir():
             return typed
         with self._catalog() as catalog:
             if catalog is not None:
                 beginnings = () if typed == LAST else (typed, f"r-{typed}")
-                found = {run for one in beginnings for run in catalog.beginning_with(one, NAMED_MAX)}
-                return run_named(typed, {*found, *catalog.beginning_with("", 1)})
+                matches = {run for prefix in beginnings for run in catalog.beginning_with(prefix, NAMED_MAX)}
+                return run_named(typed, {*matches, *catalog.beginning_with("", 1)})
         return run_named(typed, map(_id, self._every()))
 
 
 def run_list(reader: ListsRuns) -> RunList:
-    """The list of a platform, or of the files of a home. One behind a gateway has `runs` alone."""
-    found = getattr(reader, "_run_list", None)
-    return found if isinstance(found, RunList) else RunList(reader.runs)
+    """Return the `RunList` of a platform or a data directory. For a remote platform, build one on its `runs` method."""
+    existing = getattr(reader, "_run_list", None)
+    return existing if isinstance(existing, RunList) else RunList(reader.runs)
 
 
 def _ended(
     catalog: RunCatalog, wanted: RunFilter, states: list[str], limit: int, before: str, project: str | None
 ) -> tuple[list[str], int]:
-    """The ended runs of a page, and the number of all that fit."""
+    """Return the ended runs of a page, and the total number of matching ended runs."""
     if wanted.since_s is not None or wanted.until_s is not None:
         since_s = -math.inf if wanted.since_s is None else wanted.since_s
         until_s = math.inf if wanted.until_s is None else wanted.until_s

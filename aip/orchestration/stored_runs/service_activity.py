@@ -1,11 +1,11 @@
-"""Turns, failures, latency and cost of a service, from the transcripts that are filed. Its functions block.
+"""Computes a service's turns, failures, latency and cost from its transcript files. The functions block.
 
 A turn is a durable call that did not come from an agent of the service itself. Costs include such inner calls. The result has
-sums and error codes, and nothing of people or of what was said.
+only sums and error codes, and no personal data or message content.
 
-The work is bounded, however many turns there are. The index gives the number of rows in each interval by bisection, and the
-intervals take turns in reading the files of rows that are drawn at random. Where some stay unread, each file stands for its
-share of its interval, and the figures are marked `is_estimate`.
+The work is bounded, however many turns there are. The index gives the number of rows in each interval by bisection, and files
+are then sampled at random from each interval in rotation. If some stay unread, each sampled file is weighted by its share of
+its interval, and the figures are marked `is_estimate`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from .transcript_view import summary
 
 Json = dict[str, Any]
 
-# The seconds of an interval, and their number.
+# For each period, the length of an interval in seconds and the number of intervals.
 PERIODS = {"1h": (120, 30), "24h": (3_600, 24), "7d": (6 * 3_600, 28), "30d": (86_400, 30)}
 PERIOD = "24h"
 READ_MAX = 1_200
@@ -49,17 +49,16 @@ CALLS_WINDOW_S = 3_600
 CALLS_BYTES_MAX = 256 * 2**10
 _FAILED_CALL = re.compile(
     r"\S+ failed( \(.*\))?: .* \[[\w.]+\]", re.DOTALL
-)  # As `actors/runs/run.py` logs it.
+)  # Matches the log line that `actors/runs/run.py` writes for a failed call.
 CODES_MAX = 5
 CODE_CHARS_MAX = 80
 
 
 @dataclass(frozen=True, slots=True)
-class _Work:
+class _WorkFigures:
     at_s: float
-    outcome: (
-        str  # `succeeded`, `failed`, `cancelled` or `waiting`; "" for work that is no turn, or has not ended.
-    )
+    # `succeeded`, `failed`, `cancelled` or `waiting`; "" if the work is not a turn or is still running.
+    outcome: str
     code: str
     has_failed_tool: bool
     worked_s: float
@@ -67,31 +66,31 @@ class _Work:
     tokens: int
 
 
-class _Files:
+class _FiguresReader:
     def __init__(self, home: Home, now: float) -> None:
         self._files, self._now = TranscriptFiles(home.state), now
         self.index = self._files.index
         self.size_bytes = self.damaged = 0
 
-    def work(self, row: Row) -> _Work | None:
+    def work(self, row: Row) -> _WorkFigures | None:
         try:
             return self._work(row)
         except (Corrupt, InvalidPayload):
             self.damaged += 1
             return None
 
-    def _work(self, row: Row) -> _Work | None:
+    def _work(self, row: Row) -> _WorkFigures | None:
         log = self._files.read(row.id)
         if log is None:
             return None
         self.size_bytes += sum(map(len, log.entries))
         if log.filed_us != row.filed_us or not lifetime.is_shown(log, self._now):
             return None
-        entries = [self._files.entry(row.id, one) for one in log.entries]
+        entries = [self._files.entry(row.id, entry) for entry in log.entries]
         self.size_bytes += sum(map(len, entries)) - sum(map(len, log.entries))
         transcript = Transcript(map(decode_entry, entries))
-        found = summary(msgspec.structs.replace(log, entries=entries), transcript)
-        code = found["error_code"] or log.state
+        listed = summary(msgspec.structs.replace(log, entries=entries), transcript)
+        code = listed["error_code"] or log.state
         outcome: str = log.state
         # Records of earlier releases lack `is_nested`.
         if log.work.is_nested or levels_below(log.work.agent) is not None or log.state == "running":
@@ -103,12 +102,12 @@ class _Files:
             for n, end in transcript.outcomes.items()
             if n >= 0
         )
-        usage = found["usage"]
-        return _Work(
+        usage = listed["usage"]
+        return _WorkFigures(
             log.touched_s,
             outcome,
             code[:CODE_CHARS_MAX],
-            bool(found["failed_tools"]),
+            bool(listed["failed_tools"]),
             worked_s,
             usage["usd_micro"],
             usage["tokens"],
@@ -116,11 +115,11 @@ class _Files:
 
 
 def health(home: Home, run: str, now: float) -> Json:
-    """How many of the latest `turns` that have succeeded or failed have `failed`. This is never an estimate.
+    """Count the service's latest `turns` that succeeded or failed, and how many `failed`. This is never an estimate.
 
-    `failed_calls` is the least number of calls from outside that have failed in the last hour.
+    `failed_calls` is a lower bound on the outside calls that failed in the last hour.
     """
-    files, outcomes, last_at_s = _Files(home, now), Counter[str](), None
+    files, outcomes, last_at_s = _FiguresReader(home, now), Counter[str](), None
     for row in islice(files.index.newest(("run", run), 2**63), HEALTH_READ_MAX):
         if (work := files.work(row)) and work.outcome in ("succeeded", "failed"):
             outcomes[work.outcome] += 1
@@ -137,7 +136,7 @@ def health(home: Home, run: str, now: float) -> Json:
 
 
 def _failed_calls(path: Path, since_s: float) -> int:
-    """The failed calls at the end of a service's log. It also has those without a transcript: refused, or not durable."""
+    """Count the failed calls at the end of a service's log, which includes refused and non-durable calls without transcripts."""
     try:
         with path.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - CALLS_BYTES_MAX))
@@ -146,26 +145,26 @@ def _failed_calls(path: Path, since_s: float) -> int:
         return 0
     opened, count = line_opener(path), 0
     for line in lines:
-        with suppress(ValueError, Corrupt):  # The first one may be cut.
-            told = json.loads(opened(line))
+        with suppress(ValueError, Corrupt):  # The first line may be cut off.
+            record = json.loads(opened(line))
             count += (
-                isinstance(told, dict)
-                and told.get("level") == "ERROR"
-                and told["at"] >= since_s
-                and bool(_FAILED_CALL.match(told["text"]))
+                isinstance(record, dict)
+                and record.get("level") == "ERROR"
+                and record["at"] >= since_s
+                and bool(_FAILED_CALL.match(record["text"]))
             )
     return count
 
 
 def activity(home: Home, run: str, now: float, period: str = PERIOD) -> Json:
-    """The figures of each interval of a period that ends now, and their `total`. A turn counts at its last entry."""
+    """Return the figures for each interval of a period that ends now, and their `total`. A turn counts at its last entry."""
     if period not in PERIODS:
         raise UsageError(f"unknown period {period[:40]!r}", hint=f"use {', '.join(PERIODS)}")
     step_s, count = PERIODS[period]
     since_s = (int(now // step_s) + 1 - count) * step_s
-    files = _Files(home, now)
+    files = _FiguresReader(home, now)
     spans = files.index.between(("run", run), [(since_s + n * step_s) * 10**6 for n in range(count + 1)])
-    # Seeded, so that the figures do not flicker. Every n-th row would miss whatever happens in a rhythm.
+    # The sample is seeded so that the figures do not flicker. Taking every n-th row would miss periodic events.
     drawn = [
         [
             (n, place)
@@ -175,7 +174,7 @@ def activity(home: Home, run: str, now: float, period: str = PERIOD) -> Json:
         ]
         for n, span in enumerate(spans)
     ]
-    read: list[list[_Work | None]] = [[] for _ in spans]
+    read: list[list[_WorkFigures | None]] = [[] for _ in spans]
     for one_of_each in zip_longest(*drawn):
         places = [*filter(None, one_of_each)]
         if sum(map(len, read)) + len(places) > READ_MAX or files.size_bytes >= READ_BYTES_MAX:
@@ -183,14 +182,14 @@ def activity(home: Home, run: str, now: float, period: str = PERIOD) -> Json:
         for n, place in places:
             with suppress(FileNotFoundError):  # A sweep has removed these rows meanwhile.
                 read[n].append(files.work(spans[n].row(place)))
-    intervals: list[list[tuple[_Work, float]]] = [[] for _ in spans]
+    intervals: list[list[tuple[_WorkFigures, float]]] = [[] for _ in spans]
     for span, works in zip(spans, read, strict=True):
         for work in filter(None, works):
-            if work.at_s >= since_s:  # It may have been filed long after its end.
+            if work.at_s >= since_s:  # Its file may have been written long after the work ended.
                 intervals[min(int((work.at_s - since_s) // step_s), count - 1)].append(
                     (work, len(span) / len(works))
                 )
-    every = [one for interval in intervals for one in interval]
+    every = [pair for interval in intervals for pair in interval]
     codes: dict[str, float] = {}
     for work, weight in every:
         if work.outcome == "failed":
@@ -203,15 +202,15 @@ def activity(home: Home, run: str, now: float, period: str = PERIOD) -> Json:
         "records": sum(map(len, spans)),
         "damaged": files.damaged,
         "total": _figures(every),
-        "intervals": [{"at_s": since_s + n * step_s, **_figures(one)} for n, one in enumerate(intervals)],
+        "intervals": [{"at_s": since_s + n * step_s, **_figures(works)} for n, works in enumerate(intervals)],
         "errors": [
             {"code": code, "turns": round(turns)}
-            for code, turns in sorted(codes.items(), key=lambda one: (-one[1], one[0]))[:CODES_MAX]
+            for code, turns in sorted(codes.items(), key=lambda pair: (-pair[1], pair[0]))[:CODES_MAX]
         ],
     }
 
 
-def _figures(works: list[tuple[_Work, float]]) -> Json:
+def _figures(works: list[tuple[_WorkFigures, float]]) -> Json:
     def total(amounts: Iterable[float]) -> int:
         return round(sum(amounts))
 
@@ -233,7 +232,7 @@ def _figures(works: list[tuple[_Work, float]]) -> Json:
 
 
 def _quantile(times: list[tuple[float, float]], share: float) -> float | None:
-    """By nearest rank, of sorted times with their weights."""
+    """Return the weighted nearest-rank quantile of sorted (time, weight) pairs, or None if there are none."""
     left = share * sum(weight for _, weight in times)
     for took_s, weight in times:
         left -= weight

@@ -1,7 +1,7 @@
-"""Reads the transcripts of a home. This needs no running platform, takes no lock and changes nothing.
+"""Reads the transcripts of a data directory. This needs no running platform, takes no lock and changes nothing.
 
-Work in progress is read from a copy of the journal, and all other from its files, which the index finds. The journal is read
-first: a work that leaves it meanwhile is in its file by then.
+Work in progress is read from a copy of the journal, and all other work from its file, which the index locates. The journal is
+read first, so any work that leaves the journal meanwhile is already in its file.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ if TYPE_CHECKING:
 
 LISTED = 50
 LISTED_MAX = 500
-# A page ends after so many files, bytes or rows, whether or not it is full. Its `next` goes on there.
+# A page ends after this many files, bytes or rows, even if it is not full. Its `next` cursor continues from there.
 READ_MAX = 2_000
 READ_BYTES_MAX = 64 * 2**20
 ROWS_MAX = 200_000
-TOOL_FAILED = "tool_failed"  # As a filter: a tool has failed, whatever became of the work.
+TOOL_FAILED = "tool_failed"  # A filter for work in which a tool failed, whatever the work's outcome.
 STATES = (*get_args(State), TOOL_FAILED)
 _CURSOR = re.compile(r"([0-9]{1,18})-([0-9a-f]{32})\Z")
 _NEWEST = 10**18, b""
@@ -49,7 +49,7 @@ _NEWEST = 10**18, b""
 
 @dataclass(frozen=True, slots=True)
 class Viewer:
-    """A member of a project. The platform's owner, who can read the files, needs none.
+    """A project member whose rights limit which transcripts are shown. The platform's owner needs no viewer.
 
     work                                   its person    an admin                other members
     of a task: the project shares its runs reads         reads                   read
@@ -60,8 +60,8 @@ class Viewer:
     tenant: str
     person: str
     is_admin: bool = False
-    has_tasks: bool = True  # Whether the scopes of their key cover runs.
-    has_calls: bool = True  # And agents.
+    has_tasks: bool = True  # Whether the scopes of the member's key cover runs.
+    has_calls: bool = True  # Whether the scopes of the member's key cover agents.
 
     def sees(self, work: Work) -> bool:
         return self.reads(work) or (self.is_admin and self._covers(work))
@@ -79,7 +79,7 @@ class Viewer:
 
 
 class TranscriptReader:
-    """Has the work in progress as it was at its first use: make one for each request. Its methods block."""
+    """Reads transcripts, with blocking calls. It caches the work in progress at first use, so create one per request."""
 
     def __init__(
         self,
@@ -106,16 +106,16 @@ class TranscriptReader:
         table = self._table
         filed = self._files.read(id)
         if filed is None and id in table.logs and table.logs[id].first:
-            return None  # It was removed since the journal was read.
+            return None  # The transcript was removed after the journal was read.
         return table.whole(id, filed)
 
     def _with_parts(self, log: Log) -> Log:
         return msgspec.structs.replace(
-            log, entries=[self._files.entry(log.work.id, one) for one in log.entries]
+            log, entries=[self._files.entry(log.work.id, entry) for entry in log.entries]
         )
 
     def log(self, id: str, *, is_filed: bool = False) -> Log | None:
-        """A transcript that the viewer may read, with all that it refers to. With `is_filed` only its file is read."""
+        """Return a transcript with its references resolved, or None if missing or hidden. `is_filed` reads only its file."""
         log = (self._files.read if is_filed else self._log)(id) if WORK.match(id) else None
         if log is None or not lifetime.is_shown(log, self._now):
             return None
@@ -132,24 +132,26 @@ class TranscriptReader:
         return log
 
     def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
-        """The view of a transcript. Raises `NotFound`, also for one that the viewer may not read."""
+        """Return the view of a transcript. Raises `NotFound` if it does not exist or the viewer may not read it."""
         return self.view(self.readable(id), whole=whole)
 
     def readable(self, id: str) -> Log:
-        """As `log`, but raises `NotFound`."""
+        """Return a transcript as `log` does, but raise `NotFound` instead of returning None."""
         if (log := self.log(id)) is None:
             raise _unknown(id)
         return log
 
     def view(self, log: Log, *, whole: bool = False) -> TranscriptView:
-        """The view of a log that this reader has given."""
-        found = view(log, whole=whole)
-        found["rating"], found["comment"] = self.rating_of(log.work)
+        """Return the view of a log that this reader has returned."""
+        result = view(log, whole=whole)
+        result["rating"], result["comment"] = self.rating_of(log.work)
         if self._viewer is not None and not self._viewer.has_tasks:  # Code and logs belong to runs.
-            for error in filter(None, (one["error"] for one in (found, *found["attempts"], *found["steps"]))):
+            for error in filter(
+                None, (part["error"] for part in (result, *result["attempts"], *result["steps"]))
+            ):
                 error["details"].pop("location", None)
                 error["details"].pop("traceback", None)
-        return found
+        return result
 
     def transcripts(
         self,
@@ -165,15 +167,15 @@ class TranscriptReader:
         limit: int = LISTED,
         before: str = "",
     ) -> TranscriptPage:
-        """Summaries, the latest first. `next` is the `before` of the following page, or None.
+        """Return a page of transcript summaries, newest first. Its `next` is the `before` of the following page, or None.
 
-        A `message` gives the work for a message of the broker, such as a turn of a conversation; to a viewer only their own.
-        A `search` or a `rating` finds only transcripts that the viewer may read.
+        `message` selects the work for one message of the broker, such as a turn of a conversation; a viewer gets only their
+        own. `search` and `rating` match only transcripts that the viewer may read.
         """
         if not 1 <= limit <= LISTED_MAX:
-            raise UsageError(f"a page has 1 to {LISTED_MAX} transcripts, not {limit}")
+            raise UsageError(f"a page must have 1 to {LISTED_MAX} transcripts, not {limit}")
         if task and not run:
-            raise UsageError("a task is named with its run", hint="give the run too")
+            raise UsageError("filtering by task requires a run", hint="give the run too")
         if state and state not in STATES:
             raise UsageError(f"no transcript has the state {state[:40]!r}", hint=f"use {', '.join(STATES)}")
         if rating not in ("", "good", "bad"):
@@ -183,7 +185,7 @@ class TranscriptReader:
 
         def may_fit(row: Row) -> bool:
             pairs = zip((run, task, agent), tags, (row.run, row.task, row.agent), strict=True)
-            return all(not name or wanted == found for name, wanted, found in pairs)
+            return all(not name or wanted == actual for name, wanted, actual in pairs)
 
         def fits(work: Work) -> bool:
             pairs = (run, work.run), (task, work.labels.get("task")), (agent, agent_name(work.agent))
@@ -199,17 +201,21 @@ class TranscriptReader:
                 return False
             if rating and self.rating_of(work)[0] != rating:
                 return False
-            return all(wanted in ("", found) for wanted, found in pairs) and (not viewer or viewer.sees(work))
+            return all(wanted in ("", actual) for wanted, actual in pairs) and (
+                not viewer or viewer.sees(work)
+            )
 
         until = _cursor(before)
-        at_hand = [
+        in_journal = [
             row_of(log.work, round(log.touched_s * 1e6))
             for log in self._table.logs.values()
             if fits(log.work)
         ]
-        sources: list[Iterator[tuple[Row, bool]]] = [((row, True) for row in sorted(at_hand, reverse=True))]
+        sources: list[Iterator[tuple[Row, bool]]] = [
+            ((row, True) for row in sorted(in_journal, reverse=True))
+        ]
         sources += [self._filed(key, wanted, until[0]) for key, wanted in self._keys(run, agent, message)]
-        # By id: a clock that was set back may give a work two rows alike.
+        # Keyed by id, because a clock that was set back can give one transcript two equal rows.
         listed: dict[str, TranscriptRow] = {}
         unreadable: list[str] = []
         rows, reads, read_bytes, last, more = 0, 0, 0, None, None
@@ -226,28 +232,28 @@ class TranscriptReader:
                 if is_read and (log := self._latest(row)) and fits(log.work):
                     log = self._with_parts(log)
                     read_bytes += sum(map(len, log.entries))
-                    if state in ("", TOOL_FAILED, log.state) and (found := self._row(log, state, words)):
-                        listed[row.id] = found
+                    if state in ("", TOOL_FAILED, log.state) and (entry := self._row(log, state, words)):
+                        listed[row.id] = entry
             except (Corrupt, InvalidPayload):
                 unreadable.append(row.id)
-        # Nothing says whose a damaged file is.
+        # The owner of a damaged file is unknown, so viewers are not told about it.
         return {"transcripts": [*listed.values()], "next": more, "damaged": [] if viewer else unreadable}
 
     def _row(self, log: Log, state: str, words: set[str]) -> TranscriptRow | None:
         transcript = Transcript(map(decode_entry, log.entries))
         if words and not has_words(transcript, words):
             return None
-        found, reads_it = summary(log, transcript), not self._viewer or self._viewer.reads(log.work)
-        if state == TOOL_FAILED and not found["failed_tools"]:
+        fields, reads_it = summary(log, transcript), not self._viewer or self._viewer.reads(log.work)
+        if state == TOOL_FAILED and not fields["failed_tools"]:
             return None
-        return {**found, "readable": reads_it, "preview": preview(transcript) if reads_it else ""}
+        return {**fields, "readable": reads_it, "preview": preview(transcript) if reads_it else ""}
 
     def _keys(self, run: str, agent: str, message: str) -> list[tuple[Key, Callable[[Row], bool]]]:
-        """The indexes with the fewest other rows, and which of their rows may be for the viewer."""
+        """Choose the most selective indexes for a query, each with a filter for the rows that the viewer may see."""
         viewer = self._viewer
         if viewer is not None and (message or not viewer.is_admin):
-            own: tuple[Key, Callable[[Row], bool]] = person_key(viewer.person), _any
-            return [own, (("run", run), lambda row: row.is_of_task)] if run else [own]
+            personal: tuple[Key, Callable[[Row], bool]] = person_key(viewer.person), _any
+            return [personal, (("run", run), lambda row: row.is_of_task)] if run else [personal]
         if run or agent:
             return [(("run", run) if run else ("agent", agent), _any)]
         return [(("project", viewer.tenant) if viewer else ("all",), _any)]
@@ -257,14 +263,14 @@ class TranscriptReader:
             yield row, row.id not in self._table.logs and is_wanted(row)
 
     def _latest(self, row: Row) -> Log | None:
-        """The log of a row, unless it has a later row or is no longer shown."""
+        """Return the log of an index row, or None if a later row supersedes it or it is no longer shown."""
         log = self._log(row.id)
         if log is None or (row.id not in self._table.logs and log.filed_us != row.filed_us):
             return None
         return log if lifetime.is_shown(log, self._now) else None
 
     def stored(self, on_damage: Callable[[str], object]) -> Iterator[Log]:
-        """All transcripts on the disk with their entries, also those that are no longer shown, whoever the viewer is.
+        """Yield all transcripts on disk with their entries, including those that are no longer shown, regardless of the viewer.
 
         `on_damage` gets the id of each one that cannot be read. The folders are listed, since the index may be damaged too.
         """
@@ -276,16 +282,16 @@ class TranscriptReader:
                 on_damage(id)
 
     def unindexed(self, person: str) -> list[str]:
-        """The person's transcripts that a damaged index lacks, and that an erasure has to be told of. This reads every file."""
-        known, found = {*self._files.index.ids(person_key(person)), *self._table.logs}, []
-        for id in (one for one in self._files.ids_on_disk() if one not in known):
-            with suppress(Corrupt):  # The search for mentions reports it.
+        """Return the person's transcripts that a damaged index lacks, so that an erasure can include them. Reads every file."""
+        indexed, missing = {*self._files.index.ids(person_key(person)), *self._table.logs}, []
+        for id in (name for name in self._files.ids_on_disk() if name not in indexed):
+            with suppress(Corrupt):  # The search for mentions reports damaged files.
                 if (log := self._files.read(id)) and lifetime.is_of_person(log.work, person, None):
-                    found.append(id)
-        return found
+                    missing.append(id)
+        return missing
 
     def people_like(self, person: str) -> set[str]:
-        """The ids of the people whose transcripts an erasure of this name in all projects would remove."""
+        """Return the ids of the people whose transcripts would be removed by erasing this name in all projects."""
         works = [log.work for log in self._table.logs.values()]
         for id in self._files.index.ids(person_key(person)):
             with suppress(Corrupt):  # A damaged file names no person.
@@ -294,19 +300,19 @@ class TranscriptReader:
         return {work.person for work in works if lifetime.is_of_person(work, person, None)}
 
     def knows(self, person: str) -> bool:
-        """Whether the sums of spending have this person, or the index, as after an erasure that was cut off."""
+        """Return whether the spending totals or the index still mention this person, as after an interrupted erasure."""
         return self._table.spending.knows(person, None) or bool(self._files.index.ids(person_key(person)))
 
     def count_of(self, person: str, tenant: str | None) -> int:
-        """How many transcripts an erasure of this person would remove, with those that are on disk and no longer shown."""
+        """Count the transcripts that erasing this person would remove, including those on disk that are no longer shown."""
         logs = self._table.logs
-        at_hand = [id for id, log in logs.items() if lifetime.is_of_person(log.work, person, tenant)]
+        in_journal = [id for id, log in logs.items() if lifetime.is_of_person(log.work, person, tenant)]
         count = 0
-        for id in {*at_hand, *self._files.index.ids(person_key(person))}:
+        for id in {*in_journal, *self._files.index.ids(person_key(person))}:
             try:
                 log = self._log(id)
             except Corrupt:
-                continue  # An erasure removes it, and does not count it either.
+                continue  # An erasure also removes a damaged file without counting it.
             count += log is not None and lifetime.is_of_person(log.work, person, tenant)
         return count
 
@@ -318,11 +324,11 @@ def _any(row: Row) -> bool:
 def _cursor(before: str) -> tuple[int, bytes]:
     if not before:
         return _NEWEST
-    if not (found := _CURSOR.match(before)):
+    if not (match := _CURSOR.match(before)):
         raise UsageError(
-            f"not a place in a list of transcripts: {before[:80]!r}", hint="use `next` of a page"
+            f"invalid cursor for a list of transcripts: {before[:80]!r}", hint="use `next` of a page"
         )
-    return int(found[1]), bytes.fromhex(found[2])
+    return int(match[1]), bytes.fromhex(match[2])
 
 
 def _unknown(id: str) -> NotFound:

@@ -1,7 +1,8 @@
-"""The texts of a transcript, for previews and searches. Pure.
+"""Extracts the text of a transcript for previews and searches. Pure.
 
-Neither is stored or indexed: both come from the transcript's own file, so its rights, encryption, expiry and erasure are theirs.
-Instructions and earlier turns are left out, since they would make every turn of a conversation a hit.
+Nothing is stored or indexed: the text comes from the transcript's own file, so the transcript's access rights, encryption,
+expiry and erasure apply to it. Instructions and earlier turns are left out, since they would make every turn of a conversation
+a hit.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ SEARCH_CHARS_MAX = 200
 
 
 def preview(transcript: Transcript) -> str:
-    """The beginning of the prompt, or of the arguments, on one line."""
+    """Return the start of the prompt, or else of the arguments, as one line."""
     try:
-        given = next(_prompts(transcript), "")
-        text = given if isinstance(given, str) else msgspec.json.encode(codec.as_json(given)).decode()
-    except InvalidPayload:  # Arguments without a form in JSON must not keep their work off the list.
+        prompt = next(_prompts(transcript), "")
+        text = prompt if isinstance(prompt, str) else msgspec.json.encode(codec.as_json(prompt)).decode()
+    except InvalidPayload:  # Arguments that are not JSON must not break the listing.
         return ""
     line = " ".join(text.split(maxsplit=PREVIEW_CHARS))
     return line if len(line) <= PREVIEW_CHARS else f"{line[: PREVIEW_CHARS - 1]}…"
@@ -39,7 +40,7 @@ def words_of(search: str) -> set[str]:
 
 
 def has_words(transcript: Transcript, words: set[str]) -> bool:
-    """Whether each word is part of a prompt, an answer, an error's message, or a tool's name, arguments or result."""
+    """Return whether every word occurs in a prompt, an answer, an error message, or a tool's name, arguments or result."""
     for value in _said(transcript):
         text = _folded(" ".join(_texts(value)))
         if not (words := {word for word in words if word not in text}):
@@ -49,13 +50,13 @@ def has_words(transcript: Transcript, words: set[str]) -> bool:
 
 def _prompts(transcript: Transcript) -> Iterator[Any]:
     encoded = transcript.attempts[0].arguments if transcript.attempts else None
-    given = codec.decode(encoded) if encoded else None
-    if isinstance(given, dict):
-        if given.get("prompt"):
-            yield given["prompt"]
-        given = {name: one for name, one in given.items() if name not in ("history", "continues")}
-    if given:
-        yield given
+    arguments = codec.decode(encoded) if encoded else None
+    if isinstance(arguments, dict):
+        if arguments.get("prompt"):
+            yield arguments["prompt"]
+        arguments = {name: value for name, value in arguments.items() if name not in ("history", "continues")}
+    if arguments:
+        yield arguments
         return
     # A guarded program has no arguments: its prompts are in its requests to models.
     for step in transcript.steps.values():
@@ -83,10 +84,10 @@ def _said(transcript: Transcript) -> Iterator[Any]:
 def _texts(value: Any) -> Iterator[str]:
     left = [value]
     while left:
-        if isinstance(one := left.pop(), dict | list | tuple):
-            left.extend(one.values() if isinstance(one, dict) else one)
-        elif one is not None and not isinstance(one, bytes):
-            yield str(one)
+        if isinstance(item := left.pop(), dict | list | tuple):
+            left.extend(item.values() if isinstance(item, dict) else item)
+        elif item is not None and not isinstance(item, bytes):
+            yield str(item)
 
 
 def _folded(text: str) -> str:

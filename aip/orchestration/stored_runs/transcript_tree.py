@@ -1,8 +1,8 @@
-"""A transcript as a tree, through the agents that it has called.
+"""Builds the tree of a transcript's steps, including the steps of the agents that it has called.
 
-A step lies within another in two ways. The nodes, tools and sub-agents of a framework are steps of one transcript, and name
-their `parent`. A durable agent that is called has a transcript of its own, whose id follows from the call. Each of these is
-read as the viewer, so a tree shows nothing that its parts would not.
+Steps nest in two ways. The nodes, tools and sub-agents of a framework are steps of one transcript, and name their `parent`. A
+durable agent that is called has a transcript of its own, whose id is derived from the call. Each transcript is read with the
+viewer's rights, so a tree shows nothing that its parts would not.
 """
 
 from __future__ import annotations
@@ -19,33 +19,33 @@ from .transcript_view import UNITS, WAIT_CODES
 
 Json = dict[str, Any]
 
-# No further call is followed after so many looks for a transcript, or so many bytes of them.
+# No further call is followed after this many transcript lookups, or this many bytes of transcripts.
 LOOKS_MAX = 2_000
 BYTES_MAX = 16 * 2**20
 AGENTS_DEEP_MAX = 32
 
 
 def tree(reader: TranscriptReader, id: str) -> Json:
-    """The view of a transcript, in whose `steps` each one is followed by those within it. Raises `NotFound`."""
+    """Return a transcript's view with its `steps` in depth-first order, across called agents. Raises `NotFound`."""
     log = reader.readable(id)
-    found: Json = dict(reader.view(log))
-    walk = _Walk(reader, id)
-    steps = list(walk.steps(log, found, 0, 0))
+    view: Json = dict(reader.view(log))
+    walk = _TreeWalker(reader, id)
+    steps = list(walk.steps(log, view, 0, 0))
     above: list[Json] = []
     total = dict.fromkeys(UNITS, 0)
     for step in steps:
         del above[step["depth"] :]
         above.append(step)
-        for sums in (total, *(one["total_usage"] for one in above)) if step["usage"] else ():
+        for sums in (total, *(outer["total_usage"] for outer in above)) if step["usage"] else ():
             for unit in UNITS:
                 sums[unit] += step["usage"][unit]
-        # A call that was made again after a wait has begun before its last try.
-        for one in above:
-            one["first_at_s"] = min(one["first_at_s"], step["first_at_s"])
-    return {**found, "steps": steps, "total_usage": total, "is_partial": walk.is_partial}
+        # A call that was repeated after a wait began before its last try, so take the earliest start.
+        for outer in above:
+            outer["first_at_s"] = min(outer["first_at_s"], step["first_at_s"])
+    return {**view, "steps": steps, "total_usage": total, "is_partial": walk.is_partial}
 
 
-class _Walk:
+class _TreeWalker:
     def __init__(self, reader: TranscriptReader, id: str) -> None:
         self.is_partial = False
         self._reader = reader
@@ -62,7 +62,7 @@ class _Walk:
             step, at = left.pop()
             record = records[step["number"]]
             called = self._called(log.work, record.begun, agents_deep)
-            waits = (one.at_s for one in record.earlier if one.error and one.error.code in WAIT_CODES)
+            waits = (end.at_s for end in record.earlier if end.error and end.error.code in WAIT_CODES)
             yield {
                 **step,
                 "transcript": log.work.id,
@@ -94,7 +94,7 @@ class _Walk:
 
 
 def _ids_of_call(work: Work, step: StepBegun) -> Iterator[str]:
-    """The ids that `Recorder.open` can give the work for this call: in the caller's run, or else in that of the callee."""
+    """Yield the transcript ids that `Recorder.open` may have given this call: in the caller's run, or else the callee's."""
     item = work.labels.get("attempt", "").rpartition(".")[0]
     for run in (work.run,) if work.run else ("", step.target.partition("/")[2].partition(".")[0]):
         yield work_id(

@@ -38,7 +38,7 @@ Json = dict[str, Any]
 
 VERSION = 1
 UNITS = ("input_tokens", "output_tokens", "cached_tokens", "cache_write_tokens", "tokens", "usd_micro")
-# Of the whole requests to models in one view: they grow with the square of a loop's length.
+# The limit for the complete model requests in one view, whose size is quadratic in a loop's length.
 WHOLE_BYTES_MAX = 256 * 2**20
 WAIT_CODES = (ApprovalNeeded.code, InputNeeded.code, Sleeping.code)
 
@@ -50,7 +50,10 @@ class _Try:
 
 
 def view(log: Log, *, whole: bool = False) -> TranscriptView:
-    """The summary with attempts and steps. A request to a model has what it adds to an earlier one, unless it is `whole`."""
+    """Return a transcript's summary, attempts and steps.
+
+    Unless `whole`, a model request shows only what it adds to an earlier one.
+    """
     transcript, attempt = Transcript(), 0
     tries: defaultdict[int, list[_Try]] = defaultdict(list)
     for entry in map(decode_entry, log.entries):
@@ -81,7 +84,7 @@ def view(log: Log, *, whole: bool = False) -> TranscriptView:
 
 
 def summary(log: Log, transcript: Transcript | None = None) -> TranscriptSummary:
-    """The row of a list. It has nothing of what was said. The log has all its entries, and no references."""
+    """Return a transcript's row for a list, without message content. `log` must be complete, with its references resolved."""
     transcript = transcript or Transcript(map(decode_entry, log.entries))
     work, outcome = log.work, transcript.outcome
     has_ended = log.state not in ("running", "waiting")
@@ -108,12 +111,12 @@ def summary(log: Log, transcript: Transcript | None = None) -> TranscriptSummary
         "steps_total": len(transcript.steps),
         "failed_tools": sum(map(_is_failed_tool, transcript.steps.values())),
         "usage": _sum(filter(None, map(_usage, transcript.steps.values()))),
-        "ungoverned": [msgspec.structs.asdict(one) for one in transcript.ungoverned.values()],
+        "ungoverned": [msgspec.structs.asdict(request) for request in transcript.ungoverned.values()],
     }
 
 
 def _is_failed_tool(step: Step) -> bool:
-    """A step within another one does not count: the outer one has failed too, or has handled the error."""
+    """Return whether a top-level tool step failed. Nested steps are ignored: their parent failed too, or handled the error."""
     is_tool = step.begun.kind != "model" and not (step.begun.lane or "").startswith("#")
     return bool(is_tool and step.ended and step.ended.error and step.ended.error.code not in WAIT_CODES)
 
@@ -187,16 +190,16 @@ def result_of(begun: StepBegun, ended: StepEnded) -> Any:
 
 
 def _usage(step: Step) -> dict[str, int] | None:
-    """What all tries of a model's step have used, also those that failed."""
+    """Return the usage of a model step over all its tries, including failed ones, or None for any other step."""
     if step.begun.kind != "model":
         return None
-    return _sum(told["usage"] for one in _outcomes(step) if (told := told_by(step.begun, one)))
+    return _sum(told["usage"] for outcome in _outcomes(step) if (told := told_by(step.begun, outcome)))
 
 
 def told_by(begun: StepBegun, ended: StepEnded) -> Json | None:
-    """A model's answer, or the details of its error, if they have a `usage`."""
-    told = ended.error.details if ended.error else result_of(begun, ended)
-    return told if isinstance(told, dict) and isinstance(told.get("usage"), dict) else None
+    """Return a model's answer, or the details of its error, if that contains a `usage`; otherwise None."""
+    payload = ended.error.details if ended.error else result_of(begun, ended)
+    return payload if isinstance(payload, dict) and isinstance(payload.get("usage"), dict) else None
 
 
 def _sum(usages: Iterable[Mapping[str, Any]]) -> dict[str, int]:
@@ -209,33 +212,37 @@ def _sum(usages: Iterable[Mapping[str, Any]]) -> dict[str, int]:
 
 
 def _approvals(step: Step, granted: Grants) -> list[Json]:
-    """The approvals that a step has asked for. The outcome after each one says how it was decided."""
-    found: dict[str, Json] = {}
+    """Return the approvals that a step requested. Each decision is inferred from the step's next outcome."""
+    by_digest: dict[str, Json] = {}
     waiting: Json | None = None
     for outcome in _outcomes(step):
         error = outcome.error
-        asked = approval_in(error)
+        request = approval_in(error)
         if error and error.code == ApprovalDenied.code and waiting is not None:
             by = error.details.get("by")
             waiting["decision"], waiting["by"] = ("denied", [by]) if by else ("expired", [])
             waiting["comment"] = error.details.get("comment", "")
-        elif waiting is not None and (error is None or asked is not None):
-            waiting["decision"] = "approved"  # Unless it is asked for again, below.
+        elif waiting is not None and (error is None or request is not None):
+            waiting["decision"] = "approved"  # A repeated request resets this below.
         waiting = None
-        if asked is not None:
-            by = list(granted.approvers(asked.digest))
-            shown = {
-                "question": asked.question,
-                "approvers": list(asked.approvers),
+        if request is not None:
+            by = list(granted.approvers(request.digest))
+            entry = {
+                "question": request.question,
+                "approvers": list(request.approvers),
                 "asked_at_s": outcome.at_s,
             }
-            waiting = found.setdefault(asked.digest, shown)
+            waiting = by_digest.setdefault(request.digest, entry)
             waiting |= {"decision": "approved" if by else "waiting", "by": by, "comment": ""}
-    for one in corrections(granted):
-        if one.digest in found:
-            decision = "refused" if one.reopened in found else "corrected"
-            found[one.digest] |= {"decision": decision, "by": [one.by], "comment": one.in_words()}
-    return list(found.values())
+    for edit in corrections(granted):
+        if edit.digest in by_digest:
+            decision = "refused" if edit.reopened in by_digest else "corrected"
+            by_digest[edit.digest] |= {
+                "decision": decision,
+                "by": [edit.by],
+                "comment": edit.in_words(),
+            }
+    return list(by_digest.values())
 
 
 def _check_whole(log: Log, transcript: Transcript) -> None:

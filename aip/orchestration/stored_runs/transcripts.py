@@ -1,4 +1,4 @@
-"""Transcripts with the earlier turns that they refer to (`aip/models/input/history_refs.py`), read without a platform."""
+"""Reads transcripts with the earlier turns that they refer to (`aip/models/input/history_refs.py`), without a platform."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def transcript_reader(home: Home, viewer: Viewer | None = None, now: float | Non
 
 
 class _StoredTurns:
-    """Reads a project's journal once, for any number of its turns."""
+    """Looks up the history and rating of chat turns. It reads each project's message journal only once."""
 
     def __init__(self, home: Home) -> None:
         self._home = home
@@ -34,17 +34,17 @@ class _StoredTurns:
         from ...messaging import chat_context
 
         # A retry has the key of the turn whose work it continues, and its history.
-        found = self._find(work, work.idempotency_key) or self._find(work, work.labels.get("message"))
-        return found and chat_context.history(*found)
+        located = self._find(work, work.idempotency_key) or self._find(work, work.labels.get("message"))
+        return located and chat_context.history(*located)
 
     def rating(self, work: Work) -> tuple[str, str]:
-        if "conversation" in work.labels and (found := self._find(work, work.labels.get("message"))):
-            turn = found[0].turns[found[1]]
+        if "conversation" in work.labels and (located := self._find(work, work.labels.get("message"))):
+            turn = located[0].turns[located[1]]
             return turn.rating, turn.comment
         return "", ""
 
     def _find(self, work: Work, id: str | None, tries: int = 3) -> tuple[Chat, int] | None:
-        from ...messaging import messages  # Most transcripts are of no chat.
+        from ...messaging import messages  # Imported late because most transcripts are not part of a chat.
 
         sender = f"client/{key_of(work.person)}" if work.person else work.labels.get("sender", "")
         try:
