@@ -1,8 +1,8 @@
-"""Agents of other frameworks as agents of AIP: one line each, under the same guard and the same budget (docs/guides/adapters.md).
+"""Adapters that run agents of other frameworks as AIP agents, under the same guard and budget (docs/guides/adapters.md).
 
     researcher = aip.adapters.pydantic_ai.agent_of(pydantic_agent, tools=["library.book.find"])
 
-Begin with `adapted_agent.py`, the base of all adapters. Only the modules named after a framework import it.
+Start reading at `adapted_agent.py`, the base of all adapters. A framework is imported only by the modules named after it.
 """
 
 from .adapted_agent import OwnModel

@@ -1,4 +1,4 @@
-"""`AdaptedAgent`: an agent of another framework. Each framework's module says how to ask its agents.
+"""`AdaptedAgent`: the base class that wraps another framework's agent. Each framework's module subclasses it.
 
 Like an `LLMAgent` it has the capabilities `ask` and `ask_stream`. A plan may configure:
 
@@ -7,11 +7,11 @@ Like an `LLMAgent` it has the capabilities `ask` and `ask_stream`. A plan may co
         use: agents_of_mine:researcher            # researcher = aip.adapters.pydantic_ai.agent_of(…)
         config: {model: writer, tools: [library.book.find], steps_max: 6, budget: {usd_micro: 20000}}
 
-Mostly the framework asks the plan's model, and each request is reserved and paid for. A framework may instead bring a model
-client of its own (`OwnModel`), whose requests AIP does not see. Then the most that one run may cost, by its author's word, is
-reserved before the run, and what the framework reports is charged after it; usage that is not reported counts as reserved. The
-run is not stopped by its cost while it is under way: what goes beyond the reservation is charged as an overrun. Without prices
-such an agent is refused where money is limited, like a model without prices (docs/guides/models.md, L5).
+Usually the framework calls the plan's model, and each request is reserved and charged. A framework may instead bring its own
+model client (`OwnModel`), whose requests AIP does not see. Then AIP reserves the maximum cost that the author declared before
+the run, and afterwards charges the usage that the framework reports, or the full reservation if it reports none. Cost never
+stops a run in progress: any excess is charged as an overrun. Where money is limited, such an agent is refused if it has no
+prices, like a model without prices (docs/guides/models.md, L5).
 """
 
 from __future__ import annotations
@@ -46,18 +46,18 @@ from .errors import Table, Unpriced, translated
 from .request_view import Room
 from .turn_limits import APPROVAL, TurnLimits
 
-STEPS_MAX = 2_000  # Whatever a plan configures.
-STEPS = 12  # The default, for plan and `agent_of`.
-STATE = "aip_state"  # In the `extra` of an answer, for a caller that keeps the history itself.
-# The checkpoint of a conversation's agent has under this key what its context keeps. A history is no place for that: its caller
-# can write it, and a context often says who the person is.
+STEPS_MAX = 2_000  # The highest `steps_max` that a plan may configure.
+STEPS = 12  # The default `steps_max`, in plans and in `agent_of`.
+STATE = "aip_state"  # The key of the state in an answer's `extra`, for callers that keep the history.
+# The checkpoint key under which a conversation's agent saves the `Kept` fields of its context. They must not go into the
+# history: the caller can edit that, and a context often identifies the user.
 KEPT_KEY = "context"
 
 Kind = TypeVar("Kind", bound="AdaptedAgent")
 
 
 class AskBudget(BaseModel):
-    """The most that the plan's model may use in one ask."""
+    """Limits on the plan model's usage during one `ask` call."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -66,7 +66,7 @@ class AskBudget(BaseModel):
 
 
 class AdapterConfig(BaseModel):
-    """The configuration in a plan. What it leaves out is as `agent_of` has it."""
+    """The settings of an adapted agent in a plan. Omitted settings keep the value given to `agent_of`."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -80,7 +80,7 @@ class AdapterConfig(BaseModel):
 
 
 class OwnModel(BaseModel):
-    """The most that one run of a framework's own model may use, with prices in usd_micro per million tokens."""
+    """The usage limit for one run of a framework's own model, with prices in usd_micro per million tokens."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -94,16 +94,16 @@ class OwnModel(BaseModel):
         return self.input_price is not None and self.output_price is not None
 
     def usd_micro(self, input_tokens: int, output_tokens: int) -> int:
-        """The cost of these tokens. A missing price counts as 0."""
+        """Return the cost of these tokens. A missing price counts as 0."""
         return per_million(input_tokens * (self.input_price or 0) + output_tokens * (self.output_price or 0))
 
     def usage(self, input_tokens: int, output_tokens: int) -> dict[str, int]:
-        """These counts, with their sum (`tokens`) and cost (`usd_micro`)."""
+        """Return the token counts with their sum (`tokens`) and cost (`usd_micro`)."""
         tokens = {"input_tokens": input_tokens, "output_tokens": output_tokens}
         return {**tokens, "tokens": sum(tokens.values()), "usd_micro": self.usd_micro(**tokens)}
 
     def amounts(self) -> dict[str, int]:
-        """The most: every token at the dearer price."""
+        """Return the amounts to reserve for a run, pricing every token at the higher of the two prices."""
         if not self.priced:
             return {"tokens": self.tokens}
         dearest = max(self.usd_micro(self.tokens, 0), self.usd_micro(0, self.tokens))
@@ -112,9 +112,9 @@ class OwnModel(BaseModel):
 
 @dataclass(slots=True)
 class Report:
-    """The usage that a framework reports of its run; None until it does."""
+    """The token usage that a framework reports for its run; `tokens` is None until it reports."""
 
-    tokens: tuple[int, int] | None = None  # Input, output.
+    tokens: tuple[int, int] | None = None  # The input and output token counts.
 
 
 class AdaptedAgent(Agent):
@@ -124,21 +124,22 @@ class AdaptedAgent(Agent):
     config: AdapterConfig
 
     framework: ClassVar[str] = ""
-    packages: ClassVar[tuple[str, ...]] = ()  # Whose exceptions are the framework's own.
+    packages: ClassVar[tuple[str, ...]] = ()  # Exceptions from these packages count as the framework's own.
     framework_agent: ClassVar[Any] = None
-    model: ClassVar[str | None] = None  # None: it brings its own.
+    model: ClassVar[str | None] = None  # None means that the agent brings its own model client.
     tools: ClassVar[Sequence[str | Callable[..., Any]]] = ()
     workspace: ClassVar[bool] = False
     steps_max: ClassVar[int] = STEPS
     own_model: ClassVar[OwnModel | None] = None
     approval: ClassVar[Approval] = APPROVAL
     context: ClassVar[Callable[[Context], Any] | None] = None
-    is_one_loop: ClassVar[bool] = True  # Whether it asks its model in turn, never twice at once.
-    made_at: ClassVar[str] = ""  # file:line of the author's `agent_of`.
+    # Whether the agent calls its model only sequentially, never concurrently.
+    is_one_loop: ClassVar[bool] = True
+    made_at: ClassVar[str] = ""  # The file and line where the author called `agent_of`.
 
     @classmethod
     def check_framework_agent(cls) -> None:
-        """Raise `UsageError` for a part of the author's agent that cannot work here. For `aip plan check`."""
+        """Raise `UsageError` if part of the author's agent cannot work on AIP. `aip plan check` calls this."""
 
     async def on_start(self, ctx: Context) -> None:
         config, kind = self.config, type(self)
@@ -179,7 +180,10 @@ class AdaptedAgent(Agent):
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Answer as it is written: `{"delta"}` of texts, `{"tool", "result"}` of calls, `{"answer", "usage"}` last."""
         earlier, prompt = alternating(history or (), prompt)
-        states, has_log = [one.extra.pop(STATE, None) for one in earlier], bool(conversation_owner(ctx.agent))
+        states, has_log = (
+            [exchange.extra.pop(STATE, None) for exchange in earlier],
+            bool(conversation_owner(ctx.agent)),
+        )
         async with self.working(ctx) as (turn, report):
             turn.views.prompt = prompt
             turn.left_out |= dict.fromkeys(await attach(ctx, turn.tools, prompt, history))
@@ -195,22 +199,23 @@ class AdaptedAgent(Agent):
             if has_log and history is not None and turn.context is not ctx:
                 keep = await self._resume(ctx, turn)
                 if declared(type(turn.context), KEPT) or not turn.keys.is_explicit:
-                    yield {"keeps_order": True}  # A late turn would overwrite what newer ones have kept.
+                    yield {"keeps_order": True}  # A late turn would overwrite state that newer turns saved.
             elif history and declared(type(turn.context), KEPT) and turn.keys.is_explicit:
                 raise UsageError(
                     f"{type(turn.context).__name__} has fields that are `aip.Kept`, and the caller keeps this history",
                     hint="talk to the agent in a conversation that AIP keeps, or load those fields from a database",
                 )
-            told = 0  # Requests to the model.
+            reported = 0  # The number of model requests already reported to the caller.
             async with aclosing(_completed(self.parts(prompt, turn, report), turn)) as parts:
-                async for given in parts:
-                    part = given
-                    if keep is not None and "delta" not in part:  # Also for a turn that is stopped later.
+                async for raw_part in parts:
+                    part = raw_part
+                    # Save early, in case the turn is stopped later.
+                    if keep is not None and "delta" not in part:
                         await keep()
                     if "answer" in part and turn.state and not has_log:
                         part["extra"][STATE] = turn.state
-                    if history is not None and told < turn.spent["requests"]:
-                        told = turn.spent["requests"]
+                    if history is not None and reported < turn.spent["requests"]:
+                        reported = turn.spent["requests"]
                         yield {"spent": dict(turn.spent)}
                     if part := without_chat(part) if history is None else part:
                         yield part
@@ -218,7 +223,7 @@ class AdaptedAgent(Agent):
             yield {"spent": self.own_model.usage(*report.tokens)}
 
     async def _resume(self, ctx: Context, turn: TurnLimits) -> Callable[[], Awaitable[None]]:
-        """Give the context what the earlier turns have kept, and return the function that keeps what this one changes."""
+        """Restore the context's `Kept` fields from earlier turns, and return a function that saves this turn's changes."""
         state = dict(self._kept)
 
         async def save() -> None:
@@ -239,29 +244,31 @@ class AdaptedAgent(Agent):
 
     @abstractmethod
     async def answer(self, prompt: str, turn: TurnLimits, report: Report) -> Any:
-        """Ask the framework's agent."""
+        """Run the framework's agent on the prompt and return its answer."""
 
     @abstractmethod
     def parts(self, prompt: str, turn: TurnLimits, report: Report) -> AsyncGenerator[dict[str, Any], None]:
-        """Ask it after `turn.earlier`, and give `{"delta"}`, `{"call"}`, `{"tool"}`, `{"state"}`, and `{"answer"}` last."""
+        """Run the agent after the history in `turn.earlier`. Yield `delta`, `call`, `tool` and `state` parts, then `answer`."""
 
     def state(self) -> dict[str, Any]:
-        """The framework's part of the agent's checkpoint."""
+        """Return the framework's part of the agent's checkpoint."""
         return {}
 
     async def save(self, ctx: Context, state: dict[str, Any]) -> None:
-        whole = {**state, KEPT_KEY: self._kept} if self._kept else state
+        checkpoint = {**state, KEPT_KEY: self._kept} if self._kept else state
         turn = turn_of(ctx)
         # Under `aip/v2` an author's subclass may not call `ctx.checkpoint` in durable code.
-        await (turn.checkpoint(marked(self, whole)) if turn.keys.is_explicit else ctx.checkpoint(whole))
+        await (
+            turn.checkpoint(marked(self, checkpoint)) if turn.keys.is_explicit else ctx.checkpoint(checkpoint)
+        )
 
     def failures(self) -> Table:
-        """The framework's exceptions that have an error class of their own here."""
+        """Return the map from the framework's exception types to AIP's specific error classes."""
         return {}
 
     @asynccontextmanager
     async def working(self, ctx: Context) -> AsyncIterator[tuple[TurnLimits, Report]]:
-        """Run one turn of the framework: reserve its cost, translate its errors, and raise what ended it."""
+        """Run one turn of the framework: reserve its cost, translate its errors, and raise any error that stopped it."""
         budget = self.config.budget.model_dump(exclude_none=True)
         down: list[str] = []
         tools = offered([*self._functions, *await self._tool_list.found(ctx, down)])
@@ -271,8 +278,8 @@ class AdaptedAgent(Agent):
         turn.activate()
         try:
             if (make := type(self).context) is not None:
-                made = make(ctx)
-                turn.context = await made if inspect.isawaitable(made) else made
+                context = make(ctx)
+                turn.context = await context if inspect.isawaitable(context) else context
             if self.own_model is None or self._model:
                 yield turn, Report()
             else:
@@ -280,17 +287,17 @@ class AdaptedAgent(Agent):
                     yield turn, report
         except Exception as error:
             turn.check()
-            known = translated(error, self.framework, self.packages, self.failures(), self.made_at)
-            if known is error:
+            mapped = translated(error, self.framework, self.packages, self.failures(), self.made_at)
+            if mapped is error:
                 raise
-            raise known from error
+            raise mapped from error
         finally:
             turn.loop.close()
         turn.check()
 
 
 def _marked_if_cut(answer: Any, turn: TurnLimits) -> Any:
-    """Mark the answer if the model's last one was cut. A value has no place for the mark, so `left_out` gets it."""
+    """Mark the answer if the model's last output was truncated. For non-text answers, add a notice to `left_out` instead."""
     if turn.views.is_cut:
         if isinstance(answer, str):
             return answer + CUT_MARK
@@ -301,8 +308,8 @@ def _marked_if_cut(answer: Any, turn: TurnLimits) -> Any:
 async def _completed(
     parts: AsyncGenerator[dict[str, Any], None], turn: TurnLimits
 ) -> AsyncGenerator[dict[str, Any], None]:
-    """A framework's parts with what the turn knows of them, and with the answer as text where that was held back."""
-    text = ""  # Since the last tool call.
+    """Yield the framework's parts with the turn's metadata added, plus the answer as a delta if it was not streamed."""
+    text = ""  # The text streamed since the last tool call.
     async with aclosing(parts):
         async for part in parts:
             turn.check()
@@ -323,10 +330,12 @@ async def _completed(
                     part.update(usage=dict(turn.used), extra=turn.extra_of(answer))
                     part["answer"] = _marked_if_cut(answer, turn)
                     part.update({"left_out": list(turn.left_out)} if turn.left_out else {})
-                    whole = answer if isinstance(answer, str) else codec.as_json(answer)
-                    whole = whole if isinstance(whole, str) else msgspec.json.encode(whole).decode()
-                    if answer is not None and whole.strip() not in text:
-                        yield {"delta": f"\n\n{whole}" if text else whole}
+                    rendered = answer if isinstance(answer, str) else codec.as_json(answer)
+                    rendered = (
+                        rendered if isinstance(rendered, str) else msgspec.json.encode(rendered).decode()
+                    )
+                    if answer is not None and rendered.strip() not in text:
+                        yield {"delta": f"\n\n{rendered}" if text else rendered}
                     if part["answer"] is not answer:
                         yield {"delta": CUT_MARK}
             yield part
@@ -334,7 +343,7 @@ async def _completed(
 
 @asynccontextmanager
 async def _charged(ctx: Context, own: OwnModel) -> AsyncIterator[Report]:
-    """Reserve for one run of a framework's own model, and charge what its report says."""
+    """Reserve budget for one run of a framework's own model, then charge the usage that it reports."""
     if not own.priced and (why := await money_limit(ctx.reserve)):
         raise Unpriced(
             f"this agent's own model has no price, and money is limited: {why}",
@@ -353,7 +362,7 @@ async def _charged(ctx: Context, own: OwnModel) -> AsyncIterator[Report]:
 
 
 def call_part(id: str, name: str, arguments: Any) -> dict[str, Any]:
-    """The part that tells of a tool call. Its `arguments` may be the model's text, and that no JSON."""
+    """Build the stream part for a tool call. `arguments` may be the model's raw text, which may be invalid JSON."""
     if isinstance(arguments, str):
         try:
             arguments = msgspec.json.decode(arguments)
@@ -363,7 +372,7 @@ def call_part(id: str, name: str, arguments: Any) -> dict[str, Any]:
 
 
 def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, **options: Any) -> type[Kind]:
-    """The class of one adapted agent. Called by each `agent_of`, whose caller is the author."""
+    """Create the class of an adapted agent. Each `agent_of` calls this directly, so the author's frame is two levels up."""
     _check(options)
     api_version = options.pop("api_version")
     frame = sys._getframe(2)
@@ -380,7 +389,7 @@ def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, *
     )
     add_functions(kind, kind.tools)
     references(kind.tools)
-    # Its answers cannot be recorded, so those of its tools would match no later attempt.
+    # The answers of an agent's own model cannot be recorded, so recorded tool results would not match a later attempt.
     if options["model"] is None:
         kind.capabilities = {
             name: replace(spec, terms=replace(spec.terms, durable=False))
@@ -392,7 +401,7 @@ def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, *
 def _check(options: dict[str, Any]) -> None:
     if options["model"] is None and options["own_model"] is None:
         raise UsageError(
-            "agent_of(model=None): an agent with a model client of its own says what one run may use",
+            "agent_of(model=None): an agent with a model client of its own must declare what one run may use",
             hint="own_model=OwnModel(tokens=50_000, input_price=…, output_price=…)",
         )
     if options["context"] is not None and not callable(options["context"]):

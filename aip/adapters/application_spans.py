@@ -1,6 +1,6 @@
-"""Puts the OpenTelemetry spans that an application makes in durable work into the trace of that work, each once.
+"""Adds the OpenTelemetry spans that an application creates in durable work to that work's trace, without duplicates.
 
-A replay runs the code again, and so makes its spans again. Temporal drops those too.
+A replay runs the code again, and so creates its spans again. AIP drops the duplicates, as Temporal does.
 
     a span that                                          is
     ends where an earlier attempt has already been       dropped, since that attempt has sent it
@@ -34,15 +34,15 @@ from ..runtime.transcripts.index import agent_name
 from ..runtime.transcripts.trace_context import SCOPE, WAIT_CODES, TraceContext, span_id
 
 PLACES_MAX = (
-    100_000  # An attempt counts its spans by so many pairs of parent and name. Further spans get random ids.
+    100_000  # The most pairs of parent and name that an attempt tracks. Further spans get random ids.
 )
-ON_END = "aip_on_end"  # This attribute of a span decides whether it is ended.
+ON_END = "aip_on_end"  # The span attribute that holds the callback that decides whether to end the span.
 
-_WORK_IDS: ContextVar[_Ids | None] = ContextVar("span_ids_of_work", default=None)
+_WORK_IDS: ContextVar[_FixedIds | None] = ContextVar("span_ids_of_work", default=None)
 
 
 def install(module: ModuleType) -> None:
-    """Hook `opentelemetry.sdk.trace`. A span processor would not do: it can neither choose an id nor hold back a span."""
+    """Patch `opentelemetry.sdk.trace`. A span processor is not enough: it can neither choose an id nor withhold a span."""
     start, end = module.Tracer.start_span, module.Span.end
 
     def start_span(
@@ -65,7 +65,7 @@ def install(module: ModuleType) -> None:
             ids = spans.ids_for(turn, name, context, serial)
             on_end = functools.partial(spans.end, turn, serial)
             attributes = {**spans.attributes, **(attributes or {})}
-            if chat := attempt.work.labels.get("conversation"):  # pydantic-ai makes up an id in each attempt.
+            if chat := attempt.work.labels.get("conversation"):  # pydantic-ai invents a new id per attempt.
                 attributes["gen_ai.conversation.id"] = chat
             if (position := attempt.position(serial)).attempt < attempt.attempt:
                 start_time = _nanoseconds(max(position.at_s, attempt.started_s))
@@ -85,7 +85,7 @@ def install(module: ModuleType) -> None:
 
     def end_span(self: Any, end_time: int | None = None) -> None:
         if on_end := getattr(self, ON_END, None):
-            setattr(self, ON_END, lambda *_: None)  # A span that is kept must not keep its turn.
+            setattr(self, ON_END, lambda *_: None)  # A retained span must not keep its turn alive.
             on_end(self, functools.partial(end, self, end_time or time.time_ns()))
         else:
             end(self, end_time)
@@ -95,7 +95,7 @@ def install(module: ModuleType) -> None:
     TRACERS.append(_Spans)
 
 
-class _Ids:
+class _FixedIds:
     """An `IdGenerator` for one span."""
 
     def __init__(self, trace_id: int, span_id: int, parent_id: int = 0) -> None:
@@ -112,9 +112,9 @@ class _Ids:
 
 
 class _TracerWithIds:
-    """A tracer with another generator of ids. A copy would not do: that of OpenInference is a proxy, which refuses it."""
+    """Wraps a tracer to replace its id generator. Copying would fail: OpenInference's tracer is a proxy that cannot be copied."""
 
-    def __init__(self, tracer: Any, ids: _Ids) -> None:
+    def __init__(self, tracer: Any, ids: _FixedIds) -> None:
         self._tracer, self.id_generator = tracer, ids
 
     def __getattr__(self, name: str) -> Any:
@@ -122,15 +122,17 @@ class _TracerWithIds:
 
 
 class _Spans:
-    """The application's spans in one attempt."""
+    """Tracks the spans that the application creates during one attempt."""
 
     def __init__(self, attempt: AttemptTrace) -> None:
         self._attempt = attempt
         self.attributes = attempt.context.attributes(attempt.work.person)
-        self._inherited = trace.get_current_span().get_span_context()  # It may be that of an earlier caller.
+        # This span may belong to an earlier caller.
+        self._inherited = trace.get_current_span().get_span_context()
         self._counts: Counter[str] = Counter()
         self._cut_off: list[Callable[[], None]] = []
-        self._parents: set[int] = set()  # These are the parents of the sent spans that are checkpointed.
+        # The parent ids of the checkpointed spans that were already exported.
+        self._parents: set[int] = set()
         self._waits = self._is_closed = False
         self._root = self._start_root(trace.get_tracer(SCOPE))
 
@@ -145,14 +147,14 @@ class _Spans:
             **self.attributes,
         }
         name, start_ns = f"invoke_agent {agent_name(work.agent)}", _nanoseconds(attempt.started_s)
-        token = _WORK_IDS.set(_Ids(attempt.context.trace_id, attempt.span_id, attempt.parent_id))
+        token = _WORK_IDS.set(_FixedIds(attempt.context.trace_id, attempt.span_id, attempt.parent_id))
         try:
             return tracer.start_span(name, Context(), attributes=attributes, start_time=start_ns)
         finally:
             _WORK_IDS.reset(token)
 
     def context_for(self, tracer: trace.Tracer, context: Context | None) -> Context | None:
-        """Put a span below that of the work, unless the work's code has given it a parent."""
+        """Return a context with the work's root span as parent, unless the work's code has already set a parent."""
         if not self._root.get_span_context().is_valid:  # The application's provider is not the global one.
             self._root = self._start_root(tracer)
         parent = trace.get_current_span(context).get_span_context()
@@ -160,8 +162,8 @@ class _Spans:
             return context
         return trace.set_span_in_context(self._root, context)
 
-    def ids_for(self, turn: Any, name: str, context: Context | None, serial: int) -> _Ids | None:
-        """The ids that a span has in each attempt, so that the children that were sent before a wait find their parent."""
+    def ids_for(self, turn: Any, name: str, context: Context | None, serial: int) -> _FixedIds | None:
+        """Return span ids that are the same in every attempt, so that children exported before a wait find their parent."""
         if len(self._counts) >= PLACES_MAX:
             return None
         attempt, parent = self._attempt, trace.get_current_span(context).get_span_context()
@@ -170,10 +172,10 @@ class _Spans:
         if self._is_checkpointed(turn, parent):
             place += f"/{attempt.attempt}"
         self._counts[place] += 1
-        return _Ids(attempt.context.trace_id, span_id(place, str(self._counts[place])))
+        return _FixedIds(attempt.context.trace_id, span_id(place, str(self._counts[place])))
 
     def _is_checkpointed(self, turn: Any, parent: trace.SpanContext) -> bool:
-        """Whether a span is within a graph that goes on from its checkpoint. Its ids differ in each attempt."""
+        """Return whether a span is inside a graph that resumes from a checkpoint. Such spans get new ids in each attempt."""
         return getattr(turn.keys.adapter, "keeps_threads", False) and parent.span_id != self._attempt.span_id
 
     def end(self, turn: Any, serial: int, span: Any, send: Callable[[], None]) -> None:
@@ -186,7 +188,7 @@ class _Spans:
             return
         if (
             is_checkpointed and span.context.span_id in self._parents
-        ):  # Its children need it, also after a wait.
+        ):  # Its exported children need this span, even if a wait cut it off.
             self._parents.remove(span.context.span_id)
             if _is_wait(error):
                 span.set_status(trace.StatusCode.OK)
@@ -200,7 +202,7 @@ class _Spans:
         send()
 
     def close(self, error: BaseException | None) -> None:
-        """End the span of the work, unless it waits. The message of an error may repeat what was said, and is left out."""
+        """End the root span, unless the work is waiting. The error message is omitted, since it may quote the conversation."""
         cut_off, self._cut_off, self._waits = self._cut_off, [], _is_wait(error)
         self._is_closed = True
         if self._waits or self._attempt.is_answered:
@@ -214,7 +216,7 @@ class _Spans:
 
 
 def _below(tracer: Any, trace_id: int, parent_id: int, context: Context | None) -> Context:
-    """A context whose span is in another process. A sampler decides by the trace's id, and so as it did there."""
+    """Return a context with a remote parent span. Sampling depends on the trace id, so it matches the other process."""
     is_sampled = tracer.sampler.should_sample(Context(), trace_id, "").decision.is_sampled()
     parent = trace.SpanContext(trace_id, parent_id, True, trace.TraceFlags(is_sampled))
     return trace.set_span_in_context(trace.NonRecordingSpan(parent), context)
@@ -225,5 +227,5 @@ def _is_wait(error: BaseException | None) -> bool:
 
 
 def _nanoseconds(at_s: float) -> int:
-    """The start of a span. The clock of a test may be ahead of the SDK's, which ends the span."""
+    """Convert a span's start time to nanoseconds, capped at now, since a test clock may be ahead of the SDK's."""
     return min(round(at_s * 1e6) * 1_000, time.time_ns())

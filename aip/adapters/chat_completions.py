@@ -1,12 +1,12 @@
-"""OpenAI's chat completions for frameworks, answered by the plan's model.
+"""Serves OpenAI's chat completions API to frameworks in process, backed by the plan's model.
 
 `openai_client` is an OpenAI client for a framework whose own model speaks chat completions. It sends nothing anywhere: its
 transport turns each request into a call of the plan's model, guarded and paid for like any other. The framework keeps its own
 translation of messages, tools and output types. The client's retries are off: the model agent retries by itself, and reserves
 each attempt.
 
-Of a request, the settings that the plan's model has are passed on, and those that do not change the answer are left out.
-**Anything else is refused by its name**: a setting that is silently dropped is a promise that is silently broken.
+Request settings that the plan's model supports are passed on, and settings that do not affect the answer are ignored. **Any
+other setting is refused by name**, since dropping it would silently change the behaviour that the author asked for.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .turn_limits import RunModel, TurnLimits
 if TYPE_CHECKING:
     from openai import AsyncOpenAI
 
-# No network resolves this name (RFC 6761): a request that got out would fail.
+# This name never resolves (RFC 6761), so a request that escaped to the network would fail.
 BASE_URL = "http://plan.invalid/v1"
 
 PASSED_AS = {
@@ -31,7 +31,7 @@ PASSED_AS = {
     "max_tokens": "max_output_tokens",
     "max_completion_tokens": "max_output_tokens",
 }
-# How the answer travels, and what an endpoint notes about it: these do not change the answer.
+# These fields only affect delivery or the endpoint's bookkeeping, not the answer.
 IGNORED = frozenset(
     {"model", "stream", "stream_options", "user", "safety_identifier", "metadata", "store", "service_tier"}
     | {"prompt_cache_key", "prompt_cache_retention"}
@@ -50,7 +50,7 @@ SETTINGS = frozenset(
         "frequency_penalty",
     }
 )
-# With these values they change nothing.
+# A setting with its default value has no effect, so it is ignored.
 DEFAULTS: Mapping[str, Any] = {
     "n": 1,
     "parallel_tool_calls": True,
@@ -62,7 +62,7 @@ FINISHES = ("stop", "length", "tool_calls", "content_filter")
 
 
 def openai_client(turn: TurnLimits | RunModel) -> AsyncOpenAI:
-    """A client whose only endpoint is the plan's model of this turn."""
+    """Return an OpenAI client that routes every request to the plan's model for this turn."""
     import openai
 
     http: Any = openai.DefaultAsyncHttpxClient(transport=_transport(turn))
@@ -72,12 +72,12 @@ def openai_client(turn: TurnLimits | RunModel) -> AsyncOpenAI:
 def _transport(turn: TurnLimits | RunModel) -> Any:
     import openai
 
-    # The httpx package that this version of openai depends on.
+    # Find the httpx package that this version of openai depends on.
     name = openai.DefaultAsyncHttpxClient.__mro__[1].__module__.partition(".")[0]
     http: Any = importlib.import_module(name)
 
     class Events(http.AsyncByteStream):  # type: ignore[misc]
-        """Server-sent events. Closing them early cancels the call of the model."""
+        """A stream of server-sent events. Closing it early cancels the model call."""
 
         def __init__(self, parts: AsyncGenerator[bytes, None]) -> None:
             self._parts = parts
@@ -119,7 +119,7 @@ async def _events(
 
 
 def arguments_of(body: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments of `chat` for the body of a request. Raises `InvalidPayload` that names a setting it does not have."""
+    """Convert a request body to the arguments of `chat`. Raise `InvalidPayload`, naming the setting, if one is unsupported."""
     arguments: dict[str, Any] = {"messages": body.get("messages") or []}
     settings = _reasoning(body.get("reasoning"))
     for name, value in body.items():
@@ -158,7 +158,7 @@ def arguments_of(body: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _reasoning(given: Any) -> dict[str, Any]:
-    """The setting in `reasoning`, as Responses and OpenRouter write it. A summary of the thinking does not change the answer."""
+    """Convert the `reasoning` field of Responses and OpenRouter to a setting. Summary options do not affect the answer."""
     if given is None:
         return {}
     if not isinstance(given, Mapping):
@@ -175,7 +175,7 @@ def _tools(tools: list[dict[str, Any]]) -> list[dict[str, Any]]:
     for tool in tools:
         if tool.get("type") != "function":
             raise InvalidPayload(
-                f"tools: one of type {tool.get('type')!r}; the plan's model calls functions only"
+                f"tools: unsupported tool of type {tool.get('type')!r}; the plan's model calls functions only"
             )
     return tools
 
@@ -196,7 +196,7 @@ def _schema(response_format: Any) -> dict[str, Any] | None:
 
 
 def completion(answer: Mapping[str, Any], model: str) -> dict[str, Any]:
-    """The answer of `chat` as the body of a reply."""
+    """Convert the result of `chat` to a chat completion response body."""
     message: dict[str, Any] = {"role": "assistant", "content": answer["text"] or None}
     if answer["tool_calls"]:
         message["tool_calls"] = _calls(answer)
@@ -205,7 +205,7 @@ def completion(answer: Mapping[str, Any], model: str) -> dict[str, Any]:
 
 
 def chunks(part: Mapping[str, Any], model: str) -> Iterator[dict[str, Any]]:
-    """One part of `chat_stream` as the chunks of a streamed reply."""
+    """Convert one part of `chat_stream` to the chunks of a streamed response."""
     head = _head("chat.completion.chunk", model)
     if "delta" in part:
         delta: dict[str, Any] = {"role": "assistant", "content": part["delta"]}
@@ -233,7 +233,7 @@ def _calls(answer: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def _annotations(answer: Mapping[str, Any]) -> dict[str, Any]:
-    cited = [{"type": "url_citation", "url_citation": one} for one in answer.get("citations", ())]
+    cited = [{"type": "url_citation", "url_citation": citation} for citation in answer.get("citations", ())]
     return {"annotations": cited} if cited else {}
 
 
@@ -249,7 +249,7 @@ def _usage(answer: Mapping[str, Any]) -> dict[str, Any]:
         "prompt_tokens": usage["input_tokens"],
         "completion_tokens": usage["output_tokens"],
         "total_tokens": usage["tokens"],
-        # Answers that an earlier version recorded lack the writes.
+        # Answers recorded by an earlier version lack `cache_write_tokens`.
         "prompt_tokens_details": {
             unit: usage.get(unit, 0) for unit in ("cached_tokens", "cache_write_tokens")
         },

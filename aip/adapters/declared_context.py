@@ -1,17 +1,17 @@
 """`ContextRules` of `aip/v2`: each field of a framework's context is recorded data or a declared service (rule 3).
 
-A replay builds the context anew, and skips the tools, nodes and callbacks that are on record. So the record of such a call has
-each place that it has changed (`turns/context_data.py`), and the replay sets that place in the new context. Under `fields` it
-has one map for each context, whose values are the changes:
+A replay builds a new context, and skips the tools, nodes and callbacks that are already recorded. So the record of such a call
+lists each location that the call changed (`turns/context_data.py`), and the replay applies those changes to the new context.
+The record's `fields` entry has one map per context, whose values are the changes:
 
     key         the path of the place; that of a removed one ends at its owner
     value       the new value, without the data that the changed places had before (`turns/given_data.py`), and `in_place`
     gone        the digest of a removed key
     lost        the reason why the change has no record, which stops the work
 
-A recorded field belongs to one turn. So a change of an object that outlasts the turn, or that another turn has, stops the work.
+A recorded field belongs to one turn. Changing an object that outlives the turn, or that another turn uses, stops the work.
 
-The calls of one context run in turn unless nothing in it can change, so that a record has the changes of one call.
+Calls that share a mutable context run one at a time, so that each record holds the changes of a single call.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from ..runtime.turns.given_data import GivenData, GivenDataGone, RemovedKeys
 from ..runtime.turns.lasting_objects import lasting_ids
 from ..runtime.turns.object_forms import tree_of, value_of
 
-PASSED_MAX = 1_024  # The class of an agent remembers this many checks, and repeats any further one.
+PASSED_MAX = 1_024  # The most passed checks cached per agent class. Further checks are repeated each time.
 DECLARE_SERVICE = (
     "make the context a dataclass, and annotate a client, a catalogue or shared data as `aip.Service[…]`, "
     "which AIP neither records nor restores"
@@ -45,12 +45,12 @@ _FRESH = "`aip messages retry --fresh` or `aip retry --fresh` starts the work an
 
 
 class DeclaredContexts:
-    """The contexts of one attempt. A replay numbers them as its first attempt did."""
+    """Tracks the contexts of one attempt. A replay numbers them in the same order as the first attempt."""
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._started: dict[int, tuple[Any, bool]] = {}  # Each context by its id, and whether it can change.
-        self.token = object()  # This stands for the attempt in `_OWNERS`, which outlives it.
+        self._started: dict[int, tuple[Any, bool]] = {}  # By id: each context and whether it is mutable.
+        self.token = object()  # Identifies the attempt in `_OWNERS`, which outlives the attempt.
         turn = turn_of(ctx)
         self.keys, self._is_durable = turn.keys, turn.is_durable
         self.watch_call: WatchCall | None = getattr(getattr(turn, "cell", None), "watch_call", None)
@@ -73,7 +73,7 @@ class DeclaredContexts:
         self._started[id(context)] = context, can_change or isinstance(context, dict)
 
     def check_own(self, context: Any, name: Any, objects: Iterable[Any], use: str = "") -> None:
-        """Raise `InvalidPayload` if one of these objects outlasts the turn. The search is slow, so a field passes it once."""
+        """Raise `InvalidPayload` if any of the objects outlives the turn. The search is slow, so passed checks are cached."""
         agent = turn_of(self._ctx).instance
         passed, objects = _PASSED.setdefault(type(agent), set()), list(objects)
         # A change that goes deeper than the earlier ones may reach other objects.
@@ -87,7 +87,7 @@ class DeclaredContexts:
     def of_call(self, name: str, what: str, roots: Sequence[Any], parent: Any) -> FieldChanges:
         contexts = list({id(root): root for root in roots if id(root) in self._started}.values())
         changing = [context for context in contexts if self._started[id(context)][1]]
-        # The calls within a call take turns among themselves, while that call keeps the others out.
+        # Nested calls only take turns with each other, since their parent call already excludes all others.
         within = (
             f"{[*self._started].index(id(changing[0]))} {parent.name if parent else ''}" if changing else ""
         )
@@ -97,16 +97,16 @@ class DeclaredContexts:
     def resume(self, context: Any, state: dict[str, Any], turn: str) -> Callable[[], None]:
         names = sorted(declared(type(context), KEPT))
         try:
-            for name in names:  # The chat would get a copy of all that such a field has.
-                given = data.picture(context, name, getattr(context, name, None))
-                self.check_own(context, name, [context, *data.changeable_objects(given)], KEPT)
+            for name in names:  # If such a field were shared, the chat would get a copy of all its data.
+                picture = data.picture(context, name, getattr(context, name, None))
+                self.check_own(context, name, [context, *data.changeable_objects(picture)], KEPT)
         except InvalidPayload as error:
             raise UsageError(error.message, hint=DECLARE_SERVICE) from None
         before = state.get("before" if state.get("turn") == turn else "after") or {}
-        if "changes" in before and names:  # The earlier turns had the rules of `aip/v1`.
-            own = [change for change in before["changes"] if change["shown"].partition(".")[0] in names]
+        if "changes" in before and names:  # The earlier turns ran under `aip/v1` rules.
+            changes = [change for change in before["changes"] if change["shown"].partition(".")[0] in names]
             inference().contexts(self._ctx).resume(
-                context, {"turn": turn, "before": {**before, "changes": own}}, turn
+                context, {"turn": turn, "before": {**before, "changes": changes}}, turn
             )
         for name in before.get("kept", {}).keys() & names:
             data.put(context, name, value_of(before["kept"][name])[0])
@@ -124,7 +124,7 @@ class DeclaredContexts:
 
 @dataclass(eq=False)
 class FieldChanges:
-    """The changes of one call to the contexts of its run and of the runs around that."""
+    """Records and replays the changes that one call makes to the contexts of its run and of the enclosing runs."""
 
     attempt: DeclaredContexts
     name: str
@@ -173,7 +173,7 @@ class FieldChanges:
     def _places(
         self, context: Any, before: dict[Any, data.Picture], lost: dict[str, Any]
     ) -> Iterator[tuple[data.Place, Any]]:
-        """Yield each changed place with the tree of its value. `lost` gets the fields that cannot be recorded."""
+        """Yield each changed location with its encoded value. Add the fields that cannot be recorded to `lost`."""
         now = data.fields(context)
         for name in {**before, **now}:
             try:
@@ -210,7 +210,7 @@ class FieldChanges:
             raise StepsDiverged(f"{self.what} has changed a context that this run lacks", hint=_FRESH)
 
     def _target(self, context: Any, change: dict[str, Any], removed: RemovedKeys) -> _Target | None:
-        """Find the place of a change; None if it is in a service by now, or is removed already."""
+        """Find the location of a recorded change. Return None if it has since become a service or is already removed."""
         if "lost" in change:
             raise StepsDiverged(change["lost"], hint=DECLARE_SERVICE)
         path, owners, parts = value_of(change["key"]), [context], data.fields(context)
@@ -256,7 +256,7 @@ class FieldChanges:
         )
 
     def _claim(self, context: Any, name: Any, changed: Iterable[Any]) -> None:
-        """Refuse an object that other work uses too. A record of it would hold that work's data, and overwrite its changes."""
+        """Refuse objects that other work also uses. Recording one would capture that work's data and overwrite its changes."""
         others = [call for call in _RUNNING if call.attempt is not self.attempt]
         self.attempt.check_own(context, name, objects := [context, *changed])
         for value in objects:
@@ -266,7 +266,7 @@ class FieldChanges:
 
     @functools.cached_property
     def object_ids(self) -> set[int]:
-        """The ids of the objects that its contexts had when it began."""
+        """The ids of all objects that the call's contexts held when the call began."""
         ids = set(map(id, self.contexts))
         waiting = [picture for pictures in self._before for picture in pictures.values()]
         while waiting:
@@ -280,7 +280,7 @@ class FieldChanges:
 
 
 class _Target(NamedTuple):
-    """The place of a recorded change in the context of a replay. `owners` has the objects around it, the context first."""
+    """The location of a recorded change in a replay's context. `owners` lists the enclosing objects, context first."""
 
     change: dict[str, Any]
     path: list[Any]
@@ -304,7 +304,7 @@ def _change(place: data.Place, tree: Any, given: GivenData) -> dict[str, Any]:
 
 
 def _public_name(context: Any, name: Any) -> str:
-    """The name of a field, but no key of a map: that may name another person."""
+    """Return the field name to show in messages. Dict keys are hidden, since a key may identify another person."""
     return data.WHOLE if isinstance(context, dict) else str(name)
 
 
@@ -313,7 +313,7 @@ def _shared(context: Any, name: Any) -> InvalidPayload:
 
 
 class _Owners:
-    """The attempt that has changed each object of a context, for as long as the application has that object."""
+    """Maps each changed context object to the attempt that changed it, for as long as the application references the object."""
 
     def __init__(self) -> None:
         self._owners: dict[int, tuple[Any, object]] = {}
@@ -327,6 +327,6 @@ class _Owners:
 
 
 _OWNERS = _Owners()
-# These fields have passed `check_own`, by the class of their agent.
+# The fields that have passed `check_own`, by agent class.
 _PASSED: WeakKeyDictionary[type, set[Any]] = WeakKeyDictionary()
 _RUNNING: WeakSet[FieldChanges] = WeakSet()

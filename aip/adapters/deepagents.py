@@ -1,4 +1,4 @@
-"""The workspace (`aip/compute/workspace`) as the backend of a deep agent.
+"""A deepagents backend that uses AIP's workspace (`aip/compute/workspace`).
 
     from aip.adapters.deepagents import WorkspaceBackend, share
 
@@ -9,9 +9,9 @@
     write_file, edit_file                           `write`, `edit`
     execute, delete, ls, read_file, glob, grep      `run`; the last four with deepagents' own scripts
 
-A tool that runs again makes the same calls with the same keys, so it is no effect (`Function.only_delegates`). That is why the
-backend is no `BaseSandbox`, whose commands have random names in them. deepagents takes `/` for its own folder, so a path outside
-the workspace's folders means that path within /workspace.
+A tool that runs again makes the same calls with the same keys, so it is not an effect (`Function.only_delegates`). For that
+reason the backend does not subclass `BaseSandbox`, whose commands contain random names. deepagents treats `/` as its own
+folder, so a path outside the workspace's folders is resolved under /workspace.
 """
 
 from __future__ import annotations
@@ -58,11 +58,11 @@ __all__ = ["WorkspaceBackend", "share"]
 
 HOME = "/workspace"
 FOLDERS = (HOME, "/attachments", "/skills", "/tmp")  # noqa: S108 - the workspace's own
-SEARCHED = FOLDERS[:3]  # For a search in `/`.
-HISTORY = "/conversation_history/"  # Its files have random names, and the time in them.
-OUTPUT_BYTES_MAX = 2**20  # The most that `run` gives.
-UPLOAD_BYTES = 3 * 2**20  # Of one message, which has them in base64.
-DOWNLOAD_BYTES = 750_000  # Likewise, of one command's output.
+SEARCHED = FOLDERS[:3]  # The folders that a search in `/` covers.
+HISTORY = "/conversation_history/"  # Files in this folder have random names and contain timestamps.
+OUTPUT_BYTES_MAX = 2**20  # The most output that the workspace's `run` returns.
+UPLOAD_BYTES = 3 * 2**20  # The most file bytes per upload message, before base64 encoding.
+DOWNLOAD_BYTES = 750_000  # The most file bytes per download command, before base64 encoding.
 _DOWNLOAD = f"""
 import base64, json, os, sys
 try:
@@ -79,8 +79,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _Failed(Exception):
-    """An operation has failed, and the model may read why."""
+class _OperationFailed(Exception):
+    """A workspace operation failed. The message may be shown to the model."""
 
 
 def _turn() -> TurnLimits:
@@ -95,7 +95,7 @@ def _turn() -> TurnLimits:
 def _blocking(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
-    """The synchronous form of a method, for threads. deepagents reads its signature."""
+    """Wrap an async method for synchronous use from a thread. The signature is preserved, since deepagents inspects it."""
 
     @functools.wraps(method, assigned=("__doc__",))
     def blocking(self: Any, /, *given: P.args, **named: P.kwargs) -> T:
@@ -112,21 +112,25 @@ async def _call(capability: str, **arguments: Any) -> Any:
         raise
     except AIPError as error:
         turn.check()
-        raise _Failed(error_text(error)) from error
+        raise _OperationFailed(error_text(error)) from error
 
 
 async def _output(command: str) -> str:
-    """The whole output of a command that must succeed."""
+    """Run a command and return its complete output. Raise if it fails or the output is truncated."""
     ran = await _call("run", command=command, output_bytes_max=OUTPUT_BYTES_MAX)
     if ran["exit_code"]:
-        raise _Failed(ran.get("note") or ran["output"][-1_000:].strip() or f"exit code {ran['exit_code']}")
+        raise _OperationFailed(
+            ran.get("note") or ran["output"][-1_000:].strip() or f"exit code {ran['exit_code']}"
+        )
     if ran.get("cut_bytes"):
-        raise _Failed(f"the result has more than {OUTPUT_BYTES_MAX:,} bytes, the limit: ask for less")
+        raise _OperationFailed(
+            f"the result has more than {OUTPUT_BYTES_MAX:,} bytes, the limit: ask for less"
+        )
     return str(ran["output"])
 
 
 class _Scripts(BaseSandbox):
-    """The scripts with which deepagents reads a sandbox. Its `ls` would take a refused command for an empty folder."""
+    """Runs deepagents' own scripts for reading a sandbox. Failures raise, or its `ls` would report an empty folder."""
 
     id = WORKSPACE
 
@@ -135,7 +139,7 @@ class _Scripts(BaseSandbox):
 
     execute = _blocking(aexecute)
 
-    # The base class demands these two. Only its `write` and `edit` would call them, and the backend uses neither.
+    # The base class requires these two methods. Only its `write` and `edit` call them, and the backend uses neither.
     def upload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:
         raise NotImplementedError
 
@@ -146,10 +150,10 @@ class _Scripts(BaseSandbox):
 _SCRIPTS = _Scripts()
 
 
-def _placed(path: str) -> str:
-    """The path in the workspace."""
-    whole = "/" + posixpath.normpath(posixpath.join(HOME, path)).lstrip("/")
-    return whole if "/" + whole.split("/")[1] in FOLDERS else HOME + whole.rstrip("/")
+def _resolve(path: str) -> str:
+    """Resolve a deepagents path to an absolute path in the workspace."""
+    full = "/" + posixpath.normpath(posixpath.join(HOME, path)).lstrip("/")
+    return full if "/" + full.split("/")[1] in FOLDERS else HOME + full.rstrip("/")
 
 
 def _is_root(path: str | None) -> bool:
@@ -157,10 +161,11 @@ def _is_root(path: str | None) -> bool:
 
 
 async def _repeatable(operation: str, path: str, *more: Any) -> Any:
-    """The result of one of `_OPERATIONS`.
+    """Run one of `_OPERATIONS` in a way that is safe to replay, and return its result.
 
-    For its history deepagents gives other arguments in each attempt, which a replay would find diverged. So they are recorded,
-    and the operations of earlier attempts are replayed first. One of those on the same file stands for this one.
+    For history files, deepagents passes different arguments in each attempt, which a replay would report as divergence. So the
+    arguments are recorded, and the operations of earlier attempts are replayed first. A recorded operation of the same kind on
+    the same file replaces the current one.
     """
     if HISTORY not in path:
         return await _OPERATIONS[operation](path, *more)
@@ -172,7 +177,7 @@ async def _repeatable(operation: str, path: str, *more: Any) -> Any:
         recorded = await _turn().once("history", "the history of a deep agent", asked, list)
         try:
             result = await _OPERATIONS[recorded[0]](*recorded[1:])
-        except _Failed:
+        except _OperationFailed:
             if recorded[:2] == [operation, path]:
                 raise
         else:
@@ -183,9 +188,9 @@ async def _repeatable(operation: str, path: str, *more: Any) -> Any:
 async def _write(path: str, content: str | bytes) -> None:
     data = content.encode(errors="replace") if isinstance(content, str) else content
     if len(data) <= UPLOAD_BYTES:
-        # As text where it is one, for rules and approvers.
-        given = {"text": data.decode()} if isinstance(content, str) else _encoded(data)
-        await _call("write", path=path, **given)
+        # Send text as text, so that policies and approvers can read it.
+        payload = {"text": data.decode()} if isinstance(content, str) else _encoded(data)
+        await _call("write", path=path, **payload)
         return
     folder = f"{FOLDERS[-1]}/.upload-{hashlib.sha256(path.encode() + data).hexdigest()[:16]}"
     parent, target = shlex.quote(posixpath.dirname(path)), shlex.quote(path)
@@ -193,7 +198,7 @@ async def _write(path: str, content: str | bytes) -> None:
         for start in range(0, len(data), UPLOAD_BYTES):
             await _call("write", path=f"{folder}/{start:012}", **_encoded(data[start : start + UPLOAD_BYTES]))
         await _output(f"mkdir -p {parent} && cat {folder}/* > {target} && rm -r {folder}")
-    except _Failed:
+    except _OperationFailed:
         await _output(f"rm -rf {folder}")
         raise
 
@@ -203,8 +208,8 @@ def _encoded(data: bytes) -> dict[str, Any]:
 
 
 async def _edit(path: str, old: str, new: str, replace_all: bool) -> int:
-    said = await _call("edit", path=path, old=old, new=new, replace_all=replace_all)
-    return int(said.split()[1])
+    reply = await _call("edit", path=path, old=old, new=new, replace_all=replace_all)
+    return int(reply.split()[1])
 
 
 async def _download(path: str) -> bytes:
@@ -212,10 +217,10 @@ async def _download(path: str) -> bytes:
     while not versions or len(data) < versions[0][0]:
         part = json.loads(await _output(shlex.join(["python3", "-I", "-c", _DOWNLOAD, path, str(len(data))])))
         if "error" in part:
-            raise _Failed(part["error"])
+            raise _OperationFailed(part["error"])
         versions.append(part["version"])
         if part["version"] != versions[0]:
-            raise _Failed("the file has changed while it was read")
+            raise _OperationFailed("the file has changed while it was read")
         data += b64decode(part["data"])
     return data
 
@@ -227,8 +232,8 @@ _OPERATIONS: dict[str, Callable[..., Coroutine[Any, Any, Any]]] = {
 }
 
 
-def _edit_error(failed: _Failed, path: str) -> str:
-    """In the words of deepagents, whose tool has other names for its parameters."""
+def _edit_error(failed: _OperationFailed, path: str) -> str:
+    """Reword an edit error in the terms of deepagents, whose tool names its parameters differently."""
     if isinstance(failed.__cause__, NotFound):
         return f"Error: File '{path}' not found"
     if "does not have the text of `old`" in str(failed):
@@ -241,9 +246,9 @@ def _edit_error(failed: _Failed, path: str) -> str:
 
 
 class WorkspaceBackend(SandboxBackendProtocol):
-    """A backend of deepagents: the workspace of whichever conversation or task the graph works for. It has no state.
+    """A stateless deepagents backend that uses the workspace of the current conversation or task.
 
-    Give the graph the tool `aip.adapters.deepagents.share` too, with which its model gives the person a file.
+    Also give the graph the tool `aip.adapters.deepagents.share`, so that its model can send files to the user.
     """
 
     @property
@@ -255,113 +260,113 @@ class WorkspaceBackend(SandboxBackendProtocol):
             ran = await _call(
                 "run", command=command, timeout_s=timeout or None, output_bytes_max=OUTPUT_BYTES_MAX
             )
-        except _Failed as failed:
+        except _OperationFailed as failed:
             return ExecuteResponse(str(failed), 1)
         note = f"\n[{ran['note']}]" if "note" in ran else ""
         return ExecuteResponse(ran["output"] + note, ran["exit_code"], "cut_bytes" in ran)
 
     async def als(self, path: str) -> LsResult:
         try:
-            found = await _SCRIPTS.als(_placed(path))
-        except _Failed as failed:
+            listing = await _SCRIPTS.als(_resolve(path))
+        except _OperationFailed as failed:
             return LsResult(str(failed))
-        if _is_root(path) and found.entries is not None:
-            found.entries += [FileInfo(path=one, is_dir=True) for one in FOLDERS]
-        return found
+        if _is_root(path) and listing.entries is not None:
+            listing.entries += [FileInfo(path=folder, is_dir=True) for folder in FOLDERS]
+        return listing
 
     async def aread(self, file_path: str, offset: int = 0, limit: int = 2000) -> ReadResult:
         try:
-            found = await _SCRIPTS.aread(path := _placed(file_path), offset, limit)
-        except _Failed as failed:
+            result = await _SCRIPTS.aread(path := _resolve(file_path), offset, limit)
+        except _OperationFailed as failed:
             return ReadResult(str(failed))
-        is_binary = found.file_data is not None and found.file_data["encoding"] == "base64"
-        if is_binary and mimetypes.guess_type(path)[0] not in PICTURE_MIMES:  # No model of a plan takes it.
+        is_binary = result.file_data is not None and result.file_data["encoding"] == "base64"
+        if is_binary and mimetypes.guess_type(path)[0] not in PICTURE_MIMES:  # A plan's model cannot read it.
             return ReadResult(
                 f"{path} is neither text in UTF-8 nor a picture: read it with a command, such as `python`"
             )
-        return found
+        return result
 
     async def awrite(self, file_path: str, content: str) -> WriteResult:
         try:
-            await _repeatable("write", path := _placed(file_path), content)
-        except _Failed as failed:
+            await _repeatable("write", path := _resolve(file_path), content)
+        except _OperationFailed as failed:
             return WriteResult(str(failed))
         return WriteResult(path=path)
 
     async def aedit(
         self, file_path: str, old_string: str, new_string: str, replace_all: bool = False
     ) -> EditResult:
-        path = _placed(file_path)
+        path = _resolve(file_path)
         try:
             count = await _repeatable("edit", path, old_string, new_string, replace_all)
-        except _Failed as failed:
+        except _OperationFailed as failed:
             return EditResult(_edit_error(failed, path))
         return EditResult(path=path, occurrences=count)
 
     async def adelete(self, file_path: str) -> DeleteResult:
-        if (path := _placed(file_path)) in FOLDERS:
+        if (path := _resolve(file_path)) in FOLDERS:
             return DeleteResult(f"Error: {path} cannot be deleted. Name what is in it.")
         try:
             await _output(f"rm -r -- {shlex.quote(path)}")
-        except _Failed as failed:
+        except _OperationFailed as failed:
             return DeleteResult(str(failed))
         return DeleteResult(path=path)
 
     async def aglob(self, pattern: str, path: str | None = None) -> GlobResult:
         roots, (first, _, rest) = (
-            SEARCHED if _is_root(path) else (_placed(path or ""),),
+            SEARCHED if _is_root(path) else (_resolve(path or ""),),
             pattern.lstrip("/").partition("/"),
         )
         if _is_root(path) and rest and f"/{first}" in FOLDERS:
             roots, pattern = (f"/{first}",), f"/{rest}"
-        found = GlobResult(matches=[])
+        merged = GlobResult(matches=[])
         for root in roots:
             try:
-                one = await _SCRIPTS.aglob(pattern, root)
-            except _Failed as failed:
+                result = await _SCRIPTS.aglob(pattern, root)
+            except _OperationFailed as failed:
                 return GlobResult(str(failed))
-            if one.error:
-                return one
-            found = GlobResult(
-                matches=[*(found.matches or ()), *(one.matches or ())],
-                truncated=found.truncated or one.truncated,
-                truncation_reason=found.truncation_reason or one.truncation_reason,
+            if result.error:
+                return result
+            merged = GlobResult(
+                matches=[*(merged.matches or ()), *(result.matches or ())],
+                truncated=merged.truncated or result.truncated,
+                truncation_reason=merged.truncation_reason or result.truncation_reason,
             )
-        return found
+        return merged
 
     async def agrep(
         self, pattern: str, path: str | None = None, glob: str | None = None, *, max_count: int | None = None
     ) -> GrepResult:
         matches, is_cut = list[GrepMatch](), False
-        for root in SEARCHED if _is_root(path) else (_placed(path or ""),):
+        for root in SEARCHED if _is_root(path) else (_resolve(path or ""),):
             try:
-                one = await _SCRIPTS.agrep(pattern, root, glob, max_count=max_count)
-            except _Failed as failed:
+                result = await _SCRIPTS.agrep(pattern, root, glob, max_count=max_count)
+            except _OperationFailed as failed:
                 return GrepResult(str(failed))
-            if one.error:
-                return one
-            matches += one.matches or ()
-            is_cut |= one.truncated
+            if result.error:
+                return result
+            matches += result.matches or ()
+            is_cut |= result.truncated
         return GrepResult(matches=matches[:max_count], truncated=is_cut or matches[:max_count] != matches)
 
     async def aupload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:
-        found = []
+        responses = []
         for path, data in files:
             try:
                 await _write(_absolute(path), data)
-                found.append(FileUploadResponse(path))
-            except _Failed as failed:
-                found.append(FileUploadResponse(path, str(failed)))
-        return found
+                responses.append(FileUploadResponse(path))
+            except _OperationFailed as failed:
+                responses.append(FileUploadResponse(path, str(failed)))
+        return responses
 
     async def adownload_files(self, paths: list[str]) -> list[FileDownloadResponse]:
-        found = []
+        responses = []
         for path in paths:
             try:
-                found.append(FileDownloadResponse(path, await _repeatable("download", _absolute(path))))
-            except _Failed as failed:
-                found.append(FileDownloadResponse(path, error=str(failed)))
-        return found
+                responses.append(FileDownloadResponse(path, await _repeatable("download", _absolute(path))))
+            except _OperationFailed as failed:
+                responses.append(FileDownloadResponse(path, error=str(failed)))
+        return responses
 
     execute = _blocking(aexecute)
     ls = _blocking(als)
@@ -377,16 +382,16 @@ class WorkspaceBackend(SandboxBackendProtocol):
 
 def _absolute(path: str) -> str:
     if not path.startswith("/"):
-        raise _Failed("invalid_path")
-    return _placed(path)
+        raise _OperationFailed("invalid_path")
+    return _resolve(path)
 
 
 async def _share(path: str) -> str:
     if not _turn().has_tools:
         return error_text(Denied(NO_TOOLS))
     try:
-        return result_text(await _call("share", path=_placed(path)))
-    except _Failed as failed:
+        return result_text(await _call("share", path=_resolve(path)))
+    except _OperationFailed as failed:
         return str(failed)
 
 
@@ -405,9 +410,9 @@ share = StructuredTool.from_function(
 
 
 def is_built_in(tool: Any) -> bool:
-    """Whether a tool is one of deepagents' own, and all that it does goes to a `WorkspaceBackend`. A subclass may do more."""
+    """Return whether a tool is built into deepagents and only uses a `WorkspaceBackend`. Subclasses do not count."""
     functions = [vars(tool).get(name) for name in ("func", "coroutine")]
-    return type(tool) is StructuredTool and all(_is_on_workspace(one, tool.name) for one in functions)
+    return type(tool) is StructuredTool and all(_is_on_workspace(func, tool.name) for func in functions)
 
 
 def _is_on_workspace(function: Any, name: str) -> bool:
@@ -418,7 +423,7 @@ def _is_on_workspace(function: Any, name: str) -> bool:
         return False
     cell = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)).get("self")
     backend = getattr(cell and cell.cell_contents, "backend", None)
-    if type(backend) is CompositeBackend:  # Its routes take files, and no commands.
+    if type(backend) is CompositeBackend:  # Its routes handle files, but never commands.
         backends = [backend.default, *(() if name == "execute" else backend.routes.values())]
-        return all(type(one) is WorkspaceBackend for one in backends)
+        return all(type(target) is WorkspaceBackend for target in backends)
     return type(backend) is WorkspaceBackend

@@ -8,7 +8,7 @@
     any other exception of the framework           AdapterFailed      adapter.failed            no retry
     the author's own exception                     AgentFailed, as from any agent
 
-A framework's exception rarely has a line of the author's in its traceback; then the error points to the line that made the agent.
+The traceback of a framework's exception often has no line of the author's code. The error then points to the `agent_of` call.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..errors import AgentFailed, AIPError, Refused, Unavailable, UsageError
 from ..runtime.agent_error import agent_error
 from ..runtime.turns.turn import CURRENT
 
-CHAIN_MAX = 50  # Causes of causes that are looked through; a longer chain is a circle.
+CHAIN_MAX = 50  # The most chained causes to follow; a longer chain is assumed to be a cycle.
 
 
 class AdapterFailed(AgentFailed):
@@ -70,27 +70,27 @@ Table = Mapping[type[BaseException], type[AdapterFailed]]
 def translated(
     error: Exception, framework: str, packages: tuple[str, ...], table: Table, made_at: str
 ) -> Exception:
-    """The error that the caller of an adapted agent gets for `error`."""
-    if (own := aip_error_in(error)) is not None:
-        return own
+    """Return the error that the caller of an adapted agent should see for `error`."""
+    if (aip_error := aip_error_in(error)) is not None:
+        return aip_error
     if not _is_of(error, packages):
         return error
     kind = next((table[base] for base in type(error).__mro__ if base in table), None)
-    # A framework that only says "a tool failed" says less than what the tool raised.
+    # The tool's own exception is more informative than the framework's generic "a tool failed".
     cause = error.__cause__
     if kind is None and isinstance(cause, Exception) and not _is_of(cause, packages):
         return cause
     turn = CURRENT.get()
     root = "" if turn is None else turn.activation.kind.code_root
     details = agent_error(error, root).details
-    if not root or details["location"].startswith("/"):  # No line of the author's own is in the traceback.
+    if not root or details["location"].startswith("/"):  # The traceback has no line of the author's code.
         details["location"] = made_at
     return (kind or AdapterFailed)(f"{type(error).__name__}: {error}", framework=framework, **details)
 
 
 def aip_error_in(error: BaseException) -> AIPError | None:
-    """The error of AIP that a framework has wrapped in `error`."""
-    return next((one for one in _causes(error) if isinstance(one, AIPError)), None)
+    """Return the `AIPError` that a framework has wrapped in `error`, if any."""
+    return next((cause for cause in _causes(error) if isinstance(cause, AIPError)), None)
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
@@ -102,9 +102,9 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
         yield current
         if isinstance(current, BaseExceptionGroup):
             waiting += current.exceptions
-        behind = current.__cause__ or (None if current.__suppress_context__ else current.__context__)
-        if behind is not None:
-            waiting.append(behind)
+        cause = current.__cause__ or (None if current.__suppress_context__ else current.__context__)
+        if cause is not None:
+            waiting.append(cause)
 
 
 def _is_of(error: BaseException, packages: tuple[str, ...]) -> bool:
@@ -112,14 +112,14 @@ def _is_of(error: BaseException, packages: tuple[str, ...]) -> bool:
 
 
 def missing(extra: str) -> Unavailable:
-    """The error for a framework that is not installed."""
+    """Return the error for a framework that is not installed."""
     return Unavailable(
         f"{extra} is not installed", hint=f"pip install 'agent-infrastructure-platform[{extra}]'"
     )
 
 
 def cannot_wait(tool: str) -> UsageError:
-    """The error for a tool that needs a person, in an agent whose model's answers are not recorded."""
+    """Return the error for a tool that needs human input in an agent whose model answers are not recorded."""
     return UsageError(
         f"{tool} needs a person, and an agent with its own model client cannot wait: it would repeat its work",
         hint="give agent_of a model of the plan",
@@ -127,7 +127,7 @@ def cannot_wait(tool: str) -> UsageError:
 
 
 def no_workspace() -> UsageError:
-    """The error for a `WorkspaceBackend` in an agent without the setting."""
+    """Return the error for using a `WorkspaceBackend` in an agent that lacks `workspace=True`."""
     return UsageError(
         "this agent uses a WorkspaceBackend, and has no workspace",
         hint="give agent_of `workspace=True`, or the agent's class the attribute `workspace = True`",
@@ -135,7 +135,7 @@ def no_workspace() -> UsageError:
 
 
 def not_a_function(tool: Any) -> UsageError:
-    """The error for a tool that a vendor runs."""
+    """Return the error for a vendor-hosted tool, which the plan's model cannot call."""
     return UsageError(
         f"{type(tool).__name__} cannot work with the plan's model, which calls functions only",
         hint="use a function or an MCP server for it, or keep the agent's own client: model=None, own_model=…",

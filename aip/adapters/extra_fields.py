@@ -1,4 +1,4 @@
-"""Restores what frameworks lose of a conversation: the extra fields of an endpoint, and distinct ids of tool calls. Pure."""
+"""Restores what frameworks drop from a conversation: an endpoint's extra fields, and unique tool call ids. Does no I/O."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 def distinct(answer: dict[str, Any], messages: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-    """`answer` with ids of tool calls that no earlier message has: some endpoints count from nought in every answer."""
+    """Return `answer` with tool call ids that no earlier message uses. Some endpoints restart their ids in every answer."""
     taken = {call["id"] for message in messages for call in message.get("tool_calls") or ()}
     calls = []
     for call in answer["tool_calls"]:
@@ -20,18 +20,18 @@ def distinct(answer: dict[str, Any], messages: Iterable[Mapping[str, Any]]) -> d
 
 
 class ExtraFields:
-    """Fields beyond OpenAI's format that an endpoint wants back beside its model's answers.
+    """Remembers the non-standard fields of a model's answers, which the endpoint expects back in later requests.
 
-    Which these are differs between endpoints (docs/guides/models.md); here they are all that the framework's message lacks. A
-    message is recognised by the id of its first tool call, or by its text.
+    The fields differ between endpoints (docs/guides/models.md), so every field that the framework's message lacks is restored.
+    A message is recognised by the id of its first tool call, or by its text.
     """
 
     def __init__(self) -> None:
         self._messages: dict[str, Mapping[str, Any]] = {}
-        self.of_calls: dict[str, dict[str, Any]] = {}  # By id, as the `extra` of a part `{"call"}`.
+        self.of_calls: dict[str, dict[str, Any]] = {}  # The `extra` of each `{"call"}` part, by call id.
 
     def keep(self, answer: Mapping[str, Any]) -> None:
-        """Remember the message of an answer whose tool calls have the ids that the framework knows."""
+        """Remember an answer's raw message, under the tool call ids that the framework uses."""
         message = answer.get("message")
         if message and has_extra(message):
             calls = _renamed(message.get("tool_calls") or (), answer["tool_calls"])
@@ -41,33 +41,33 @@ class ExtraFields:
         """Remember a message that was kept elsewhere, such as in a checkpoint."""
         self._messages[_key(message)] = message
         of_message = {
-            name: one for name, one in message.items() if name not in ("role", "content", "tool_calls")
+            name: value for name, value in message.items() if name not in ("role", "content", "tool_calls")
         }
         for place, call in enumerate(message.get("tool_calls") or ()):
-            own = {name: one for name, one in call.items() if name not in ("id", "type", "function")}
+            of_call = {name: value for name, value in call.items() if name not in ("id", "type", "function")}
             if more := {
-                name: one for name, one in call["function"].items() if name not in ("name", "arguments")
+                name: value for name, value in call["function"].items() if name not in ("name", "arguments")
             }:
-                own["function"] = more
-            self.of_calls[call["id"]] = {"message": {} if place else of_message, "call": own}
+                of_call["function"] = more
+            self.of_calls[call["id"]] = {"message": {} if place else of_message, "call": of_call}
 
     def of(self, answer: Mapping[str, Any]) -> Mapping[str, Any] | None:
-        """The message that was kept of an answer."""
+        """Return the remembered message for an answer, if any."""
         return self._messages.get(_key({"content": answer["text"], "tool_calls": answer["tool_calls"]}))
 
     def restored(self, messages: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        """The framework's messages with the fields that it has lost."""
-        return [self._restored(one) if one.get("role") == "assistant" else one for one in messages]
+        """Return the framework's messages with their dropped fields restored."""
+        return [self._restored(msg) if msg.get("role") == "assistant" else msg for msg in messages]
 
     def _restored(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
-        kept = self._messages.get(_key(message))
-        if kept is None:
+        stored = self._messages.get(_key(message))
+        if stored is None:
             return message
-        restored = _merged(message, kept)
-        if isinstance(kept.get("content"), list):  # Thinking, as a part of it.
-            restored["content"] = kept["content"]
+        restored = _merged(message, stored)
+        if isinstance(stored.get("content"), list):  # The model's reasoning is one of the content parts.
+            restored["content"] = stored["content"]
         if message.get("tool_calls"):
-            by_id = {call["id"]: call for call in kept["tool_calls"]}
+            by_id = {call["id"]: call for call in stored["tool_calls"]}
             restored["tool_calls"] = [
                 _merged(call, by_id.get(call.get("id"), {})) for call in message["tool_calls"]
             ]
@@ -96,7 +96,7 @@ def has_extra(message: Mapping[str, Any]) -> bool:
 
 
 def _merged(given: Mapping[str, Any], kept: Mapping[str, Any]) -> dict[str, Any]:
-    """The framework's fields over the kept ones: it may have changed some, such as the arguments of a call."""
+    """Merge two messages or calls. The framework's fields win, since it may have changed some, such as a call's arguments."""
     merged = {**kept, **given}
     if isinstance(given.get("function"), Mapping) and isinstance(kept.get("function"), Mapping):
         merged["function"] = {**kept["function"], **given["function"]}

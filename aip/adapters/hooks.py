@@ -1,4 +1,4 @@
-"""Importing this module installs the hooks of frameworks, for an application that builds its tools before `aip.embed`."""
+"""Import this module to install the framework hooks early, if an application builds its tools before `aip.embed`."""
 
 from ..runtime.turns.frameworks import watch_imports
 

@@ -1,7 +1,7 @@
-"""Governs the function of a LangChain tool that a program takes out of it as `tool.func`, as CodeAct does for a model's code.
+"""Governs direct calls of a LangChain tool's function (`tool.func`), such as those that CodeAct makes for a model's code.
 
-The program gets a wrapper, which within a turn is a call of that tool. The frameworks get the function itself, since they call it
-within the tool's own run.
+Application code gets a wrapper, which counts as a call of the tool during a turn. The frameworks get the plain function, since
+they call it inside the tool's own governed run.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ _INSIDERS = frozenset({*FRAMEWORKS, "aip", "deepagents", "pydantic"})
 def install(module: ModuleType) -> None:
     kind = vars(module).get("StructuredTool") or module.Tool
     for name in ("func", "coroutine"):
-        setattr(kind, name, _Field(name))
+        setattr(kind, name, _FunctionField(name))
 
 
-class _Field:
-    """Stands before the field of a model of pydantic, whose value stays in the object's `__dict__`."""
+class _FunctionField:
+    """A descriptor that intercepts a pydantic field. The value stays in the object's `__dict__`."""
 
     def __init__(self, name: str) -> None:
         self._name = name
 
     def __get__(self, tool: Any, _: Any = None) -> Any:
-        if tool is None or self._name not in vars(tool):  # A subclass would take this for a default.
+        if tool is None or self._name not in vars(tool):  # A subclass would use it as the default.
             raise AttributeError(self._name)
         function, reader = vars(tool)[self._name], str(sys._getframe(1).f_globals.get("__name__"))
         is_plain = isinstance(function, FunctionType | MethodType) and not (tool.metadata or {}).get(
@@ -56,20 +56,20 @@ def _governed(tool: Any, function: Any) -> Any:
             turn = None
         if turn is None:
             return function(*given, **named)
-        asked, run = _call_of(turn, tool, function, given, named)
-        return turn.loop.around(run, asked.guarded)
+        tool_call, run = _call_of(turn, tool, function, given, named)
+        return turn.loop.around(run, tool_call.guarded)
 
     async def acall(*given: Any, **named: Any) -> Any:
         if (turn := _guarding(tool)) is None:
             return await function(*given, **named)
-        asked, run = _call_of(turn, tool, function, given, named)
-        return await asked.guarded(run)
+        tool_call, run = _call_of(turn, tool, function, given, named)
+        return await tool_call.guarded(run)
 
     return functools.wraps(function)(acall if inspect.iscoroutinefunction(function) else call)
 
 
 def _guarding(tool: Any) -> TurnLimits | None:
-    """None also within a tool of that name, which has passed the guard for this function."""
+    """Return the turn that must guard this call. Return None inside the tool itself, which has already passed the guard."""
     turn = governed_turn()
     if turn is None or turn.is_older or (turn.running and turn.running.what == f"tool {tool.name}"):
         return None
@@ -79,10 +79,10 @@ def _guarding(tool: Any) -> TurnLimits | None:
 def _call_of(
     turn: TurnLimits, tool: Any, function: Any, given: tuple[Any, ...], named: dict[str, Any]
 ) -> tuple[ToolCall, Callable[[], Any]]:
-    """The call with its arguments by name, and what runs it with an approver's correction."""
+    """Return the `ToolCall` with named arguments, and a function that runs it with any corrections from an approver."""
     parameters = inspect.signature(function).parameters.values()
-    known = [one.name for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
-    names = [known[at] if at < len(known) else str(at) for at in range(len(given))]
-    asked = ToolCall(turn, tool, dict(zip(names, given, strict=True), **named), None)
-    rest = {name: one for name, one in asked.input.items() if name not in names or name in named}
-    return asked, lambda: function(*(asked.input[name] for name in names), **rest)
+    positional = [p.name for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
+    names = [positional[at] if at < len(positional) else str(at) for at in range(len(given))]
+    call = ToolCall(turn, tool, dict(zip(names, given, strict=True), **named), None)
+    rest = {name: value for name, value in call.input.items() if name not in names or name in named}
+    return call, lambda: function(*(call.input[name] for name in names), **rest)

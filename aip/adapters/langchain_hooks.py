@@ -1,7 +1,8 @@
 """Governs LangChain's chat models and tools within a turn, wherever they are called: in a node, a middleware, a chain.
 
-A vendor's model is replaced at the moment of its request, so that what the code has bound to it stays (`langchain_requests.py`).
-LangChain's callbacks are no place for a guard: they cannot give a recorded result, and a tool can be run without them.
+A vendor's model is replaced only when it makes a request, so that the tools and options bound to it are kept
+(`langchain_requests.py`). LangChain's callbacks cannot host the guard: they cannot return a recorded result, and a tool can run
+without them.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from .turn_limits import NotRun, TurnLimits, governed_turn
 from .ungoverned import ungoverned
 
 BLOCKS = "it is called synchronously on the event loop"
-# The tool, id and arguments of a call that has passed the guard before its middleware (`langgraph_tool_wrappers.py`).
+# The tool name, call id and arguments of a call that passed the guard before its middleware ran (`langgraph_tool_wrappers.py`).
 _PASSED: ContextVar[tuple[str, str | None, Any]] = ContextVar("aip_passed_call")
 
 
@@ -42,30 +43,30 @@ def install_models(module: ModuleType) -> None:
     stream, astream = kind.stream, kind.astream
 
     def _generate_with_cache(self: Any, *given: Any, **options: Any) -> Any:
-        with _Request(self, options) as asked:
-            return generate(asked.model_in_thread(), *given, **asked.options)
+        with _ModelRequest(self, options) as request:
+            return generate(request.model_in_thread(), *given, **request.options)
         return generate(self, *given, **options)
 
     async def _agenerate_with_cache(self: Any, *given: Any, **options: Any) -> Any:
-        async with (asked := _Request(self, options)):
-            return await agenerate(await asked.model(), *given, **asked.options)
+        async with (request := _ModelRequest(self, options)):
+            return await agenerate(await request.model(), *given, **request.options)
         return await agenerate(self, *given, **options)
 
     def governed_stream(self: Any, *given: Any, **options: Any) -> Iterator[Any]:
-        with _Request(self, options) as asked:
-            for chunk in stream(asked.model_in_thread(), *given, **asked.options):
-                asked.may_give_way = False
+        with _ModelRequest(self, options) as request:
+            for chunk in stream(request.model_in_thread(), *given, **request.options):
+                request.may_give_way = False
                 yield chunk
             return
         yield from stream(self, *given, **options)
 
     async def governed_astream(self: Any, *given: Any, **options: Any) -> AsyncIterator[Any]:
         async with (
-            _Request(self, options) as asked,
-            contextlib.aclosing(astream(await asked.model(), *given, **asked.options)) as chunks,
+            _ModelRequest(self, options) as request,
+            contextlib.aclosing(astream(await request.model(), *given, **request.options)) as chunks,
         ):
             async for chunk in chunks:
-                asked.may_give_way = False
+                request.may_give_way = False
                 yield chunk
             return
         async with contextlib.aclosing(astream(self, *given, **options)) as chunks:
@@ -78,17 +79,17 @@ def install_models(module: ModuleType) -> None:
     kind.astream = functools.wraps(astream)(governed_astream)
 
 
-class _Request:
-    """One request to a chat model. As a context, it swallows the error with which the plan's model gives way."""
+class _ModelRequest:
+    """One request to a chat model. As a context manager, it suppresses errors that allow a fallback to the vendor's model."""
 
     def __init__(self, model: Any, options: dict[str, Any]) -> None:
         self._model, self.options, self.may_give_way = model, dict(options), False
-        # The plan's own models and LangChain's fakes pass no guard.
+        # The plan's own models and LangChain's fake models need no interception.
         is_harmless = type(model).__module__.startswith(("aip.", "langchain_core."))
         self._turn = None if is_harmless else governed_turn()
 
     async def model(self) -> Any:
-        """The model that is to answer, for which `options` are rewritten."""
+        """Return the model that should answer the request, and rewrite `options` for that model."""
         if (turn := self._turn) is None:
             return self._model
         from .langchain_requests import address_of, hosted_tool, name_of, needs_search, stand_in
@@ -99,9 +100,9 @@ class _Request:
         elif not turn.is_older:
             url, searches = address_of(model), needs_search(model, self.options)
             choice = plan_model_for(turn, name_of(model), url, of_framework=True, needs_search=searches)
-            if found := await turn.on_loop(choice):
+            if plan_name := await turn.on_loop(choice):
                 self.may_give_way = True
-                return stand_in(model, found, self.options)
+                return stand_in(model, plan_name, self.options)
         self._report(turn, why)
         return model
 
@@ -118,7 +119,7 @@ class _Request:
 
         ungoverned(turn, f"model {name_of(self._model)}", why)
 
-    async def __aenter__(self) -> _Request:
+    async def __aenter__(self) -> _ModelRequest:
         return self
 
     async def __aexit__(self, _: Any, error: BaseException | None, __: Any) -> bool:
@@ -130,7 +131,7 @@ class _Request:
             self._report(self._turn, why)
         return bool(why)
 
-    def __enter__(self) -> _Request:
+    def __enter__(self) -> _ModelRequest:
         return self
 
     def __exit__(self, _: Any, error: BaseException | None, __: Any) -> bool:
@@ -180,7 +181,7 @@ def install_tools(module: ModuleType) -> None:
         return await call.guarded(lambda: arun(self, call.input, *given, **options))
 
     async def ordered_arun(self: Any, *given: Any, **options: Any) -> Any:
-        # Before the tool's callbacks, which run in threads and end in any order.
+        # Take the place in the order before the tool's callbacks run, since they run in threads and finish in any order.
         if not is_of_workspace(self) or (turn := governed_turn()) is None:
             return await governed_arun(self, *given, **options)
         async with turn.in_order(True):
@@ -190,41 +191,47 @@ def install_tools(module: ModuleType) -> None:
 
 
 def is_of_workspace(tool: Any) -> bool:
-    """Whether a tool does nothing but call the workspace."""
+    """Return whether a tool only calls the workspace."""
     return bool((tool.metadata or {}).get(OF_WORKSPACE)) or is_on_backend(tool)
 
 
 def is_on_backend(tool: Any) -> bool:
-    """Whether a tool is one of deepagents on a `WorkspaceBackend`, which only an author's import brings."""
+    """Return whether this is a deepagents tool on a `WorkspaceBackend`. That is only possible if the author imported it."""
     module = sys.modules.get(f"{__package__}.deepagents")
     return module is not None and module.is_built_in(tool)
 
 
 @dataclass(frozen=True, slots=True)
 class _Bubbling:
-    """An interrupt or a command on its way through a tool, which has neither failed nor finished."""
+    """Wraps an interrupt or command that propagates through a tool. The tool has neither failed nor finished."""
 
     error: Exception
 
 
 class ToolCall:
-    """One call of a tool. `input` has an approver's correction. `is_wrapped`: a middleware may act in the tool's place."""
+    """One call of a LangChain tool.
+
+    `input` includes any correction by an approver. `is_wrapped` means that a middleware may act instead of the tool.
+    """
 
     def __init__(
         self, turn: TurnLimits, tool: Any, given: Any, id: str | None, is_wrapped: bool = False
     ) -> None:
         self._turn, self._tool, self._id, self.input = turn, tool, id, given
         self.is_beside = turn.is_older and turn.keeps_threads and REHEARSAL not in turn.ctx.labels
-        shown = tool._filter_injected_args(given) if isinstance(given, dict) else None
-        self._arguments = {"input": str(given if shown is None else shown)}
-        if shown or (shown is not None and not turn.is_older):
-            self._arguments = shown
+        visible = tool._filter_injected_args(given) if isinstance(given, dict) else None
+        self._arguments = {"input": str(given if visible is None else visible)}
+        if visible or (visible is not None and not turn.is_older):
+            self._arguments = visible
         self.has_passed = _PASSED.get(None) == (tool.name, id, self._arguments)
         correction, self._note = turn.correction(tool.name, self._arguments)
-        if correction and shown is not None:
-            self.input = {**{k: v for k, v in given.items() if k not in shown}, **correction.applied(shown)}
+        if correction and visible is not None:
+            self.input = {
+                **{k: v for k, v in given.items() if k not in visible},
+                **correction.applied(visible),
+            }
         self._function = Function(
-            None if shown is None else _schema(tool),
+            None if visible is None else _schema(tool),
             correction.digest if correction else "",
             doc=tool.description,
             only_delegates=not is_wrapped and is_on_backend(tool),
@@ -232,11 +239,11 @@ class ToolCall:
 
     @contextlib.contextmanager
     def passed(self) -> Iterator[None]:
-        """Let the code within run the tool with `input`, without the guard: it runs as this call."""
-        shown = copy.deepcopy(
+        """Let the enclosed code run the tool with `input` without passing the guard again, as part of this call."""
+        visible = copy.deepcopy(
             self._tool._filter_injected_args(self.input)
-        )  # That code may change them in place.
-        token = _PASSED.set((self._tool.name, self._id, shown))
+        )  # The enclosed code may mutate the arguments.
+        token = _PASSED.set((self._tool.name, self._id, visible))
         try:
             yield
         finally:
@@ -249,7 +256,7 @@ class ToolCall:
             try:
                 return await run()
             except Exception as error:
-                if any(one.__name__ == "GraphBubbleUp" for one in type(error).__mro__):
+                if any(cls.__name__ == "GraphBubbleUp" for cls in type(error).__mro__):
                     return _Bubbling(error)
                 raise
 
@@ -286,7 +293,7 @@ class ToolCall:
         return result if type(result) is str else TYPED
 
     def _for_this_call(self, result: Any) -> Any:
-        """A rehearsal gives the result of another model's call."""
+        """Give the result this call's id. A rehearsal returns the result recorded for another model's call."""
         if self._id is not None and getattr(result, "tool_call_id", self._id) != self._id:
             return result.model_copy(update={"tool_call_id": self._id})
         return result
@@ -298,7 +305,7 @@ class ToolCall:
             result.content = merge_content(result.content, self._note)
         return result
 
-    # In the records of earlier releases, the steps of a tool are beside its call, in the lane of its task.
+    # The methods below replay records of earlier releases, which store a tool's steps next to its call, in the task's lane.
 
     async def admit(self) -> None:
         loop = asyncio.get_running_loop()
@@ -347,7 +354,7 @@ class ToolCall:
 
 
 def _are_commands(result: Any) -> bool:
-    return isinstance(result, list) and any(not isinstance(one, str | dict) for one in result)
+    return isinstance(result, list) and any(not isinstance(item, str | dict) for item in result)
 
 
 def _schema(tool: Any) -> Any:

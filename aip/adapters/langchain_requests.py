@@ -1,6 +1,6 @@
-"""Turns a request to a vendor's chat model of LangChain into one to a model of the plan.
+"""Converts a request to a vendor's LangChain chat model into a request to one of the plan's models.
 
-Each vendor's class has put tools, their choice and the schema of the answer into its own format by then.
+By this point, each vendor's class has converted the tools, the tool choice and the output schema to its own format.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from ..errors import InvalidPayload
 from .hosted_search import search_options
 from .langgraph_model import PlanModel, tool_choice_of
 
-# The packages whose models are at their vendor's address, unless the code names another.
+# Models from these packages use their vendor's address, unless the code sets another.
 VENDORS = (
     "openai",
     "anthropic",
@@ -26,7 +26,7 @@ VENDORS = (
     "xai",
 )
 ADDRESSES = ("azure_endpoint", "openai_api_base", "anthropic_api_url", "base_url", "api_base", "endpoint_url")
-# The plan's model refuses these by name.
+# Vendor-specific settings, which the plan's model refuses by name.
 OF_THE_VENDOR = (
     "top_k",
     "logit_bias",
@@ -47,7 +47,7 @@ SETTINGS = {
     "stop_sequences": "stop",
 }
 KEPT = ("callbacks", "tags", "metadata", "name", "cache", "rate_limiter", "disable_streaming")
-# These say how a request travels or is cached, and do not change its answer.
+# These options only affect transport or caching, not the answer.
 OF_THE_CLIENT = (
     "cache_control",
     "betas",
@@ -60,16 +60,16 @@ OF_THE_CLIENT = (
 
 
 def name_of(model: Any) -> str:
-    names = (getattr(model, one, None) for one in ("model_name", "model", "model_id", "deployment_name"))
-    return next((one for one in names if one and isinstance(one, str)), type(model).__name__)
+    names = (getattr(model, attr, None) for attr in ("model_name", "model", "model_id", "deployment_name"))
+    return next((name for name in names if name and isinstance(name, str)), type(model).__name__)
 
 
 def address_of(model: Any) -> str:
-    """The address of a model's client. A class that is no vendor's may answer from anywhere, also from this machine."""
-    packages = {one.__module__.partition(".")[0] for one in type(model).__mro__}
-    if packages.isdisjoint(f"langchain_{one}" for one in VENDORS):
+    """Return the URL that a model's client calls. A non-vendor class gets a pseudo-address, since it may even run locally."""
+    packages = {cls.__module__.partition(".")[0] for cls in type(model).__mro__}
+    if packages.isdisjoint(f"langchain_{vendor}" for vendor in VENDORS):
         return f"model:{type(model).__name__}"
-    return next((one for name in ADDRESSES if isinstance(one := getattr(model, name, None), str) and one), "")
+    return next((url for name in ADDRESSES if isinstance(url := getattr(model, name, None), str) and url), "")
 
 
 def _hosted(tool: Any) -> str:
@@ -78,23 +78,23 @@ def _hosted(tool: Any) -> str:
 
 
 def hosted_tool(options: dict[str, Any]) -> str:
-    """A tool of the request that only its vendor has, other than a search."""
+    """Return the type of the request's first vendor-hosted tool other than web search, or ""."""
     kinds = map(_hosted, options.get("tools") or ())
-    return next((one for one in kinds if one and not one.startswith("web_search")), "")
+    return next((kind for kind in kinds if kind and not kind.startswith("web_search")), "")
 
 
 def needs_search(model: Any, options: dict[str, Any]) -> bool:
-    asked = {**_settings(model), **options}
-    return asked.get("web_search_options") is not None or any(map(_hosted, options.get("tools") or ()))
+    merged = {**_settings(model), **options}
+    return merged.get("web_search_options") is not None or any(map(_hosted, options.get("tools") or ()))
 
 
 def _settings(model: Any) -> dict[str, Any]:
-    given = {SETTINGS[one]: getattr(model, one) for one in SETTINGS if one in model.model_fields_set}
-    return {**given, **(getattr(model, "model_kwargs", None) or {})}
+    explicit = {SETTINGS[name]: getattr(model, name) for name in SETTINGS if name in model.model_fields_set}
+    return {**explicit, **(getattr(model, "model_kwargs", None) or {})}
 
 
 def _effort(thinking: Any, budget: int | None, effort: str | None) -> str | int | None:
-    """The setting `reasoning_effort` for Anthropic's `thinking` and effort, or Google's `thinking_budget`."""
+    """Convert Anthropic's `thinking` and effort, or Google's `thinking_budget`, to a `reasoning_effort` setting."""
     kind = (thinking or {}).get("type")
     if kind == "disabled" or budget == 0:
         return "none"
@@ -104,21 +104,22 @@ def _effort(thinking: Any, budget: int | None, effort: str | None) -> str | int 
         return effort or "high"  # Anthropic's default.
     elif thinking:
         raise InvalidPayload(
-            f"thinking: the plan's model takes no type {kind!r}", hint="use enabled, adaptive or disabled"
+            f"thinking: the plan's model does not support type {kind!r}",
+            hint="use enabled, adaptive or disabled",
         )
     return budget if budget and budget > 0 else effort
 
 
 def _blocks(model: Any, options: dict[str, Any], has_search: bool) -> str:
-    """The API in whose form the model would give `content` as a list of blocks; "" for a string."""
+    """Return the API whose block format the model uses for `content`, or "" if `content` is a plain string."""
     if hasattr(model, "_use_responses_api"):
         return "responses" if model._use_responses_api({**_settings(model), **options}) else ""
     return "messages" if has_search else ""
 
 
 def stand_in(model: Any, name: str, options: dict[str, Any]) -> PlanModel:
-    """The plan's model with the settings of `model`. Rewrites the `options` of the request for it."""
-    for unused in [one for one in options if one in OF_THE_CLIENT or one.startswith("_")]:
+    """Return a `PlanModel` with the settings of `model`, and rewrite the request's `options` in place for it."""
+    for unused in [key for key in options if key in OF_THE_CLIENT or key.startswith("_")]:
         del options[unused]
     search = next(filter(_hosted, options.get("tools") or ()), None)
     blocks, settings = _blocks(model, options, search is not None), _settings(model)
@@ -133,22 +134,23 @@ def stand_in(model: Any, name: str, options: dict[str, Any]) -> PlanModel:
     if search is not None:
         options["web_search_options"] = search_options(search, include)
     if tools := options.pop("tools", None):
-        options["tools"] = [convert_to_openai_tool(_as_function(one)) for one in tools if not _hosted(one)]
+        options["tools"] = [convert_to_openai_tool(_as_function(tool)) for tool in tools if not _hosted(tool)]
     effort = taken("reasoning_effort") or output.get("effort")
     settings["reasoning_effort"] = _effort(taken("thinking"), taken("thinking_budget"), effort)
-    settings |= {f"output_config.{one}": output[one] for one in output.keys() - {"effort", "format"}}
-    if isinstance(choice := options.get("tool_choice"), dict) and "function" not in choice:  # Anthropic's.
+    settings |= {f"output_config.{key}": output[key] for key in output.keys() - {"effort", "format"}}
+    # Anthropic's format.
+    if isinstance(choice := options.get("tool_choice"), dict) and "function" not in choice:
         if choice.get("disable_parallel_tool_use"):
             options["parallel_tool_calls"] = False
         choice = choice.get("name") or choice.get("type")
     options["tool_choice"] = tool_choice_of(choice)
-    schema = options.pop("response_json_schema", None)  # Google's.
+    schema = options.pop("response_json_schema", None)  # Google's format.
     if options.get("response_mime_type") == "application/json":
         del options["response_mime_type"]
         options["response_format"] = {"type": "json_object"}
-    if "format" in output:  # Anthropic's.
+    if "format" in output:  # Anthropic's format.
         schema = output["format"]["schema"]
-    if isinstance(form := options.get("response_format"), type):  # OpenAI's.
+    if isinstance(form := options.get("response_format"), type):  # OpenAI's format.
         schema = convert_to_json_schema(form)
     if schema is not None:
         options["response_format"] = {
@@ -163,7 +165,7 @@ def stand_in(model: Any, name: str, options: dict[str, Any]) -> PlanModel:
         output_version=version,
         has_parsed=isinstance(form, type),
         gives_output="ls_structured_output_format" in options,
-        **{one: getattr(model, one) for one in KEPT},
+        **{attr: getattr(model, attr) for attr in KEPT},
     )
 
 

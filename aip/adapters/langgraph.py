@@ -7,13 +7,14 @@
 
     researcher = langgraph.agent_of(build, tools=["library.book.find"])
 
-`ask` runs the graph with its nodes as steps (`langgraph_hooks.py`). A run that another call may go on with has a thread instead,
-which lives in the agent's checkpoint (`langgraph_checkpointer.py`) or in the author's checkpointer. A retry continues after the
-finished nodes in both cases.
+`ask` runs the graph with each node as a durable step (`langgraph_hooks.py`). A run that a later call may continue uses a thread
+instead, which is stored in the agent's checkpoint (`langgraph_checkpointer.py`) or in the author's checkpointer. In both cases
+a retry skips the finished nodes.
 
-A graph that waits for a person (`interrupt`) ends its turn: `invoke` returns its question, for a gate to show, and `resume`
-continues it. Between the two nothing runs and nothing is paid for. In a chat, a message or a task, `ask` puts that question
-itself (`langgraph_interrupts.py`). A chat is one thread (`langgraph_state.py`), and shows the answer (`langgraph_stream.py`).
+A graph that waits for a person (`interrupt`) ends its turn: `invoke` returns the question, for a gate to show, and `resume`
+continues the graph. In between, nothing runs and nothing is charged. In a chat, a message or a task, `ask` sends the question
+to the person itself (`langgraph_interrupts.py`). A chat is one thread (`langgraph_state.py`) and streams the answer
+(`langgraph_stream.py`).
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ from .turn_limits import APPROVAL, TurnLimits
 if TYPE_CHECKING:
     from .langgraph_model import PlanModel
 
-STEPS = 25  # Steps of a graph, as LangGraph counts them: a question to a model and its tool calls are two.
+# The default limit on graph steps. LangGraph counts a model request and its tool calls as two steps.
+STEPS = 25
 
 
 class LangGraphAgent(AdaptedAgent):
@@ -46,7 +48,7 @@ class LangGraphAgent(AdaptedAgent):
     framework = "langgraph"
     packages = ("langgraph", "langchain_core")
     is_one_loop = False
-    keeps_conversation = True  # Its threads.
+    keeps_conversation = True  # The agent stores its graph's threads.
 
     @classmethod
     def check_framework_agent(cls) -> None:
@@ -99,7 +101,7 @@ class LangGraphAgent(AdaptedAgent):
     async def _ask(
         self, prompt: str, turn: TurnLimits, report: Report, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Run a graph of messages up to its answer. A repeated attempt tells again what its thread has, and goes on."""
+        """Run a message graph until it answers. A retry first streams what the thread already contains, then continues."""
         from .langgraph_interrupts import answered, approve_breakpoints, is_review, resumable
         from .langgraph_model import final_answer, usage_in
         from .langgraph_state import ChatState
@@ -109,16 +111,17 @@ class LangGraphAgent(AdaptedAgent):
         ctx, name = turn.ctx, turn.ctx.idempotency_key
         asks = turn.is_chat or not {"message", "attempt"}.isdisjoint(
             ctx.labels
-        )  # Nobody could call `resume`.
+        )  # In these cases no caller is there to call `resume`.
         built = await self._built(turn)
         state, stream = ChatState(built, turn, self.made_at), AnswerStream(built, prompt, turn.is_chat)
         if turn.is_chat and conversation_owner(ctx.agent) and state.has_lasting_values:
-            yield {"keeps_order": True}  # The values of a late turn cannot be merged with newer ones.
+            # The values of a late turn cannot be merged with those of newer turns.
+            yield {"keeps_order": True}
         graph = built
-        is_volatile = not _has_checkpointer(built) or _forgets(built)
-        # Not by `asks`: a call that waits for an approval goes on as a message.
+        is_volatile = not _has_checkpointer(built) or _is_volatile(built)
+        # This must not depend on `asks`, which changes when a call that waits for approval continues as a message.
         has_no_thread = (
-            turn.is_chat or _forgets(built) or _needs_all_checkpoints(built) or turn.context is not ctx
+            turn.is_chat or _is_volatile(built) or _needs_all_checkpoints(built) or turn.context is not ctx
         )
         turn.keeps_threads = not (turn.is_recorded and is_volatile and has_no_thread)
         if not turn.keeps_threads and (asks or not _has_checkpointer(built)):
@@ -133,25 +136,32 @@ class LangGraphAgent(AdaptedAgent):
         thread = ctx.agent if graph is not built and turn.is_chat and conversation_owner(ctx.agent) else name
         graph = resumable(graph)
         with self._configured(turn, report, thread, [stream] if streamed else []) as config:
-            now = await graph.aget_state(config, subgraphs=True)
-            given: Any = None
-            has_begun = turn.keeps_threads and state.has_begun(now)
-            if not has_begun or now.metadata.get(CALLS_APART):
+            snapshot = await graph.aget_state(config, subgraphs=True)
+            graph_input: Any = None
+            has_begun = turn.keeps_threads and state.has_begun(snapshot)
+            if not has_begun or snapshot.metadata.get(CALLS_APART):
                 set_calls_apart(built)
                 config["metadata"] = {CALLS_APART: True}
             if has_begun:
-                turn.spent.update(usage_in(now.values))
-                for part in stream.retold(now):
+                turn.spent.update(usage_in(snapshot.values))
+                for part in stream.retold(snapshot):
                     yield part
             else:
-                given = await state.begin(graph, config, prompt)
+                graph_input = await state.begin(graph, config, prompt)
             modes = ["updates", "values", "messages", "custom"] if streamed else ["updates"]
-            while given is not None or (now.tasks and (asks or all(map(is_review, now.interrupts)))):
-                if given is None:
-                    await approve_breakpoints(graph, now, turn)
-                    given = await answered(now, turn)
+            while graph_input is not None or (
+                snapshot.tasks and (asks or all(map(is_review, snapshot.interrupts)))
+            ):
+                if graph_input is None:
+                    await approve_breakpoints(graph, snapshot, turn)
+                    graph_input = await answered(snapshot, turn)
                 running = graph.astream(
-                    given, config, stream_mode=modes, subgraphs=True, durability="sync", **_context(turn)
+                    graph_input,
+                    config,
+                    stream_mode=modes,
+                    subgraphs=True,
+                    durability="sync",
+                    **_context(turn),
                 )
                 async with aclosing(running) as events:
                     async for namespace, mode, event in events:
@@ -161,11 +171,11 @@ class LangGraphAgent(AdaptedAgent):
                             yield {"state": state.during(event)}
                         for part in stream.parts(namespace, mode, event):
                             yield part
-                given, now = None, await graph.aget_state(config, subgraphs=True)
-        answer = final_answer(_outcome_of(graph, now, name))
+                graph_input, snapshot = None, await graph.aget_state(config, subgraphs=True)
+        answer = final_answer(_outcome_of(graph, snapshot, name))
         if turn.is_chat:
-            yield {"state": await state.at_end(graph, now, prompt, answer)}
-        self._threads.drop(name)  # From memory; from the journal with the next checkpoint.
+            yield {"state": await state.at_end(graph, snapshot, prompt, answer)}
+        self._threads.drop(name)  # The journal drops the thread with the next checkpoint.
         yield {"answer": answer}
 
     def state(self) -> dict[str, Any]:
@@ -187,9 +197,9 @@ class LangGraphAgent(AdaptedAgent):
     async def _run(
         self, turn: TurnLimits, report: Report, given: Any, thread: str, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Run one turn of the graph: give its events where `streamed`, and its outcome last.
+        """Run one turn of the graph. Yield its events if `streamed`, and finally its outcome.
 
-        A repeated attempt goes on from the thread's checkpoint.
+        A retry continues from the thread's checkpoint.
         """
         from langgraph.types import Command
 
@@ -205,7 +215,7 @@ class LangGraphAgent(AdaptedAgent):
                 raise UsageError(
                     f"thread {name!r} does not wait for an answer", hint="was it given one before?"
                 )
-            # Not `next`: that is also empty between the results of a step's nodes and the checkpoint of the step.
+            # Check `tasks`, not `next`: `next` is also empty after a step's nodes finish but before the step is checkpointed.
             if not begun or (before.tasks and not before.interrupts):
                 modes = ["updates", "messages", "custom"] if streamed else ["updates"]
                 running = graph.astream(
@@ -226,7 +236,7 @@ class LangGraphAgent(AdaptedAgent):
     def _configured(
         self, turn: TurnLimits, report: Report, thread: str, callbacks: Sequence[Any] = ()
     ) -> Iterator[Any]:
-        """The configuration of a run, whose usage is reported."""
+        """Yield the LangGraph config for a run, and store the run's token usage in `report` afterwards."""
         from langchain_core.callbacks import UsageMetadataCallbackHandler
 
         from .langgraph_tools import task_name
@@ -248,18 +258,18 @@ class LangGraphAgent(AdaptedAgent):
                 )
 
     def _begun(self, thread: str, attempt: str, before: Any) -> bool:
-        """Whether an attempt at this piece of work has begun before: it was cut off, or finished."""
+        """Return whether an earlier attempt at this work has already started the graph, whether or not it finished."""
         if thread == attempt:
             return before.metadata is not None  # The thread belongs to this work alone.
         return self._threads.attempt(thread) == attempt
 
     async def _built(self, turn: TurnLimits) -> Any:
-        """The author's graph."""
+        """Return the author's graph, building it first if the author supplied a function."""
         from langgraph.pregel import Pregel
 
         from .langgraph_model import PlanModel, tools_of
 
-        # A graph that the author's function has made is made again when a server's tools have gone or come back.
+        # Rebuild the graph whenever the tools change, such as when a server goes down or comes back.
         if self._graph is None or turn.tools != self._graph_tools:
             self._graph, self._graph_tools = self.framework_agent, turn.tools
             if not isinstance(self._graph, Pregel):
@@ -270,7 +280,7 @@ class LangGraphAgent(AdaptedAgent):
         return self._graph
 
     def _saved(self, graph: Any, turn: TurnLimits, thread: str = "", earlier: Sequence[Any] = ()) -> Any:
-        """The graph with its threads in the agent's checkpoint."""
+        """Return a copy of the graph that stores its threads in the agent's checkpoint."""
         from .langgraph_checkpointer import ThreadSaver
 
         if _needs_all_checkpoints(graph):
@@ -286,7 +296,7 @@ class LangGraphAgent(AdaptedAgent):
 
 
 def _in_memory(graph: Any, turn: TurnLimits) -> Any:
-    """The graph with a thread that ends with this attempt."""
+    """Return a copy of the graph whose thread lives in memory and ends with this attempt."""
     from langgraph.checkpoint.memory import InMemorySaver
 
     from .langgraph_checkpointer import Threads, ThreadSaver
@@ -309,7 +319,7 @@ def _context(turn: TurnLimits) -> dict[str, Any]:
 def _outcome_of(graph: Any, snapshot: Any, thread: str) -> dict[str, Any]:
     from .langgraph_model import output_values, plain_values
 
-    interrupts = [{"id": one.id, "value": plain_values(one.value)} for one in snapshot.interrupts]
+    interrupts = [{"id": item.id, "value": plain_values(item.value)} for item in snapshot.interrupts]
     return {"output": output_values(graph, snapshot.values), "interrupts": interrupts, "thread": thread}
 
 
@@ -319,14 +329,14 @@ def _has_checkpointer(graph: Any) -> bool:
 
 def _needs_all_checkpoints(graph: Any) -> bool:
     graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
-    kinds = (type(channel) for one in graphs for channel in getattr(one, "channels", {}).values())
+    kinds = (type(channel) for g in graphs for channel in getattr(g, "channels", {}).values())
     return any(
         base.__name__ in ("DeltaChannel", "TranscriptChannel") for kind in kinds for base in kind.__mro__
     )
 
 
-def _forgets(graph: Any) -> bool:
-    """Whether the graph's checkpointer would lose a waiting thread with its process."""
+def _is_volatile(graph: Any) -> bool:
+    """Return whether the graph's checkpointer is in memory, and so loses a waiting thread when the process exits."""
     from langgraph.checkpoint.memory import InMemorySaver
 
     return type(graph.checkpointer) is InMemorySaver
@@ -345,20 +355,20 @@ def agent_of(
     workspace: bool = False,
     api_version: str | None = None,
 ) -> type[LangGraphAgent]:
-    """The class of AIP agents that run a graph; a plan names it as `use: "module:name"`.
+    """Return an AIP agent class that runs a graph. A plan refers to the class as `use: "module:name"`.
 
     Args:
         graph: A compiled graph, or a function of `model` and `tools` that returns one.
         model: The name of one of the plan's `models`. None lets the code use models of its own, which needs `own_model`.
         tools: More tools: functions, capabilities such as `library.book.find`, or MCP servers such as `tools.git`.
-        steps_max: The limit on the steps of a run (25), in place of `recursion_limit`. A question to a model and its tool calls
+        steps_max: The limit on the steps of a run (25), in place of `recursion_limit`. A model request and its tool calls
             are two steps.
         context: A function that makes the value of the graph's `context_schema` from the turn's `aip.Context`.
-        own_model: With `model=None`, the most that one run may use, and the prices.
-        name: The name of the agent's type is made from it; by default from that of the graph or the function.
-        approval: The people who decide what the framework wants approved; by default `role:operator`.
+        own_model: With `model=None`, the usage limit for one run, and the prices.
+        name: The basis of the agent's type name; by default the name of the graph or the function.
+        approval: The people who decide the framework's approval requests; by default `role:operator`.
         workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`. A compiled graph takes no tools,
-            and must bring its own way there, such as `aip.adapters.deepagents.WorkspaceBackend`.
+            so it needs its own access to the workspace, such as `aip.adapters.deepagents.WorkspaceBackend`.
         api_version: `aip/v2` or `aip/v1`, in place of the `apiVersion` of the plan.
     """
     try:
@@ -386,14 +396,14 @@ def agent_of(
 
 
 def plan_model() -> PlanModel:
-    """A LangChain chat model that asks the model of the plan that its agent is configured with."""
+    """Return a LangChain chat model that calls the plan model configured for the current agent."""
     from .langgraph_model import PlanModel
 
     return PlanModel()
 
 
 def _expect_workspace_use(graph: Any) -> None:
-    """Refuse a compiled graph that shows no way to its workspace: it cannot be given the tools."""
+    """Refuse a compiled graph that does not appear to use the workspace, since tools cannot be added to it."""
     from langgraph.pregel import Pregel
 
     from ..runtime.turns.reach import is_tool, reach_of
@@ -402,14 +412,14 @@ def _expect_workspace_use(graph: Any) -> None:
     if not isinstance(graph, Pregel):
         return
     graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
-    bound = [node.bound for one in graphs for node in getattr(one, "nodes", {}).values()]
-    tools = [tool for one in bound for tool in getattr(one, "tools_by_name", {}).values()]
+    bound = [node.bound for g in graphs for node in getattr(g, "nodes", {}).values()]
+    tools = [tool for runnable in bound for tool in getattr(runnable, "tools_by_name", {}).values()]
     if any(map(is_of_workspace, tools)):
         return
     for reach in map(reach_of, (*bound, *tools)):
         if WORKSPACE in reach.words or any(
-            is_of_workspace(one) if is_tool(one) else type(one).__name__ == "WorkspaceBackend"
-            for one in reach.objects.values()
+            is_of_workspace(obj) if is_tool(obj) else type(obj).__name__ == "WorkspaceBackend"
+            for obj in reach.objects.values()
         ):
             return
     raise UsageError(

@@ -1,12 +1,12 @@
 """The checkpointer of LangGraph agents: a graph's threads are kept in the agent's checkpoint, and survive the loss of its cell.
 
-LangGraph writes a checkpoint after each of its steps, and the writes of the nodes of a step as they end. Each of them is one
-checkpoint of the agent, so it is in the journal before the graph goes on (docs/reference/semantics.md, A5), and a cell that lost
-the agent meanwhile is refused (A3).
+LangGraph saves a checkpoint after each step, and saves each node's writes when the node ends. Every such save is one checkpoint
+of the agent. So it reaches the journal before the graph continues (docs/reference/semantics.md, A5), and a save from a cell
+that has since lost the agent is refused (A3).
 
-Kept is the latest checkpoint of each thread and namespace, with its writes: enough to go on, not enough to travel back in time.
-The threads that were used last are kept, within the two limits below; what a subgraph had written goes when the step of its
-parent is over. `DeltaChannel`s need the whole chain of checkpoints: a graph with them wants a checkpointer of its own.
+Only the latest checkpoint of each thread and namespace is kept, with its writes: enough to resume, but not for time travel. The
+most recently used threads are kept, within the two limits below. A subgraph's checkpoints are dropped when its parent's step
+ends. A `DeltaChannel` needs the full chain of checkpoints, so a graph that has one needs its own checkpointer.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from langgraph.types import Send
 
 from .turn_limits import current_turn_limits
 
-THREADS_MAX = 64  # Each checkpoint of the agent carries all of them.
-# The same; a checkpoint may have 16 MiB, and the thread at work is kept whatever its size.
+THREADS_MAX = 64  # The most threads kept, since every agent checkpoint contains all of them.
+# The most bytes of threads kept. An agent checkpoint may have 16 MiB, and the active thread is kept whatever its size.
 BYTES_MAX = 4 * 2**20
 STATE_VERSION = 1
 EARLIER = {"aip": "the earlier messages"}
 
-# id, parent, attempt; checkpoint and metadata as (type, bytes); writes by "task/index".
+# A record holds `id`, `parent`, `attempt`, `checkpoint` and `metadata` (both as type and bytes), and `writes` by "task/index".
 Record = dict[str, Any]
 Namespaces = dict[str, Record]
 
 
 class Threads:
-    """The kept threads, the one used last at the end."""
+    """The stored LangGraph threads, ordered from least to most recently used."""
 
     def __init__(self, state: Any = None) -> None:
         self._threads: OrderedDict[str, Namespaces] = OrderedDict()
@@ -52,13 +52,13 @@ class Threads:
             self._threads.update(state["threads"])
 
     def of(self, thread: str) -> Namespaces:
-        """The namespaces of a thread, which counts as used now."""
-        found = self._threads.setdefault(thread, {})
+        """Return a thread's namespaces, and mark the thread as most recently used."""
+        namespaces = self._threads.setdefault(thread, {})
         self._threads.move_to_end(thread)
-        return found
+        return namespaces
 
     def attempt(self, thread: str) -> str:
-        """The piece of work for which this thread was written last, or ""."""
+        """Return the id of the work that last wrote to this thread, or ""."""
         root: Record = self._threads.get(thread, {}).get("", {})
         return str(root.get("attempt", ""))
 
@@ -82,11 +82,12 @@ def _size(namespaces: Namespaces) -> int:
 
 
 class _WithoutEarlier(JsonPlusSerializer):
-    """Writes a mark for the messages of earlier turns, where a list begins with all of them."""
+    """A serializer that replaces the messages of earlier turns with a marker, in lists that start with all of them."""
 
     def __init__(self, earlier: Sequence[BaseMessage]) -> None:
         super().__init__()
-        self._earlier = [one.model_copy(deep=True) for one in earlier]  # A node may change its own in place.
+        # Copied, since a node may mutate them.
+        self._earlier = [msg.model_copy(deep=True) for msg in earlier]
 
     def dumps_typed(self, obj: Any) -> tuple[str, bytes]:
         return super().dumps_typed(_replaced(obj, self._earlier, [EARLIER]))
@@ -97,25 +98,27 @@ class _WithoutEarlier(JsonPlusSerializer):
 
 def _replaced(value: Any, old: list[Any], new: list[Any]) -> Any:
     if type(value) is dict:
-        return {name: _replaced(one, old, new) for name, one in value.items()}
+        return {name: _replaced(item, old, new) for name, item in value.items()}
     if type(value) is Send:
         value = copy.copy(value)
         value.arg = _replaced(value.arg, old, new)
     elif type(value) is list and value:
         if type(value[0]) is type(old[0]) and value[: len(old)] == old:
             return [*map(copy.copy, new), *value[len(old) :]]
-        return [_replaced(one, old, new) for one in value] if type(value[0]) is Send else value
+        return [_replaced(item, old, new) for item in value] if type(value[0]) is Send else value
     return value
 
 
 class ThreadSaver(BaseCheckpointSaver[str]):
-    """LangGraph's checkpointer over `Threads`. `save` makes the agent's checkpoint, `attempt` is the piece of work at hand.
+    """A LangGraph checkpointer backed by `Threads`.
 
-    `check` raises the error that has ended the turn. A node may have caught it and made a result of its text, which the next
-    attempt must not find: it has to repeat that node.
+    `save` writes the agent's checkpoint; `attempt` identifies the current work.
 
-    In a chat the graph knows its thread by the conversation, and `thread` is the name under which this turn's is kept. Each
-    attempt gets the `earlier` messages anew, so checkpoints only refer to them.
+    `check` raises the error that ended the turn, if any. A node may have caught that error and turned its text into a result.
+    Such a result must not be saved, because the next attempt has to repeat the node.
+
+    In a chat, the graph's thread id is the conversation, and `thread` is the name under which this turn's thread is stored.
+    Every attempt receives the `earlier` messages again, so checkpoints store only a marker for them.
     """
 
     def __init__(
@@ -161,12 +164,12 @@ class ThreadSaver(BaseCheckpointSaver[str]):
         before: RunnableConfig | None = None,
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
-        """The latest checkpoint: older ones are not kept."""
-        found = None if config is None or before is not None else await self.aget_tuple(config)
-        if found is not None and (limit is None or limit > 0):
-            known: Any = found.metadata
-            if all(known.get(name) == value for name, value in (filter or {}).items()):
-                yield found
+        """Yield only the latest checkpoint, since older ones are not kept."""
+        latest = None if config is None or before is not None else await self.aget_tuple(config)
+        if latest is not None and (limit is None or limit > 0):
+            metadata: Any = latest.metadata
+            if all(metadata.get(name) == value for name, value in (filter or {}).items()):
+                yield latest
 
     async def aput(
         self,
@@ -180,7 +183,7 @@ class ThreadSaver(BaseCheckpointSaver[str]):
         thread, namespace = where["thread_id"], where.get("checkpoint_ns", "")
         namespaces = self._threads.of(self._thread or thread)
         if not namespace:
-            # A step of the graph is over, and so are the subgraphs that worked in it: their namespaces name their task.
+            # A root step has ended, so drop the subgraphs that ran in it. Their namespaces contain a task id after ":".
             for ended in [name for name in namespaces if ":" in name]:
                 del namespaces[ended]
         namespaces[namespace] = {
@@ -214,7 +217,7 @@ class ThreadSaver(BaseCheckpointSaver[str]):
         self._threads.drop(thread_id)
         await self._save(self._threads.to_state())
 
-    # A synchronous graph within a tool or a node inherits this checkpointer, in its thread.
+    # A synchronous graph inside a tool or node inherits this checkpointer, and calls these methods from a worker thread.
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         return current_turn_limits().from_thread(self.aget_tuple(config))
@@ -228,7 +231,7 @@ class ThreadSaver(BaseCheckpointSaver[str]):
         current_turn_limits().from_thread(self.aput_writes(config, writes, task_id, task_path))
 
     def get_next_version(self, current: str | None, channel: None) -> str:
-        """The next version. Versions sort as text, and only one writer makes them."""
+        """Return the next channel version. Versions sort as text, and only one writer creates them."""
         return f"{int((current or '0').partition('.')[0]) + 1:032}"
 
 

@@ -1,17 +1,17 @@
-"""Makes each graph of LangGraph that runs within durable work durable too, without a checkpointer.
+"""Makes every LangGraph graph that runs inside durable work durable too, without a checkpointer.
 
-Each task of a graph is a step, whose result is what the task has written. A repeated attempt runs the graph from its input: a
-finished node gives its writes again and does not run, and one that was cut off runs again with its own calls replayed. That
-holds at any depth, for graphs in nodes and in tools, and for any kind of channel.
+Each task of a graph is a recorded step, whose result is the task's writes. A retry runs the graph again from its input: a
+finished node returns its recorded writes without running, and a node that was cut off runs again with its own calls replayed.
+This holds at any depth, for graphs inside nodes and tools, and for every kind of channel.
 
     a node ends in                       its record
     its writes, or a command to its parent   has them
     its own interrupt                    has the interrupt; with the answer, the node runs a second time, as in LangGraph
     the interrupt of a graph within it   is none: a replay runs it again, up to that graph
 
-An interrupt that asks for the review of a tool call goes to the approver (`langgraph_interrupts.py`). Any other one reaches the
-code that has started the graph, or the caller of an `agent_of`. A checkpointer of the author's is written to as ever, and a
-replay starts from the checkpoint that the first attempt found (`langgraph_rewind.py`).
+An interrupt that requests the review of a tool call goes to the approver (`langgraph_interrupts.py`). Any other interrupt
+reaches the code that started the graph, or the caller of the adapted agent. The author's own checkpointer is written to as
+usual, and a replay starts from the checkpoint that the first attempt found (`langgraph_rewind.py`).
 
 Source: Temporal's plugin for LangGraph runs each node as an activity.
 """
@@ -44,17 +44,17 @@ _INTERRUPT_ID = re.compile(r"[0-9a-f]{32}")
 
 def install_loops(module: ModuleType) -> None:
     for kind in (module.SyncPregelLoop, module.AsyncPregelLoop):
-        kind.__init__ = _beginning(kind.__init__, kind is module.SyncPregelLoop)
+        kind.__init__ = _wrap_loop_init(kind.__init__, kind is module.SyncPregelLoop)
 
 
-def _beginning(original: Any, is_sync: bool) -> Any:
+def _wrap_loop_init(original: Any, is_sync: bool) -> Any:
     @functools.wraps(original)
     def init(self: Any, input: Any, **options: Any) -> None:
         if (turn := governed_turn()) is not None:
             begun = _begun(turn, input, options, is_blocked=is_sync and turn.loop.is_blocked())
             config = options["config"]
             if not is_sync:
-                _leave_the_loop(begun.nodes)
+                _run_hooks_in_threads(begun.nodes)
             options["config"] = {**config, "configurable": {**config.get("configurable", {}), GRAPH: begun}}
             if begun.is_recorded and options["checkpointer"] and not hasattr(options["checkpointer"], FRESH):
                 options["checkpointer"] = rewound(turn, options["checkpointer"])
@@ -74,8 +74,8 @@ def _begun(turn: TurnLimits, given: Any, options: dict[str, Any], *, is_blocked:
         ):
             given = [*answers.values()]
         branch = turn.branch()
-        told = timeless_digest(given)
-        key = f"{told}-{turn.keys.count(f'graph.{told}.{branch}')[1]}"
+        input_hash = timeless_digest(given)
+        key = f"{input_hash}-{turn.keys.count(f'graph.{input_hash}.{branch}')[1]}"
         place = digest(turn.keys.numbered(f"graph.{branch}"), {})
     outer = graph_run(options["config"])
     return GraphRun(
@@ -92,14 +92,14 @@ def _begun(turn: TurnLimits, given: Any, options: dict[str, Any], *, is_blocked:
 
 
 def _own_handlers(config: Any) -> list[Any]:
-    """The callback handlers whose state is the application's. A replayed node does not call them."""
-    handlers = getattr(given := config.get("callbacks"), "handlers", given) or ()
-    return [one for one in handlers if is_authors(type(one).__module__)]
+    """Return the application's own callback handlers. A replayed node does not call them."""
+    handlers = getattr(callbacks := config.get("callbacks"), "handlers", callbacks) or ()
+    return [handler for handler in handlers if is_authors(type(handler).__module__)]
 
 
-def _leave_the_loop(nodes: Any) -> None:
-    """Run the synchronous hooks of a middleware in threads, as LangGraph runs other nodes: they may ask a model."""
-    for bound in (one.bound for one in nodes.values()):
+def _run_hooks_in_threads(nodes: Any) -> None:
+    """Run a middleware's synchronous hooks in threads, as LangGraph does for other nodes, since they may call a model."""
+    for bound in (node.bound for node in nodes.values()):
         if getattr(bound, "func", None) and getattr(bound, "afunc", ...) is None:
             bound.afunc = functools.partial(_in_thread, bound.func)
 
@@ -149,7 +149,7 @@ def install_nodes(module: ModuleType) -> None:
 
 @contextmanager
 def _still_cut_off() -> Iterator[None]:
-    """LangGraph makes an ordinary exception of a cancellation in a synchronous node."""
+    """Raise `CutOff` again if LangGraph has wrapped it in an ordinary exception, as it does in synchronous nodes."""
     try:
         yield
     except Exception as error:
@@ -160,13 +160,13 @@ def _still_cut_off() -> Iterator[None]:
 
 @contextmanager
 def _sending(turn: TurnLimits, task: Any) -> Iterator[None]:
-    """Record with a tool what it writes to the task's channels by itself, as the file tools of deepagents do."""
+    """Add a tool's direct writes to the task's channels to the tool's record. The file tools of deepagents write this way."""
     where, around = task.config["configurable"], turn.running
     original = where["__pregel_send"]
 
     def send(writes: Any) -> None:
         within = turn.running.lineage() if turn.running else iter(())
-        for call in itertools.takewhile(lambda one: one is not around, within):
+        for call in itertools.takewhile(lambda outer: outer is not around, within):
             if call.is_tool:
                 call.sent += writes
         original(writes)
@@ -194,7 +194,7 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
 
     turn = graph.run.turn
     where = {"step": task.config["metadata"].get("langgraph_step"), "path": repr(task.path)}
-    name, scope = (f"{task.name[:60]}.{digest(one, where)[:12]}" for one in (graph.key, graph.place))
+    name, scope = (f"{task.name[:60]}.{digest(part, where)[:12]}" for part in (graph.key, graph.place))
     shared = [CodeOf(task.proc)]
     with graph.run.entered():
         if not graph.is_checked:
@@ -208,17 +208,17 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
             interrupt = await execution.finish(ended)
             if interrupt is None:
                 return execution.result
-            if len(asked := interrupt.args[0]) != 1 or asked[0].id in graph.bubbling:
+            if len(raised := interrupt.args[0]) != 1 or raised[0].id in graph.bubbling:
                 raise interrupt
-            if not is_answered_here(asked[0], turn):
-                graph.bubbling.add(asked[0].id)
+            if not is_answered_here(raised[0], turn):
+                graph.bubbling.add(raised[0].id)
                 raise interrupt
-            execution.resume(await turn.on_loop(answer_here(asked[0], turn, f"{scope}.{number}")))
+            execution.resume(await turn.on_loop(answer_here(raised[0], turn, f"{scope}.{number}")))
     raise AssertionError
 
 
 async def _check_input(graph: GraphRun) -> None:
-    """Stop a replay that gives a graph another input: its nodes would run again."""
+    """Stop a replay that gives the graph a different input, since its nodes would run again."""
     turn = graph.run.turn
 
     async def key() -> str:

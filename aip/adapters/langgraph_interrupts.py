@@ -1,10 +1,10 @@
-"""Turns the waits of a graph into AIP's: `interrupt` into a question, and a breakpoint into an approval.
+"""Maps a graph's waits to AIP's: an `interrupt` becomes a question, and a breakpoint becomes an approval.
 
-An interrupt by which LangChain's `HumanInTheLoopMiddleware` has tool calls reviewed is an approval of each of them: the person
-who chats must not approve their own refund.
+When LangChain's `HumanInTheLoopMiddleware` interrupts to have tool calls reviewed, each call becomes an approval instead of a
+question: a chat user must not approve their own refund.
 
-A repeated attempt skips finished nodes, and so their waits. Each wait therefore has a scope and a name of its own: counted from
-the start of an attempt, a second "Go on?" would get the answer to the first.
+A retry skips finished nodes, and with them their waits. Each wait therefore has its own scope and name. If waits were numbered
+from the start of the attempt, a second "Go on?" would get the answer to the first.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from .turn_limits import NotRun, TurnLimits
 
 
 def resumable(graph: Any) -> Any:
-    """The graph with a checkpointer that drops the answers of a node that has failed or was cut off. The records have them.
+    """Return the graph with a checkpointer that drops the resume values of a failed or cut-off node. AIP's records keep them.
 
-    LangGraph would show the node's interrupt as open, and give its answer, sent again, to the node's next interrupt too.
+    Otherwise LangGraph would show the node's interrupt as open, and pass the resent answer to the node's next interrupt too.
     """
 
     async def aput_writes(config: Any, writes: Any, task_id: str, task_path: str = "") -> None:
         if any(channel == "__error__" for channel, _ in writes):
-            writes = [one for one in writes if one[0] != "__resume__"]
+            writes = [write for write in writes if write[0] != "__resume__"]
         await graph.checkpointer.aput_writes(config, writes, task_id, task_path)
 
     saver = copy.copy(graph.checkpointer)
@@ -44,51 +44,52 @@ def resumable(graph: Any) -> Any:
 
 
 def _waiting(now: StateSnapshot) -> Iterator[Any]:
-    """The open interrupts. Those of a subgraph are newer than its parent's copies."""
+    """Yield the open interrupts. A subgraph's interrupts take precedence, since its parent's copies may be stale."""
     for task in now.tasks:
         inner = list(_waiting(task.state)) if isinstance(task.state, StateSnapshot) else []
         yield from inner or task.interrupts
 
 
 async def answered(now: StateSnapshot, turn: TurnLimits) -> Command[Any] | None:
-    """The input that resumes a thread with the answers to all its interrupts; None if it has none."""
-    waiting = {one.id: one for one in _waiting(now)}
-    answers = await asyncio.gather(*(answer_here(one, turn, one.id) for one in waiting.values()))
+    """Get answers to all open interrupts of a thread, and return the command that resumes it, or None if none is open."""
+    waiting = {item.id: item for item in _waiting(now)}
+    answers = await asyncio.gather(*(answer_here(item, turn, item.id) for item in waiting.values()))
     return Command(resume=dict(zip(waiting, answers, strict=True))) if waiting else None
 
 
 def is_review(interrupt: Any) -> bool:
-    """Whether an interrupt asks for the review of tool calls."""
+    """Return whether an interrupt requests the review of tool calls."""
     return bool(_reviewed(interrupt.value))
 
 
 def is_answered_here(interrupt: Any, turn: TurnLimits) -> bool:
-    """Whether AIP answers an interrupt in its node, so that the code around the graph never sees it."""
+    """Return whether AIP answers an interrupt inside its node, so that the code around the graph never sees it."""
     return turn.asks_caller or (is_review(interrupt) and not turn.keeps_threads)
 
 
 async def answer_here(interrupt: Any, turn: TurnLimits, name: str) -> Any:
-    """The answer to an interrupt. `name` is the same in each attempt, and that of no other wait."""
+    """Get the answer to an interrupt. `name` must be unique to this wait and the same in every attempt."""
     calls = _reviewed(interrupt.value)
     if not calls:
         return await _question(interrupt, turn, name)
     with turn.keys.within(Scope(f"review.{name}")):
-        decisions = await asyncio.gather(*(_decision(turn, *one) for one in calls))
+        decisions = await asyncio.gather(*(_decision(turn, *call) for call in calls))
     return {"decisions": decisions} if "action_requests" in interrupt.value else decisions[0]
 
 
 def _reviewed(value: Any) -> list[tuple[str, dict[str, Any], bool]]:
-    """The calls whose review an interrupt asks for: name, arguments, and whether they may be edited."""
+    """Return the calls that an interrupt wants reviewed, each as its name, its arguments and whether they are editable."""
     match value:
         case {"type": "tool_approval", "name": str(name), "args": dict(given)}:
             return [(name, given, False)]
         case {"action_requests": list(calls), "review_configs": list(terms)} if len(calls) == len(terms):
-            allowed = [one.get("allowed_decisions", ()) for one in terms]
+            allowed = [config.get("allowed_decisions", ()) for config in terms]
             if not any(
-                {"approve", "edit", "reject"}.isdisjoint(one) for one in allowed
-            ):  # Else it is a question.
+                {"approve", "edit", "reject"}.isdisjoint(choices) for choices in allowed
+            ):  # Without such a decision, it is a question.
                 return [
-                    (one["name"], one["args"], "edit" in may) for one, may in zip(calls, allowed, strict=True)
+                    (call["name"], call["args"], "edit" in may)
+                    for call, may in zip(calls, allowed, strict=True)
                 ]
     return []
 
@@ -110,26 +111,27 @@ async def _question(interrupt: Any, turn: TurnLimits, name: str) -> Any:
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
     try:
         form = interrupt.response_schema and question.form(interrupt.response_schema)
-    except UsageError:  # It is too deep for a form, so the person writes JSON.
+    except UsageError:  # The schema is too deep for a form, so the person types JSON.
         form = None
     if len(text) > question.TEXT_CHARS_MAX:
         text = f"[the beginning of {len(text)} characters] {text}"[: question.TEXT_CHARS_MAX]
     with asker.keys.within(Scope(f"interrupt.{name}")):
-        asked = question.Question(text=text, schema=form or {"type": "string"}, name=name)
-        answer = await asker.ask_caller(asked)
+        prompt = question.Question(text=text, schema=form or {"type": "string"}, name=name)
+        answer = await asker.ask_caller(prompt)
     if form or not isinstance(answer, str):
         return answer
     try:
-        meant = json.loads(answer)
+        parsed = json.loads(answer)
     except (ValueError, RecursionError):
         return answer
-    return meant if isinstance(meant, bool | dict | list) else answer
+    return parsed if isinstance(parsed, bool | dict | list) else answer
 
 
 async def approve_breakpoints(graph: Any, now: StateSnapshot, turn: TurnLimits) -> None:
-    """Have each node approved before which the thread has stopped. Raises `ApprovalDenied`.
+    """Request approval for each node at which the thread has stopped. Raise `ApprovalDenied` if one is refused.
 
-    A thread does not say why it has stopped, and any run passes the breakpoint at which it starts. So this goes by the graph.
+    A thread does not record why it stopped, and a run always passes the breakpoint at which it starts. So the breakpoints are
+    derived from the graph's definition.
     """
 
     async def nothing() -> None:
@@ -141,12 +143,12 @@ async def approve_breakpoints(graph: Any, now: StateSnapshot, turn: TurnLimits) 
         if before == "*" or name in before or any(not nodes or name in nodes for nodes in ahead):
             last = (messages_in(now.values) or [{}])[-1]
             calls = [call["function"] for call in last.get("tool_calls", ())]
-            shown = {"calls": calls} if calls else {"after": last.get("content")}
-            checkpoint = now.config["configurable"]["checkpoint_id"]  # Only a kept thread has it again.
+            details = {"calls": calls} if calls else {"after": last.get("content")}
+            checkpoint = now.config["configurable"]["checkpoint_id"]  # Stable only in a stored thread.
             place = f"breakpoint.{checkpoint}" if turn.keeps_threads else turn.keys.numbered("breakpoint")
             with turn.keys.within(Scope(place)):
                 try:
-                    await turn.own_tool(name, shown, nothing, bool, needs_approval=True, is_of_model=False)
+                    await turn.own_tool(name, details, nothing, bool, needs_approval=True, is_of_model=False)
                 except NotRun as refused:
                     raise refused.error from None
     for task in now.tasks:

@@ -1,7 +1,7 @@
-"""The plan's model, other agents' capabilities and a graph's values in LangChain's types: chat model, tools, messages.
+"""Exposes the plan's model as a LangChain chat model and capabilities as LangChain tools, and converts a graph's values.
 
-Models and tools are made before there is a turn, at the top of an author's module or when a graph is built. They find the
-current turn when they are called.
+Models and tools are created before any turn exists, at import time or when a graph is built. They look up the current turn when
+they are called.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from .langgraph_run import graph_run
 from .recorded_call import OF_AN_AGENT, OF_WORKSPACE
 from .turn_limits import current_turn_limits
 
-# In a message's `additional_kwargs`, which a checkpoint keeps: the fields that the endpoint wants back with the next question.
+# The key in a message's `additional_kwargs` for the fields that the endpoint expects back. Checkpoints preserve it.
 AS_IT_CAME = "aip_message"
-# Blocks of an answer that only repeat its tool calls or tell of its searches.
+# The types of content blocks that only repeat an answer's tool calls or describe its searches.
 NOT_SAID = (
     CALL,
     "server_tool_call",
@@ -51,14 +51,14 @@ NOT_SAID = (
 
 
 class PlanModel(BaseChatModel):
-    """A model of the plan: by default the one that the agent of this graph is configured with."""
+    """A LangChain chat model that calls one of the plan's models, by default the one configured for the graph's agent."""
 
     plan_name: str = ""
-    # As the stand-in for a vendor's model (`langchain_requests.py`):
+    # The fields below are set when this replaces a vendor's model (`langchain_requests.py`).
     settings: dict[str, Any] = Field(default_factory=dict)
     blocks: str = ""  # `responses` or `messages`: the code expects `content` as a list of blocks of that API.
-    has_parsed: bool = False  # The parser wants the value of the answer beside its text.
-    gives_output: bool = False  # Its tool call is structured output, which nothing carries out.
+    has_parsed: bool = False  # Whether the output parser expects the parsed value next to the text.
+    gives_output: bool = False  # Whether a tool call is only structured output, and is never executed.
 
     @property
     def _llm_type(self) -> str:
@@ -90,7 +90,7 @@ class PlanModel(BaseChatModel):
                 good.append(parse_tool_call(call, return_id=True))
             except (
                 ValueError
-            ) as error:  # Arguments that are no JSON: the graph decides what it tells the model.
+            ) as error:  # The arguments are not valid JSON. The graph decides what to tell the model.
                 bad.append(make_invalid_tool_call(call, str(error)))
         message = AIMessage(
             additional_kwargs=self._beside(answer),
@@ -130,7 +130,7 @@ class PlanModel(BaseChatModel):
                 yield chunk
 
     async def _admit(self, answer: Mapping[str, Any]) -> None:
-        """A node may carry out a call by itself, unless only a `ToolNode` of its graph can run that tool."""
+        """Apply the rules to an answer's tool calls, which any node might execute. Skip tools that only a `ToolNode` can run."""
         if answer["tool_calls"] and not self.gives_output:
             left = set[str]()
             if graph := graph_run(config := var_child_runnable_config.get() or {}):
@@ -139,7 +139,7 @@ class PlanModel(BaseChatModel):
             await current_turn_limits().admit(answer, list(left))
 
     def _content(self, text: str, part: Mapping[str, Any], arguments: Mapping[str, Any]) -> Any:
-        """The `content` for an answer, or for a part of a streamed one."""
+        """Build the message `content` for an answer, or for one part of a streamed answer."""
         if not self.blocks:
             return text
         has_sources = "sources" in part and arguments.get("web_search", {}).get("sources")
@@ -148,22 +148,22 @@ class PlanModel(BaseChatModel):
             blocks.append({"type": "text", "text": text, "annotations": annotations_of(part)})
         if self.blocks == "messages" and "citations" in part:
             blocks[-1]["citations"] = [
-                {"type": "web_search_result_location", **one} for one in part["citations"]
+                {"type": "web_search_result_location", **cited} for cited in part["citations"]
             ]
         return blocks + [
             {
                 "type": "function_call",
-                "call_id": one["id"],
-                "name": one["name"],
-                "arguments": one["arguments"],
+                "call_id": call["id"],
+                "name": call["name"],
+                "arguments": call["arguments"],
             }
-            for one in part.get("tool_calls", ())
+            for call in part.get("tool_calls", ())
         ]
 
     def _about(self, part: Mapping[str, Any]) -> dict[str, Any]:
-        """Fields of `response_metadata`. By `model_provider`, LangChain reads the blocks for `content_blocks`."""
-        found = {name: part[name] for name in ("citations", "sources") if name in part}
-        return found | ({"model_provider": "openai"} if self.blocks else {})
+        """Return the extra `response_metadata` fields. LangChain uses `model_provider` to parse `content_blocks`."""
+        metadata = {name: part[name] for name in ("citations", "sources") if name in part}
+        return metadata | ({"model_provider": "openai"} if self.blocks else {})
 
     def _beside(self, answer: Mapping[str, Any]) -> dict[str, Any]:
         return _kept(answer) | ({"parsed": answer["parsed"]} if self.has_parsed else {})
@@ -175,28 +175,28 @@ class PlanModel(BaseChatModel):
         tool_choice: Any = None,
         **kwargs: Any,
     ) -> Runnable[Any, AIMessage]:
-        wanted = [convert_to_openai_tool(tool) for tool in tools]
-        return self.bind(tools=wanted, tool_choice=tool_choice_of(tool_choice), **kwargs)
+        specs = [convert_to_openai_tool(tool) for tool in tools]
+        return self.bind(tools=specs, tool_choice=tool_choice_of(tool_choice), **kwargs)
 
     def with_structured_output(
         self, schema: dict[str, Any] | type, *, include_raw: bool = False, **kwargs: Any
     ) -> Runnable[Any, Any]:
-        """Ask for a value that fits a schema. The model agent checks it, and lets it be repaired once."""
+        """Request output that matches a schema. The model agent validates the output and allows one repair attempt."""
         if include_raw or kwargs:
             raise UsageError(
                 f"with_structured_output: the plan's model takes the schema alone, not {['include_raw', *kwargs]}"
             )
-        wanted = convert_to_json_schema(schema)
+        json_schema = convert_to_json_schema(schema)
         parser: Any = JsonOutputParser()
         if isinstance(schema, type) and hasattr(schema, "model_validate"):
             parser = PydanticOutputParser(pydantic_object=schema)
-        form = {"type": "json_schema", "json_schema": {"name": "answer", "schema": wanted}}
-        asked: Runnable[Any, Any] = self.bind(response_format=form) | parser
-        return asked
+        form = {"type": "json_schema", "json_schema": {"name": "answer", "schema": json_schema}}
+        chain: Runnable[Any, Any] = self.bind(response_format=form) | parser
+        return chain
 
 
 def tools_of(offered: Mapping[str, Tool]) -> list[BaseTool]:
-    """Capabilities of other agents, as tools of a graph."""
+    """Wrap capabilities of other agents as LangChain tools."""
     return [_tool(tool) for tool in offered.values()]
 
 
@@ -218,7 +218,7 @@ def _tool(tool: Tool) -> BaseTool:
 
 
 def tool_choice_of(choice: Any) -> Any:
-    """The choice in the endpoints' form: LangChain writes `any` or True for "some tool", and a tool's bare name for that one."""
+    """Convert a LangChain tool choice to OpenAI's format. `any` or True requires some tool; a bare name requires that tool."""
     if choice in ("any", True):
         return "required"
     if not choice:
@@ -229,33 +229,35 @@ def tool_choice_of(choice: Any) -> Any:
 
 
 def _arguments(messages: list[BaseMessage], stop: list[str] | None, more: dict[str, Any]) -> dict[str, Any]:
-    # Names that begin with `ls_` are LangSmith's own notes.
-    known = {name: value for name, value in more.items() if not name.startswith("ls_")}
+    # Options that begin with `ls_` are LangSmith metadata.
+    options = {name: value for name, value in more.items() if not name.startswith("ls_")}
     for message in messages:
-        if (kept := message.additional_kwargs.get(AS_IT_CAME)) is not None:
-            current_turn_limits().extra_fields.add(kept)
+        if (original := message.additional_kwargs.get(AS_IT_CAME)) is not None:
+            current_turn_limits().extra_fields.add(original)
     return arguments_of(
         {
             "messages": convert_to_openai_messages([*map(said, messages)]),
-            **known,
-            "stop": stop or known.get("stop"),
+            **options,
+            "stop": stop or options.get("stop"),
         }
     )
 
 
 def said(message: Any) -> Any:
-    """A message without the blocks that chat completions have no place for."""
+    """Return the message without the content blocks that chat completions cannot represent."""
     if not isinstance(message, AIMessage) or isinstance(message.content, str):
         return message
     if not message.response_metadata.keys() & {"model_provider", "output_version"}:
-        return message  # The code has written it, and may have its tool calls only there.
-    kept = [one for one in message.content if isinstance(one, str) or one.get("type") not in NOT_SAID]
-    return message.model_copy(update={"content": kept})
+        return message  # Application code built it, and its tool calls may exist only as blocks.
+    blocks = [
+        block for block in message.content if isinstance(block, str) or block.get("type") not in NOT_SAID
+    ]
+    return message.model_copy(update={"content": blocks})
 
 
 def _kept(answer: Mapping[str, Any]) -> dict[str, Any]:
-    kept = current_turn_limits().extra_fields.of(answer)
-    return {} if kept is None else {AS_IT_CAME: dict(kept)}
+    original = current_turn_limits().extra_fields.of(answer)
+    return {} if original is None else {AS_IT_CAME: dict(original)}
 
 
 def _raw_calls(answer: Mapping[str, Any]) -> list[dict[str, Any]]:
@@ -299,10 +301,10 @@ def _usage(answer: Mapping[str, Any]) -> UsageMetadata:
 
 
 def usage_in(values: Any) -> Counter[str]:
-    """The usage of the streamed answers in the values of a graph of messages."""
+    """Sum the usage of the streamed answers in a message graph's state."""
     used = Counter[str]()
-    found = values.get("messages") if isinstance(values, dict) else None
-    for message in found if isinstance(found, list) else ():
+    messages = values.get("messages") if isinstance(values, dict) else None
+    for message in messages if isinstance(messages, list) else ():
         if isinstance(message, AIMessage) and (usage := message.usage_metadata):
             used.update(input_tokens=usage["input_tokens"], output_tokens=usage["output_tokens"], requests=1)
             used.update(tokens=usage["total_tokens"], usd_micro=message.response_metadata.get("usd_micro", 0))
@@ -310,7 +312,7 @@ def usage_in(values: Any) -> Counter[str]:
 
 
 def final_answer(outcome: dict[str, Any]) -> Any:
-    """The answer of a graph of messages: its last message, or its structured response."""
+    """Return a message graph's answer: its structured response if it has one, otherwise its last message."""
     if outcome["interrupts"]:
         raise Interrupted(
             "the graph waits for a person", thread=outcome["thread"], interrupts=outcome["interrupts"]
@@ -324,7 +326,7 @@ def final_answer(outcome: dict[str, Any]) -> Any:
 
 
 def output_values(graph: Any, values: Any) -> Any:
-    """The graph's values that are in its output channels."""
+    """Return the values of the graph's output channels."""
     channels = graph.output_channels
     if isinstance(values, dict) and not isinstance(channels, str):
         values = {name: value for name, value in values.items() if name in channels}
@@ -332,7 +334,7 @@ def output_values(graph: Any, values: Any) -> Any:
 
 
 def stream_parts(mode: str, event: Any) -> list[dict[str, Any]]:
-    """An event of LangGraph's stream as parts of the agent's."""
+    """Convert a LangGraph stream event to parts of the agent's stream."""
     if mode == "updates":
         return [
             {"node": node, "update": plain_values(update)}
@@ -347,7 +349,7 @@ def stream_parts(mode: str, event: Any) -> list[dict[str, Any]]:
 
 
 def plain_values(value: Any) -> Any:
-    """Turn messages into `{"role", "content"}`, which expressions of a plan can read, and leave the rest as it is."""
+    """Convert messages to `{"role", "content"}` dicts, which plan expressions can read. Other values are unchanged."""
     if isinstance(value, BaseMessage):
         return convert_to_openai_messages(said(value))
     if isinstance(value, dict):

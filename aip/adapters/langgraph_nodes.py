@@ -1,4 +1,4 @@
-"""One execution of a task of a graph: what is recorded of it, and how a replay gives that to LangGraph (`langgraph_hooks.py`)."""
+"""Records one execution of a graph task, and replays that record to LangGraph (`langgraph_hooks.py`)."""
 
 from __future__ import annotations
 
@@ -35,9 +35,11 @@ if TYPE_CHECKING:
 
 
 class Execution:
-    """`run` returns its record: `writes`, and any of `interrupt`, `parent`, `resumed`, `custom`, `converted`.
+    """One execution of a graph task.
 
-    The last has the places of the writes that have become messages only here, and that LangGraph has therefore not streamed.
+    `run` returns its record: `writes`, and optionally `interrupt`, `parent`, `resumed`, `custom` and `converted`.
+
+    `converted` lists the indexes of the writes that only this class turned into messages, so LangGraph did not stream them.
     """
 
     def __init__(self, graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> None:
@@ -56,30 +58,32 @@ class Execution:
             self.result = await self._run()
         except GraphBubbleUp as raised:
             self._raised = raised
-        self._graph.run.check()  # A node may have made a result of the error that has ended the turn.
+        # The node may have caught the error that ended the turn and returned it as a result.
+        self._graph.run.check()
         writes = self._task.writes
-        plain = [at for at, one in enumerate(writes) if not any(_streamed([one]))]
+        plain = [at for at, write in enumerate(writes) if not any(_streamed([write]))]
         for at, (channel, value) in enumerate(list(writes)):
             writes[at] = channel, _with_ids(self._graph.channels.get(channel), channel, value)
         record: dict[str, Any] = {"writes": [[channel, *_kept(value)] for channel, value in writes]}
         if isinstance(self._raised, ParentCommand):
             record["parent"] = dataclasses.replace(self._raised.args[0], graph=None)
         elif self._is_own_interrupt():
-            asked = self._raised.args[0][0]  # type: ignore[union-attr]
-            record["interrupt"] = [_kept(asked.value), asked.response_schema]
+            pending = self._raised.args[0][0]  # type: ignore[union-attr]
+            record["interrupt"] = [_kept(pending.value), pending.response_schema]
         more = {"resumed": self._scratchpad.resume[answers:], "custom": [*map(_kept, custom)]}
         more["converted"] = [at for at in plain if any(_streamed([writes[at]]))]
-        return record | {name: one for name, one in more.items() if one}
+        return record | {name: part for name, part in more.items() if part}
 
     def as_read(self, record: dict[str, Any]) -> Any:
         return TYPED if self._raised is None or "parent" in record or "interrupt" in record else AGAIN
 
     def _is_own_interrupt(self) -> bool:
-        asked: Any = self._raised.args[0] if isinstance(self._raised, GraphInterrupt) else ()
-        if len(asked) != 1 or asked[0].id in self._graph.bubbling:
+        raised: Any = self._raised.args[0] if isinstance(self._raised, GraphInterrupt) else ()
+        if len(raised) != 1 or raised[0].id in self._graph.bubbling:
             return False
-        # The checkpointer has the results of the tasks that it has started, so a replay must get to them.
-        return is_answered_here(asked[0], self._graph.run.turn) or not self._scratchpad.call_counter()
+        # The results of any subtasks that the node started are in the checkpointer, so a replay must run the node to reach
+        # them.
+        return is_answered_here(raised[0], self._graph.run.turn) or not self._scratchpad.call_counter()
 
     def _listen(self) -> list[Any]:
         where, written = self._task.config[CONF], list[Any]()
@@ -93,7 +97,7 @@ class Execution:
         return written
 
     async def finish(self, record: dict[str, Any]) -> GraphInterrupt | None:
-        """Leave the task as its execution has. Returns its interrupt, and raises what else it has raised."""
+        """Put the task into the state in which its execution left it. Return its interrupt, or raise any other exception."""
         try:
             if not self._has_run:
                 await self._stream_events(record)
@@ -125,14 +129,15 @@ class Execution:
                 self._stream_messages(record.get("converted", ()))
             if "parent" in record:
                 raise ParentCommand(dataclasses.replace(record["parent"], graph=_parent_of(task)))
-            if "interrupt" in record:  # Its id follows from the task, which is another in each attempt.
+            # Raise the interrupt again, since its id derives from the task id, which differs in each attempt.
+            if "interrupt" in record:
                 kept, schema = record["interrupt"]
                 for _ in scratchpad.resume:
                     scratchpad.interrupt_counter()
                 context.run(interrupt, _restored(*kept), response_schema=schema)
 
     def _stream_messages(self, converted: Container[int]) -> None:
-        """Give the reader of `stream_mode="messages"` the node's messages, a model's text as one chunk."""
+        """Emit the node's messages for `stream_mode="messages"`, with each model answer as a single chunk."""
         task, run_id = self._task, uuid.uuid4()
         for handler in getattr(task.config.get("callbacks"), "handlers", ()):
             if isinstance(handler, StreamMessagesHandler):
@@ -142,11 +147,11 @@ class Execution:
                     "name": task.name,
                 }
                 handler.on_chain_start({}, task.input, run_id=run_id, **about)
-                writes = [one for at, one in enumerate(task.writes) if at not in converted]
+                writes = [write for at, write in enumerate(task.writes) if at not in converted]
                 handler.on_chain_end({"messages": list(_streamed(writes))}, run_id=run_id)
 
     async def _stream_events(self, record: dict[str, Any]) -> None:
-        """Give the reader of `astream_events` the node's start and end, its model's answers and its tools' results."""
+        """Emit the node's start and end, its model answers and its tool results for `astream_events`."""
         task, node = self._task, uuid.uuid4()
         manager = task.config.get("callbacks")
         for handler in getattr(manager, "handlers", ()):
@@ -156,12 +161,12 @@ class Execution:
                 await handler.on_chain_start(
                     {}, task.input, run_id=node, parent_run_id=manager.parent_run_id, name=task.name, **about
                 )
-                given = task.input.items() if isinstance(task.input, dict) else ()
-                known = {one.id for one in _streamed(given)} - {None}
+                inputs = task.input.items() if isinstance(task.input, dict) else ()
+                input_ids = {msg.id for msg in _streamed(inputs)} - {None}
                 for message in _streamed(writes):
-                    if message.id not in known:
+                    if message.id not in input_ids:
                         await _tell(handler, message, run_id=uuid.uuid4(), parent_run_id=node, **about)
-                update = {name: one for name, one in writes if not name.startswith(("branch:", "__"))}
+                update = {name: value for name, value in writes if not name.startswith(("branch:", "__"))}
                 await handler.on_chain_end(update, run_id=node)
 
 
@@ -169,8 +174,8 @@ async def _tell(handler: Any, message: BaseMessage, **about: Any) -> None:
     if isinstance(message, AIMessageChunk):
         await handler.on_chat_model_start({}, [[]], name="PlanModel", **about)
         await handler.on_llm_new_token(message.text, chunk=ChatGenerationChunk(message=message), **about)
-        whole = ChatGeneration(message=message_chunk_to_message(message))
-        await handler.on_llm_end(LLMResult(generations=[[whole]]), **about)
+        generation = ChatGeneration(message=message_chunk_to_message(message))
+        await handler.on_llm_end(LLMResult(generations=[[generation]]), **about)
     elif isinstance(message, ToolMessage):
         await handler.on_tool_start({}, "", name=message.name, inputs={}, **about)
         await handler.on_tool_end(message, **about)
@@ -178,11 +183,11 @@ async def _tell(handler: Any, message: BaseMessage, **about: Any) -> None:
 
 def _streamed(writes: Any) -> Iterator[BaseMessage]:
     for _, value in writes:
-        for one in value if isinstance(value, list) else [value]:
-            if type(one) is AIMessage and one.usage_metadata:
-                yield AIMessageChunk(**one.model_dump(exclude={"type"}))
-            elif isinstance(one, BaseMessage):
-                yield one
+        for item in value if isinstance(value, list) else [value]:
+            if type(item) is AIMessage and item.usage_metadata:
+                yield AIMessageChunk(**item.model_dump(exclude={"type"}))
+            elif isinstance(item, BaseMessage):
+                yield item
 
 
 def _parent_of(task: Any) -> str:
@@ -192,13 +197,13 @@ def _parent_of(task: Any) -> str:
 
 
 def _kept(value: Any) -> list[Any]:
-    """A value for its record. LangGraph's own format has arrays too, but loses some types."""
+    """Encode a value for the record. LangGraph's serializer is the fallback: it supports arrays, but loses some types."""
     if is_recordable(value):
         return [value]
     try:
         return [*JsonPlusSerializer().dumps_typed(value)]
     except TypeError:
-        return [value]  # The record will say that it is lost.
+        return [value]  # The record will mark the value as lost.
 
 
 def _restored(*kept: Any) -> Any:
@@ -206,10 +211,10 @@ def _restored(*kept: Any) -> Any:
 
 
 def _with_ids(channel: Any, name: str, value: Any) -> Any:
-    """Give messages the ids that their reducer would draw anew in a replay. Later records refer to them."""
+    """Assign message ids now, since the reducer would generate different ones in a replay. Later records refer to these ids."""
     reducer = getattr(channel, "operator", None) or getattr(channel, "reducer", None)
-    told = getattr(getattr(reducer, "func", reducer), "__name__", type(channel).__name__)
-    if "messages" not in told and told != "TranscriptChannel":
+    reducer_name = getattr(getattr(reducer, "func", reducer), "__name__", type(channel).__name__)
+    if "messages" not in reducer_name and reducer_name != "TranscriptChannel":
         return value
     if type(value).__name__ == "Overwrite":
         return dataclasses.replace(value, value=_with_ids(channel, name, value.value))
@@ -222,6 +227,6 @@ def _with_ids(channel: Any, name: str, value: Any) -> Any:
         messages = convert_to_messages(value if isinstance(value, list) else [value])
     except (ValueError, NotImplementedError):
         return value
-    for one in messages:
-        one.id = one.id or str(uuid.uuid4())
+    for message in messages:
+        message.id = message.id or str(uuid.uuid4())
     return messages if isinstance(value, list) else messages[0]

@@ -1,4 +1,4 @@
-"""Gives a replay the thread in an author's checkpointer as the first attempt found it (`langgraph_hooks.py`)."""
+"""Shows a replay the thread in the author's checkpointer as the first attempt found it (`langgraph_hooks.py`)."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import Any
 from ..runtime.durable.recorder import StepsDiverged
 from .turn_limits import TurnLimits, governed_turn
 
-FRESH = "aip_is_fresh"  # An attribute of a checkpointer that ends with its attempt.
+FRESH = "aip_is_fresh"  # This attribute marks a checkpointer that lives for only one attempt.
 
 
 def install(module: ModuleType) -> None:
-    """Rewind also for code that reads or changes a thread before it runs the graph."""
+    """Patch the state methods too, for code that reads or updates a thread before it runs the graph."""
     for name in ("get_state", "aget_state", "bulk_update_state", "abulk_update_state"):
         setattr(module.Pregel, name, _on_rewound(getattr(module.Pregel, name), name))
 
@@ -27,7 +27,8 @@ def _on_rewound(original: Any, name: str) -> Any:
             return graph
         if saver in (None, True, False) or hasattr(saver, FRESH):
             return graph
-        if not name.startswith("a") and turn.loop.is_blocked():  # Then the input of its next run is compared.
+        # The input check of the next run covers this.
+        if not name.startswith("a") and turn.loop.is_blocked():
             return graph
         graph = copy.copy(graph)
         graph.checkpointer = rewound(turn, saver, writes="update" in name)
@@ -43,7 +44,10 @@ def _on_rewound(original: Any, name: str) -> Any:
 
 
 def rewound(turn: TurnLimits, saver: Any, writes: bool = True) -> Any:
-    """The checkpointer for one use. Once this attempt `writes` to a thread, its latest checkpoint is the right one."""
+    """Wrap a checkpointer so that its first read returns what the first attempt saw.
+
+    Once this attempt `writes` to a thread, later reads get the latest checkpoint.
+    """
     is_first = [True]
 
     async def found(config: Any, get: Callable[[Any], Awaitable[Any]]) -> Any:
@@ -57,20 +61,20 @@ def rewound(turn: TurnLimits, saver: Any, writes: bool = True) -> Any:
             return (
                 []
                 if latest is None
-                else [latest.checkpoint["id"], [list(one[:2]) for one in latest.pending_writes or ()]]
+                else [latest.checkpoint["id"], [list(write[:2]) for write in latest.pending_writes or ()]]
             )
 
-        then = await turn.once("thread", "the thread of a graph", mark, list)
-        if is_known or then == await mark():
+        recorded = await turn.once("thread", "the thread of a graph", mark, list)
+        if is_known or recorded == await mark():
             return latest
-        saved = then and await get({"configurable": {**where, "checkpoint_id": then[0]}})
-        if then and not saved:
+        saved = recorded and await get({"configurable": {**where, "checkpoint_id": recorded[0]}})
+        if recorded and not saved:
             text = f"the thread {where.get('thread_id')!r} has lost the checkpoint from which this work began"
             turn.stop(
                 StepsDiverged(text, hint="compile the graph with a checkpointer that outlives its process")
             )
         return (
-            saved._replace(pending_writes=[one for one in saved.pending_writes if list(one[:2]) in then[1]])
+            saved._replace(pending_writes=[w for w in saved.pending_writes if list(w[:2]) in recorded[1]])
             if saved
             else None
         )
@@ -85,17 +89,17 @@ def rewound(turn: TurnLimits, saver: Any, writes: bool = True) -> Any:
         if not is_first or config["configurable"].get("checkpoint_id"):
             return saver.get_tuple(config)
         is_first.clear()
-        asked: list[Any] = []
+        configs: list[Any] = []
 
         def work(later: Callable[[], Awaitable[Any]]) -> Any:
-            return found(config, lambda one: asked.append(one) or later())  # type: ignore[func-returns-value]
+            return found(config, lambda cfg: configs.append(cfg) or later())  # type: ignore[func-returns-value]
 
-        return turn.loop.around(lambda: saver.get_tuple(asked.pop()), work)
+        return turn.loop.around(lambda: saver.get_tuple(configs.pop()), work)
 
-    return _Proxy(saver, aget_tuple=aget_tuple, get_tuple=get_tuple)
+    return _SaverProxy(saver, aget_tuple=aget_tuple, get_tuple=get_tuple)
 
 
-class _Proxy:
+class _SaverProxy:
     def __init__(self, saver: Any, **own: Any) -> None:
         vars(self).update(own, _saver=saver)
 

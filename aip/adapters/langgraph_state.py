@@ -1,13 +1,14 @@
-"""Makes the turns of a chat one thread of a graph.
+"""Makes the turns of a chat behave like a single thread of a graph.
 
-Each turn runs in a new thread, so that a stopped one leaves no task behind. Its messages come from the conversation's log, and
-its first checkpoint has the other values that the last turn left. They are not input: reducers would take them a second time.
+Each turn runs in a new thread, so that a stopped turn leaves no pending task. The thread's messages come from the
+conversation's log, and its first checkpoint holds the other values left by the previous turn. Those values are not passed as
+input, because reducers would apply them a second time.
 
     values     by namespace: the graph's without its messages, and all of each subgraph with `checkpointer=True`
     messages   once the graph has removed some, such as for a summary: those that are left, `after` the turn of this digest
 
-A caller of `ask_stream` can write this state, and LangGraph's format names constructors. So only LangGraph's safe types and the
-author's own data classes are built from it.
+A caller of `ask_stream` can forge this state, and LangGraph's format can name arbitrary constructors. So only LangGraph's safe
+types and the author's own data classes are deserialized.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from ..errors import InvalidPayload
 from ..models.input.model_tools import digest
 from .turn_limits import TurnLimits
 
-NO_STEP = -2  # LangGraph's number of a thread before its input.
-PREVIOUS = "__previous__"  # The channel in which an `entrypoint` saves.
+NO_STEP = -2  # LangGraph's step number for a thread that has no input yet.
+PREVIOUS = "__previous__"  # The channel in which an `entrypoint` saves its value.
 OF_ONE_TURN = ("messages", "structured_response")
 
 
@@ -42,21 +43,22 @@ class ChatState:
     def __init__(self, graph: Any, turn: TurnLimits, made_at: str) -> None:
         self._graph, self._state, self._made_at = graph, turn.state, made_at
         self._lasting = {
-            name: one for name, one in graph.get_subgraphs(recurse=True) if one.checkpointer is True
+            name: sub for name, sub in graph.get_subgraphs(recurse=True) if sub.checkpointer is True
         }
         self._values = self._loaded("values", dict)
         history, kept = turn.history(), []
-        marks = [_mark(one.prompt, one.answer) for one in turn.earlier] if "after" in turn.state else []
-        if turn.state.get("after") in marks:  # Else the conversation has branched off before that turn.
+        marks = [_mark(past.prompt, past.answer) for past in turn.earlier] if "after" in turn.state else []
+        # If the mark is missing, the conversation branched before that turn.
+        if turn.state.get("after") in marks:
             later = turn.earlier[len(marks) - marks[::-1].index(turn.state["after"]) :]
-            history = history[len(history) - sum(len(one.details.work) + 2 for one in later) :]
+            history = history[len(history) - sum(len(past.details.work) + 2 for past in later) :]
             kept = self._loaded("messages", list)
         self._is_trimmed = bool(kept)
         self.earlier = convert_to_messages([*kept, *history])
         for place, message in enumerate(self.earlier):
             message.id = f"earlier-{place}"
             if message.type == "ai":
-                message.usage_metadata = None  # type: ignore[attr-defined]  # Another turn has paid it.
+                message.usage_metadata = None  # type: ignore[attr-defined]  # An earlier turn paid for it.
         # Without LangGraph's reducer the nodes get the messages in the form in which they are given.
         reducer = getattr(graph.channels.get("messages"), "operator", None)
         self._given = (
@@ -65,7 +67,7 @@ class ChatState:
 
     @property
     def has_lasting_values(self) -> bool:
-        """Whether the graph can pass anything but its messages on to the next turn."""
+        """Whether the graph can carry any value besides its messages into the next turn."""
         names = _state_in(self._graph, dict.fromkeys(self._graph.channels))
         return bool(self._lasting or names.keys() - OF_ONE_TURN)
 
@@ -90,9 +92,11 @@ class ChatState:
         return {"messages": [*self._given, {"role": "user", "content": prompt}]}
 
     def during(self, values: Any) -> dict[str, Any]:
-        """The state after a step, for a turn that fails or is stopped."""
-        own = {name: one for name, one in _state_in(self._graph, values).items() if name not in OF_ONE_TURN}
-        self._values[""] = own or self._values.get("")
+        """Return the state after a step, which is saved in case the turn fails or is stopped."""
+        lasting = {
+            name: value for name, value in _state_in(self._graph, values).items() if name not in OF_ONE_TURN
+        }
+        self._values[""] = lasting or self._values.get("")
         return (
             {**self._state, "values": self._dumped(self._values)}
             if any(self._values.values())
@@ -106,8 +110,8 @@ class ChatState:
         if PREVIOUS in graph.channels:
             return self.during((await graph.checkpointer.aget(now.config))["channel_values"])
         state, messages = self.during(now.values), now.values.get("messages", [])
-        left = {getattr(one, "id", None) for one in messages}
-        has_removed = self._given is self.earlier and any(one.id not in left for one in self.earlier)
+        remaining = {getattr(msg, "id", None) for msg in messages}
+        has_removed = self._given is self.earlier and any(msg.id not in remaining for msg in self.earlier)
         if self._is_trimmed or has_removed:
             return {**state, "messages": self._dumped(messages), "after": _mark(prompt, answer)}
         return state
@@ -120,7 +124,8 @@ class ChatState:
         return JsonPlusSerializer(allowed_msgpack_modules=allowed)
 
     def _dumped(self, value: Any) -> str:
-        return base64.b64encode(self._serde.dumps_typed(value)[1]).decode()  # A history may travel as JSON.
+        # The history may be sent as JSON.
+        return base64.b64encode(self._serde.dumps_typed(value)[1]).decode()
 
     def _loaded(self, name: str, kind: type) -> Any:
         if name not in self._state:
@@ -134,7 +139,7 @@ class ChatState:
 
 
 def _state_in(graph: Any, values: Any) -> dict[str, Any]:
-    """Those of the values that a thread keeps between runs, without the channels that start nodes."""
+    """Return the values that a thread keeps between runs, leaving out the channels that only trigger nodes."""
     names = [PREVIOUS] if PREVIOUS in graph.channels else graph.stream_channels_list
     return {
         name: values[name]
@@ -153,7 +158,7 @@ def _mark(prompt: str, answer: Any) -> str:
 
 @functools.lru_cache(16)
 def _own_classes(folder: str, modules: int) -> frozenset[tuple[str, ...]]:
-    """The data classes of the modules in the author's folder, while so many `modules` are imported."""
+    """Return the data classes defined in the author's folder. `modules`, the number of imported modules, keys the cache."""
     return frozenset(
         (name, kind.__name__)
         for name, module in list(sys.modules.items())

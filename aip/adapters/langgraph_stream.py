@@ -1,7 +1,8 @@
-"""Picks from the events of a graph what its reader sees: tool calls, results, and the text of the answer.
+"""Selects the graph events that the caller sees: tool calls, tool results, and the text of the answer.
 
-A graph also asks its model to classify, plan and draft, and only its end tells which text was the answer. Text cannot be taken
-back, so a model's text is shown as it comes only if all of this holds. Any other answer is shown whole at the end.
+A graph also uses its model to classify, plan and draft, and only the end of the run shows which text was the answer. Streamed
+text cannot be taken back, so a model's text is streamed only if all conditions below hold. Any other answer is sent in one
+piece at the end.
 
     its node      is the last one, or offers tools and may be the last; a subgraph is the last node of its parent
     its request   has the person's prompt as a message, and demands no schema and no tool
@@ -27,41 +28,41 @@ from .langgraph_model import said
 
 Part = dict[str, Any]
 UUID_CHARS = 36
-FIRST_DELTAS = 64  # Decide whether a text is prose.
+FIRST_DELTAS = 64  # The number of leading deltas used to decide whether a text is prose.
 _PROSE = re.compile(r"\s*(?!\{)(\S+\s+\S|\S{32})")  # Some languages have no spaces.
 
 
 def successors(graph: Any, node: str) -> set[str] | None:
-    """The nodes that can follow this one; None if only its code knows."""
+    """Return the nodes that can follow this node, or None if that is only decided at run time."""
     builder = getattr(graph, "builder", None)
     if builder is None or node not in builder.nodes:
         return None
-    found = {end for start, end in builder.edges if start == node} | set(builder.nodes[node].ends or ())
-    found |= {end for starts, end in builder.waiting_edges if node in starts}
+    targets = {end for start, end in builder.edges if start == node} | set(builder.nodes[node].ends or ())
+    targets |= {end for starts, end in builder.waiting_edges if node in starts}
     for branch in builder.branches.get(node, {}).values():
         if branch.ends is None:
             return None
-        found.update(branch.ends.values())
-    return found
+        targets.update(branch.ends.values())
+    return targets
 
 
 def messages_in(values: Any) -> list[Part]:
-    """The messages in a graph's values or a node's updates, in the form of chat completions."""
+    """Return the messages in a graph's values or a node's updates, in chat completions format."""
     if isinstance(values, list):
-        return [message for one in values for message in messages_in(one)]
-    given = values.get("messages") if isinstance(values, dict) else None
-    given = values if isinstance(values, ToolMessage) else given  # Of one call, before its node has ended.
-    found: list[Part] = []
-    for one in given if isinstance(given, list) else [given]:
+        return [message for item in values for message in messages_in(item)]
+    raw = values.get("messages") if isinstance(values, dict) else None
+    raw = values if isinstance(values, ToolMessage) else raw  # A single call's result, before its node ends.
+    messages: list[Part] = []
+    for item in raw if isinstance(raw, list) else [raw]:
         try:
-            found += convert_to_openai_messages([said(one)])
-        except (ValueError, NotImplementedError):  # An order to the reducer, such as `RemoveMessage`.
+            messages += convert_to_openai_messages([said(item)])
+        except (ValueError, NotImplementedError):  # A command for the reducer, such as `RemoveMessage`.
             continue
-    return found
+    return messages
 
 
 class AnswerStream(BaseCallbackHandler):
-    """The parts of one attempt at an ask. Only a chat is told of tools."""
+    """Produces the stream parts for one attempt at an `ask`. Tool calls and results are reported only in a chat."""
 
     run_inline = ignore_chain = True
 
@@ -71,20 +72,20 @@ class AnswerStream(BaseCallbackHandler):
         self._is_chat = is_chat
         self._requests: dict[
             str, tuple[bool, bool]
-        ] = {}  # By run: whether it may be answered aloud, and has tools.
-        self._held: dict[str, list[str]] = {}  # Deltas by message.
-        self._live = ""  # The message that is being shown: one between two rounds of tools.
-        self._names: dict[str, str] = {}  # Of the calls that were told.
+        ] = {}  # By run id: whether the answer may be streamed, and whether the request offers tools.
+        self._held: dict[str, list[str]] = {}  # The deltas held back, by message id.
+        self._live = ""  # The id of the message being streamed; at most one between two rounds of tools.
+        self._names: dict[str, str] = {}  # The tool names of the calls already reported, by call id.
         self._ended: set[str] = set()
 
     def on_chat_model_start(self, serialized: Any, messages: Any, *, run_id: UUID, **more: Any) -> None:
-        asked = more.get("invocation_params") or {}
-        is_free = not asked.get("response_format") and asked.get("tool_choice") in (None, "auto", "none")
-        has_prompt = any(one.type == "human" and one.text == self._prompt for one in messages[0])
-        self._requests[str(run_id)] = is_free and has_prompt, bool(asked.get("tools"))
+        params = more.get("invocation_params") or {}
+        is_free = not params.get("response_format") and params.get("tool_choice") in (None, "auto", "none")
+        has_prompt = any(msg.type == "human" and msg.text == self._prompt for msg in messages[0])
+        self._requests[str(run_id)] = is_free and has_prompt, bool(params.get("tools"))
 
     def retold(self, now: StateSnapshot) -> Iterator[Part]:
-        """The calls and results of earlier attempts."""
+        """Yield the tool calls and results of earlier attempts."""
         yield from self._work(now.values)
         for task in now.tasks:
             yield from (
@@ -95,7 +96,7 @@ class AnswerStream(BaseCallbackHandler):
         if isinstance(event, asyncio.Event):  # A tool waits until the events before this one are read.
             event.set()
         if any(isinstance(self._node(*place), ToolNode) for place in self._path(namespace)):
-            return  # A graph within a tool answers the model, not the person.
+            return  # A graph inside a tool answers the model, not the user.
         if mode == "updates":
             yield from self._work(list(event.values()))
         elif mode == "messages" and isinstance(event[0], AIMessageChunk) and event[0].text:
@@ -112,22 +113,22 @@ class AnswerStream(BaseCallbackHandler):
                     yield from ({"delta": text, "node": node} for text in self._held.pop(id))
 
     def _request(self, message: str) -> tuple[bool, bool]:
-        # LangChain names a message after its run, unless the author's own client names it.
+        # A message id ends with its run id, unless the author's own client assigned the id.
         return self._requests.get(message[-UUID_CHARS:], (True, False))
 
     def _has_tools(self, message: str, graph: Any, node: str) -> bool:
         ahead = (self._node(graph, name) for name in successors(graph, node) or ())
-        return self._request(message)[1] or any(isinstance(one, ToolNode) for one in ahead)
+        return self._request(message)[1] or any(isinstance(bound, ToolNode) for bound in ahead)
 
     def _may_answer(self, message: str, path: list[tuple[Any, str]]) -> bool:
         is_aloud, has_tools = self._request(message)[0], self._has_tools(message, *path[-1])
-        *outer, own = [successors(*place) for place in path]
-        is_last = own in (set(), {END}) or (has_tools and (own is None or END in own))
+        *outer, inner = [successors(*place) for place in path]
+        is_last = inner in (set(), {END}) or (has_tools and (inner is None or END in inner))
         return is_aloud and is_last and all(nodes in (set(), {END}) for nodes in outer)
 
     def _path(self, namespace: Sequence[str]) -> list[tuple[Any, str]]:
-        """The nodes in a namespace, each with its graph if that is known."""
-        names = [one.partition(":")[0] for one in namespace]
+        """Return the nodes along a namespace, each paired with its graph if that is known."""
+        names = [part.partition(":")[0] for part in namespace]
         return [(self._graphs.get("|".join(names[:depth])), name) for depth, name in enumerate(names)]
 
     @staticmethod
@@ -135,11 +136,11 @@ class AnswerStream(BaseCallbackHandler):
         return getattr(graph and graph.nodes.get(name), "bound", None)
 
     def _work(self, values: Any) -> Iterator[Part]:
-        """The calls and results behind the prompt that were not told yet: a node may return all messages again."""
+        """Yield the calls and results after the prompt that were not yet reported. A node may return all messages again."""
         messages = messages_in(values)
-        users = [place for place, one in enumerate(messages) if one["role"] == "user"]
-        asked = [place for place in users if messages[place]["content"] == self._prompt] or users or [-1]
-        for message in messages[asked[-1] + 1 :]:
+        users = [place for place, msg in enumerate(messages) if msg["role"] == "user"]
+        prompts = [place for place in users if messages[place]["content"] == self._prompt] or users or [-1]
+        for message in messages[prompts[-1] + 1 :]:
             content, id = message["content"], message.get("tool_call_id")
             if calls := [call for call in message.get("tool_calls", ()) if call["id"] not in self._names]:
                 if content and isinstance(content, str) and not self._live:

@@ -1,7 +1,7 @@
-"""Governs a `wrap_tool_call` middleware that could carry out a call by itself, without its handler.
+"""Governs a `wrap_tool_call` middleware that could execute a tool call itself, without calling its handler.
 
-The guard then stands before the middleware, and no longer before the tool: the middleware's run is the call. If it gives its
-handler other arguments, those pass the guard too.
+The guard then runs before the middleware instead of before the tool, and the middleware's run counts as the call. If the
+middleware passes different arguments to its handler, those pass the guard too.
 """
 
 from __future__ import annotations
@@ -24,30 +24,37 @@ def install(module: ModuleType) -> None:
     def _run_one(self: Any, call: Any, input_type: Any, runtime: Any) -> Any:
         if (turn := _guarding(self, call, runtime)) is None or turn.loop.is_blocked():
             return run(self, call, input_type, runtime)
-        asked = ToolCall(turn, self.tools_by_name[call["name"]], call["args"], call["id"], is_wrapped=True)
+        tool_call = ToolCall(
+            turn, self.tools_by_name[call["name"]], call["args"], call["id"], is_wrapped=True
+        )
 
         def wrapped() -> Any:
-            with asked.passed():
-                return run(self, {**call, "args": asked.input}, input_type, runtime)
+            with tool_call.passed():
+                return run(self, {**call, "args": tool_call.input}, input_type, runtime)
 
-        return turn.loop.around(wrapped, asked.guarded)
+        return turn.loop.around(wrapped, tool_call.guarded)
 
     async def _arun_one(self: Any, call: Any, input_type: Any, runtime: Any) -> Any:
         if (turn := _guarding(self, call, runtime)) is None:
             return await arun(self, call, input_type, runtime)
-        asked = ToolCall(turn, self.tools_by_name[call["name"]], call["args"], call["id"], is_wrapped=True)
+        tool_call = ToolCall(
+            turn, self.tools_by_name[call["name"]], call["args"], call["id"], is_wrapped=True
+        )
 
         async def wrapped() -> Any:
-            with asked.passed():
-                return await arun(self, {**call, "args": asked.input}, input_type, runtime)
+            with tool_call.passed():
+                return await arun(self, {**call, "args": tool_call.input}, input_type, runtime)
 
-        return await asked.guarded(wrapped)
+        return await tool_call.guarded(wrapped)
 
     kind._run_one, kind._arun_one = functools.wraps(run)(_run_one), functools.wraps(arun)(_arun_one)
 
 
 def _guarding(node: Any, call: Any, runtime: Any) -> TurnLimits | None:
-    """None where the tool's own hook is enough. A tool that the node lacks has met the rules with its model's answer."""
+    """Return the turn that must guard the middleware, or None if the tool's own hook is enough.
+
+    Calls of tools that the node lacks were already checked when the model answered.
+    """
     wrappers, tool = [node._wrap_tool_call, node._awrap_tool_call], node.tools_by_name.get(call["name"])
     turn = governed_turn() if any(wrappers) and tool is not None else None
     if turn is None or turn.is_older or (tool.metadata or {}).get(OF_AN_AGENT):

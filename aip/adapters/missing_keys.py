@@ -1,11 +1,11 @@
-"""Lets an author's code make a vendor's client without that vendor's key, since a model of the plan will answer.
+"""Lets an author's code create a vendor's client without an API key, since one of the plan's models will answer.
 
-A constructor that fails for want of a key runs again with `PLACEHOLDER`. The environment stays as it is: a placeholder there
-would hide the real key in a `.env` file or in `aip secret`, and would reach child processes. No request leaves with it
-(`check_key`, and `runtime/turns/backstop.py`), so a vendor gets no prompt that was meant for the plan's model.
+A constructor that fails for lack of a key is run again with `PLACEHOLDER`. The environment is not changed: a placeholder there
+would hide the real key in a `.env` file or in `aip secret`, and would reach child processes. No request is ever sent with the
+placeholder (`check_key`, and `runtime/turns/backstop.py`), so a vendor never gets a prompt meant for the plan's model.
 
-Code that catches the constructor's error has a plan of its own for a missing key, and gets that error. The exception is a turn
-under `ungoverned: refuse`, where no key of the code has a use.
+Code that catches the constructor's error handles a missing key itself, so it still gets that error. The exception is a turn
+under `ungoverned: refuse`, where the code could not use a key of its own anyway.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from ..runtime.turns.frameworks import current_turn
 from ..runtime.turns.ungoverned import UNSERVED, cure
 
 PLACEHOLDER = "no-key-is-set-and-no-model-of-the-plan-serves-this"
-KEYLESS = "_aip_keyless"  # Marks a provider: each SDK keeps its key elsewhere.
+KEYLESS = "_aip_keyless"  # Marks a provider that has no key, since each SDK stores its key differently.
 HOOKED = ("openai.", "anthropic.")
 _LACKS_KEY = re.compile(r"[A-Z]_API_KEY\b")
 
 
 def check_key(client: Any, model: str, why: str = "") -> None:
-    """Raise if a client would send a request with the placeholder. `why` says what keeps it from the plan's models."""
+    """Raise `UsageError` if a client would send the placeholder key. `why` explains why no plan model took the request."""
     if getattr(client, "api_key", None) != PLACEHOLDER and not hasattr(client, KEYLESS):
         return
     what = f"model {model}" if model else "this request"
@@ -63,13 +63,13 @@ def install_models(module: ModuleType) -> None:
 
 
 def _for_subclasses(base: Any, change: Callable[[Any], None]) -> None:
-    """pydantic-ai imports the classes for a vendor when a model first names it."""
+    """Apply `change` to current and future subclasses, since pydantic-ai imports a vendor's classes on first use."""
 
     def cover(kind: Any) -> None:
         if kind.__module__.startswith("pydantic_ai."):
             change(kind)
-        for one in kind.__subclasses__():
-            cover(one)
+        for subclass in kind.__subclasses__():
+            cover(subclass)
 
     before = vars(base).get("__init_subclass__")
 
@@ -82,7 +82,7 @@ def _for_subclasses(base: Any, change: Callable[[Any], None]) -> None:
 
 
 def _check_provider(kind: Any) -> None:
-    """Check the requests of a model whose SDK has no hook. Those of `openai` and `anthropic` may yet go to the plan."""
+    """Check the key on requests of a model whose SDK has no hook. `openai` and `anthropic` requests may still reach the plan."""
 
     def checked(send: Any) -> Any:
         @functools.wraps(send)
@@ -110,7 +110,7 @@ def _do_without_key(kind: Any, mark: str = "") -> None:
                 raise
             try:
                 original(self, *given, **{**options, "api_key": PLACEHOLDER})
-            except TypeError:  # It takes its key otherwise.
+            except TypeError:  # The constructor has no `api_key` parameter.
                 raise error from None
             PLACEHOLDERS.add(PLACEHOLDER)
             if mark:

@@ -1,10 +1,12 @@
-"""Finds the model of the plan that answers for a model that the author's code names (`aip/models/profiles/serving.py`).
+"""Chooses the plan model that replaces a model named in the author's code (`aip/models/profiles/serving.py`).
 
-In durable work the plan's models are a recorded step, so a replay chooses as the first attempt did, also after an update of its
-service. Each scope records them once: a replay skips the tools and nodes that have finished, with the steps within them.
+In durable work, reading the plan's models is a recorded step, so a replay makes the same choice as the first attempt, even
+after the service is updated. Each scope records the models once, because a replay skips finished tools and nodes together with
+their steps.
 
-A program that works with its own client must not fail for a choice that nobody has made. So a model that does not `serve` the
-name gives way to that client where it cannot take a request, unless the plan refuses what is ungoverned.
+A program that works with its own client must not fail because of an implicit choice. So if a plan model that does not
+explicitly `serve` the name cannot handle a request, the program's own client is used instead, unless the plan refuses
+ungoverned calls.
 """
 
 from __future__ import annotations
@@ -23,9 +25,11 @@ if TYPE_CHECKING:
     from .turn_limits import TurnLimits
 
 STEP = "aip.models"
-UNFIT = (0, 400, 422)  # The statuses of `model.rejected` for a wrong request; with 0, nothing was sent.
+# The `model.rejected` statuses that mean an unsupported request; 0 means nothing was sent.
+UNFIT = (0, 400, 422)
 
-_known: WeakKeyDictionary[TurnLimits, dict[str, list[Served]]] = WeakKeyDictionary()  # By scope.
+# The plan's models, by turn and scope.
+_known: WeakKeyDictionary[TurnLimits, dict[str, list[Served]]] = WeakKeyDictionary()
 
 
 async def plan_model_for(
@@ -37,20 +41,20 @@ async def plan_model_for(
     needs_search: bool = False,
     needs_pattern: bool = False,
 ) -> str:
-    """The name in the plan of the model that answers for `name`; "" if none does. Await it on the turn's loop.
+    """Return the name of the plan model that replaces `name`, or "" if there is none. Await this on the turn's loop.
 
-    `base_url` is the address of the code's own client, if that is known. `name` is "" where the code names no model.
-    Only the request `of_framework` falls back on the agent's or the plan's usual model, and on the latter not if it
-    `needs_search` and that has none. With `needs_pattern`, only `serves` counts.
+    `base_url` is the address of the code's own client, if known. `name` is "" if the code names no model. Only a framework's
+    request (`of_framework`) falls back to the agent's model or the plan's default model. The default is skipped if the request
+    `needs_search` and that model cannot search. With `needs_pattern`, only `serves` patterns match.
     """
-    if turn.is_older:  # Its records have no such calls.
+    if turn.is_older:  # Records of earlier releases contain no such calls.
         return ""
     models = await _models(turn)
-    if (found := by_pattern(models, name)) or turn.has_own_model or needs_pattern:
-        return found
+    if (match := by_pattern(models, name)) or turn.has_own_model or needs_pattern:
+        return match
     address = own_address(name, base_url, os.environ)
-    if (found := by_name(models, name, address, turn.model.removeprefix(MODELS))) or address:
-        return found
+    if (match := by_name(models, name, address, turn.model.removeprefix(MODELS))) or address:
+        return match
     if not of_framework:
         return ""
     if turn.model or not turn.is_recorded:
@@ -60,16 +64,16 @@ async def plan_model_for(
 
 
 async def embedding_model_for(turn: TurnLimits, name: str, base_url: str | None = None) -> Served | None:
-    """The model of the plan that embeds for `name`. Without the `base_url` of the code's client, only `serves` counts."""
+    """Return the plan's embedding model that replaces `name`. Without the client's `base_url`, only `serves` patterns match."""
     models = [] if turn.is_older else embedders(await _models(turn))
-    found = by_pattern(models, name)
-    if not found and base_url is not None:
-        found = by_name(models, name, own_address(name, base_url, os.environ))
-    return next((model for model in models if model["name"] == found), None)
+    match = by_pattern(models, name)
+    if not match and base_url is not None:
+        match = by_name(models, name, own_address(name, base_url, os.environ))
+    return next((model for model in models if model["name"] == match), None)
 
 
 async def gives_way(turn: TurnLimits, name: str, error: Exception) -> str:
-    """Why the code's own model `name` is to take a request that has failed with `error`; "" if that error stands."""
+    """Return the reason to retry a failed request with the code's own model `name`, or "" if `error` should be raised."""
     cause = aip_error_in(error)
     if cause is None or not _is_unfit(cause) or is_refusing(turn) or turn.is_older:
         return ""
@@ -89,9 +93,9 @@ async def _models(turn: TurnLimits) -> list[Served]:
     async def read() -> list[Served]:
         return await turn_of(ctx).plan_models()
 
-    known, scope = _known.setdefault(turn, {}), turn.keys.scope().name if turn.is_recorded else ""
-    around = (one for one in known if not one or f"{scope}/".startswith(f"{one}/"))
+    cache, scope = _known.setdefault(turn, {}), turn.keys.scope().name if turn.is_recorded else ""
+    around = (name for name in cache if not name or f"{scope}/".startswith(f"{name}/"))
     if (holder := next(around, None)) is not None:
-        return known[holder]
+        return cache[holder]
     models: list[Served] = await (ctx.step(STEP, read) if turn.is_recorded else read())
-    return known.setdefault(scope, models)
+    return cache.setdefault(scope, models)

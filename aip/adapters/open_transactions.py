@@ -1,7 +1,7 @@
-"""Stops a replay that has skipped a tool whose writes were in a transaction that nobody has committed.
+"""Stops a replay that skipped a tool whose database writes were never committed.
 
-A connection in the context says so by `in_transaction` and `total_changes`, as those of `sqlite3` and `aiosqlite` do. Other
-drivers have a transaction open after a mere read too, so AIP cannot know whether they hold a write.
+This works for connections in the context that have `in_transaction` and `total_changes`, such as those of `sqlite3` and
+`aiosqlite`. Other drivers also keep a transaction open after a plain read, so AIP cannot tell whether they hold a write.
 """
 
 from __future__ import annotations
@@ -13,36 +13,36 @@ from typing import Any
 from ..runtime.transcripts.transcript import StepsDiverged
 from ..runtime.turns.object_forms import attributes_of
 
-FIELDS_MAX = 256  # This many fields of a context are looked at.
+FIELDS_MAX = 256  # The most fields of a context that are searched for connections.
 
 
 class Transaction:
-    """That of the connections in the context of one run."""
+    """Tracks uncommitted writes on the database connections in one run's context."""
 
     def __init__(self, context: Any = None) -> None:
         self._context = context
-        self._left_by = ""  # This call has left it open in an earlier attempt.
-        self._has_writes = False  # A call of this run has written in it.
+        self._left_by = ""  # The call that left the transaction open in an earlier attempt.
+        self._has_writes = False  # Whether a call of this run has written in the open transaction.
 
     def changes(self) -> int:
-        """The number of rows that the connections with an open transaction have changed in their lives."""
+        """Return the total number of rows ever changed by the connections that have an open transaction."""
         context = self._context
         fields = context if isinstance(context, dict) else attributes_of(context)
         return sum(map(_changes, (context, *islice(fields.values(), FIELDS_MAX))))
 
     def left_open(self, before: int) -> int:
-        """The `changes` after a call, for its record; 0 unless a call of this run has written and not committed."""
+        """Return `changes()` for a finished call's record, or 0 unless a call of this run has uncommitted writes."""
         now = self.changes()
         self._has_writes = now > 0 and (self._has_writes or now != before)
         return now if self._has_writes else 0
 
     def skipped(self, what: str, recorded: int) -> None:
-        """Note a replayed call. A connection that has outlived the earlier attempt still has its changes."""
+        """Register a replayed call. Its writes are not lost if the connection outlived the earlier attempt."""
         self._has_writes = recorded > 0
         self._left_by = (self._left_by or what) if recorded and self.changes() < recorded else ""
 
     def check(self) -> None:
-        """Raise `StepsDiverged` if the run would go on without those writes."""
+        """Raise `StepsDiverged` if the run would continue without the uncommitted writes of an earlier attempt."""
         if self._left_by:
             raise StepsDiverged(
                 f"{self._left_by} has left a transaction open in an earlier attempt, and its writes may be lost",
@@ -52,7 +52,7 @@ class Transaction:
 
 
 def _changes(value: Any) -> int:
-    with suppress(Exception):  # The connection is closed, or of another driver.
+    with suppress(Exception):  # The connection may be closed, or belong to another driver.
         if hasattr(type(value), "in_transaction") and value.in_transaction is True:
             return int(value.total_changes)
     return 0

@@ -5,10 +5,10 @@
 
     researcher = openai_agents.agent_of(Agent(name="researcher", instructions="You read."), tools=["library.book.find"])
 
-The agent and those that it hands over to ask the plan's model, through the SDK's own chat completions model. The SDK's tracing is
-off: by default it sends prompts and answers to OpenAI, past every guard.
+The agent and its handoff targets call the plan's model through the SDK's own chat completions model. The SDK's tracing is
+disabled: by default it sends prompts and answers to OpenAI, bypassing the guard.
 
-In a chat the conversation is the session, and the agent that was handed to last answers the next turn.
+In a chat, the conversation acts as the session, and the target of the last handoff answers the next turn.
 """
 
 from __future__ import annotations
@@ -67,23 +67,23 @@ class OpenAIAgentsAgent(AdaptedAgent):
     ) -> AsyncGenerator[dict[str, Any], None]:
         class Hooks(sdk().RunHooks):  # type: ignore[misc]
             async def on_tool_start(self, context: Any, agent: Any, tool: Any) -> None:
-                # The log of a chat must have a call before it acts.
+                # The chat log must record a call before the tool runs.
                 result._event_queue.put_nowait(
                     mark := types.SimpleNamespace(type="starts", read=asyncio.Event())
                 )
                 await mark.read.wait()
 
             async def on_tool_end(self, context: Any, agent: Any, tool: Any, output: Any) -> None:
-                # The SDK tells of results when all calls of an answer have ended: a stopped turn would forget this one.
+                # The SDK reports results only after all calls of an answer end, so a stopped turn would lose this one.
                 id = getattr(context, "tool_call_id", "")
                 result._event_queue.put_nowait(types.SimpleNamespace(type="ended", id=id, output=output))
 
-        asked = [*_items(turn), {"role": "user", "content": prompt}] if turn.earlier else prompt
+        run_input = [*_items(turn), {"role": "user", "content": prompt}] if turn.earlier else prompt
         agent = await self._agent(turn)
         result = sdk().Runner.run_streamed(
-            agent, asked, hooks=Hooks() if turn.is_chat else None, **self._run_options(turn)
+            agent, run_input, hooks=Hooks() if turn.is_chat else None, **self._run_options(turn)
         )
-        names: dict[str, str] = {}  # Of the calls without a result.
+        names: dict[str, str] = {}  # The tool names of the calls that have no result yet, by call id.
         try:
             async for event in result.stream_events():
                 match getattr(event, "name", event.type):
@@ -108,7 +108,7 @@ class OpenAIAgentsAgent(AdaptedAgent):
                         yield {"tool": names.pop(id), "result": str(event.item.raw_item["output"]), "id": id}
             yield {"answer": _output(result)}
         finally:
-            result.cancel()  # Else the run would go on after its reader has left.
+            result.cancel()  # Otherwise the run would continue after the caller stops reading.
             _report_usage(report, result)
 
     def failures(self) -> Table:
@@ -123,16 +123,17 @@ class OpenAIAgentsAgent(AdaptedAgent):
         }
 
     async def _agent(self, turn: TurnLimits) -> Any:
-        """The agent that holds the conversation, behind the input guardrails of the first one."""
+        """Return a copy of the agent that currently holds the conversation, with the first agent's input guardrails added."""
         first = self.framework_agent
         holder = await _holder(first, turn)
-        made = holder.clone()
-        setattr(made, FIRST, (first, made) if holder is first else (first,))
-        more = [one for one in holder.input_guardrails if one not in first.input_guardrails]
-        made.input_guardrails = [copy.copy(one) for one in (*first.input_guardrails, *more)]
-        for guardrail in made.input_guardrails:  # Else text and effects would get out before its verdict.
+        agent = holder.clone()
+        setattr(agent, FIRST, (first, agent) if holder is first else (first,))
+        more = [rail for rail in holder.input_guardrails if rail not in first.input_guardrails]
+        agent.input_guardrails = [copy.copy(rail) for rail in (*first.input_guardrails, *more)]
+        # Run guardrails first, or text and effects could escape before the verdict.
+        for guardrail in agent.input_guardrails:
             guardrail.run_in_parallel = False
-        return made
+        return agent
 
     def _run_options(self, turn: TurnLimits) -> dict[str, Any]:
         turn.expect_first_run()
@@ -152,15 +153,15 @@ def agent_of(
     workspace: bool = False,
     api_version: str | None = None,
 ) -> type[OpenAIAgentsAgent]:
-    """The class of AIP agents that answer with an `agents.Agent`; a plan names it as `use: "module:name"`.
+    """Return an AIP agent class that answers with an `agents.Agent`. A plan refers to the class as `use: "module:name"`.
 
     Args:
         agent: The SDK's agent. Its `name` names the type, and its `handoff_description` describes it.
         model: The name of one of the plan's `models`. None lets the code use models of its own, which needs `own_model`.
         tools: More tools: functions, capabilities such as `library.book.find`, or MCP servers such as `tools.git`.
         context: A function that makes `wrapper.context` from the turn's `aip.Context`, which is the default.
-        own_model: With `model=None`, the most that one run may use, and the prices.
-        approval: The people who decide what the framework wants approved; by default `role:operator`.
+        own_model: With `model=None`, the usage limit for one run, and the prices.
+        approval: The people who decide the framework's approval requests; by default `role:operator`.
         workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`.
         api_version: `aip/v2` or `aip/v1`, in place of the `apiVersion` of the plan.
     """
@@ -191,14 +192,18 @@ def _output(result: Any) -> Any:
 
 
 def _items(turn: TurnLimits) -> Iterator[dict[str, Any]]:
-    """The earlier turns as input items."""
-    for one in turn.history():
-        if one["role"] == "tool":
-            yield {"type": "function_call_output", "call_id": one["tool_call_id"], "output": one["content"]}
+    """Yield the earlier turns as input items for the SDK."""
+    for message in turn.history():
+        if message["role"] == "tool":
+            yield {
+                "type": "function_call_output",
+                "call_id": message["tool_call_id"],
+                "output": message["content"],
+            }
         elif (
-            "tool_calls" in one and one["content"] and turn.model
-        ):  # In this form it stays one message with its calls.
-            text = {"type": "output_text", "text": one["content"], "annotations": []}
+            "tool_calls" in message and message["content"] and turn.model
+        ):  # This format keeps the text and its tool calls in one message.
+            text = {"type": "output_text", "text": message["content"], "annotations": []}
             yield {
                 "id": "__fake_id__",
                 "type": "message",
@@ -206,40 +211,40 @@ def _items(turn: TurnLimits) -> Iterator[dict[str, Any]]:
                 "status": "completed",
                 "content": [text],
             }
-        elif one["content"]:
-            yield {"role": one["role"], "content": one["content"]}
-        for call in one.get("tool_calls", ()):
+        elif message["content"]:
+            yield {"role": message["role"], "content": message["content"]}
+        for call in message.get("tool_calls", ()):
             yield {"type": "function_call", "call_id": call["id"], **call["function"]}
 
 
 def _behind(part: Any) -> Any:
-    """The agent of a handoff or a tool, if it is known without a call."""
+    """Return the agent behind a handoff or tool, if it can be determined without calling anything."""
     if isinstance(part, sdk().Handoff):
         return part._agent_ref and part._agent_ref()
     return part if isinstance(part, sdk().Agent) else getattr(part, "_agent_instance", None)
 
 
 def _reachable(first: Any) -> list[Any]:
-    found = [first]
-    for agent in found:
+    agents = [first]
+    for agent in agents:
         for other in map(_behind, [*agent.handoffs, *agent.tools]):
-            if other is not None and all(other is not one for one in found):
-                found.append(other)
-    return found
+            if other is not None and all(other is not seen for seen in agents):
+                agents.append(other)
+    return agents
 
 
 async def _holder(first: Any, turn: TurnLimits) -> Any:
-    """The agent that the conversation was handed to; the first one if no enabled handoff leads there any more."""
-    found = [first]
-    for agent in found:
+    """Return the agent that the conversation was handed to, or the first agent if no enabled handoff still leads there."""
+    agents = [first]
+    for agent in agents:
         if agent.name == turn.state.get("agent", first.name):
             return agent
         for handoff in agent.handoffs:
             other, enabled = _behind(handoff), getattr(handoff, "is_enabled", True)
             enabled = enabled(sdk().RunContextWrapper(turn.context), agent) if callable(enabled) else enabled
             enabled = await enabled if inspect.isawaitable(enabled) else enabled
-            if enabled and other is not None and all(other is not one for one in found):
-                found.append(other)
+            if enabled and other is not None and all(other is not seen for seen in agents):
+                agents.append(other)
     return first
 
 

@@ -1,4 +1,4 @@
-"""Makes the hooks, guardrails and sessions of the OpenAI Agents SDK act once in durable work, and keeps its traces at home."""
+"""Makes the OpenAI Agents SDK's hooks, guardrails and sessions run once in durable work, and blocks trace export to OpenAI."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def install(agents: ModuleType) -> None:
 
 
 def _not_to_vendor(export: Any, of_vendor: type) -> Any:
-    """By default the SDK sends prompts and answers to OpenAI, past every guard. The author's own processors keep working."""
+    """Block the SDK's default trace export, which sends prompts to OpenAI unguarded. The author's processors keep working."""
 
     @functools.wraps(export)
     def exported(self: Any, item: Any) -> None:
@@ -45,11 +45,11 @@ def _not_to_vendor(export: Any, of_vendor: type) -> Any:
 
 
 def _about(given: Any) -> str:
-    """Tell the callbacks of calls apart that run together: they may start in another order."""
-    contexts = [getattr(one, "context", one) if hasattr(one, "agent") else one for one in given]
-    names = [getattr(one, "name", "") for one in given if hasattr(one, "handoffs")]
-    calls = [getattr(one, "tool_call_id", "") for one in (*given, *contexts)]
-    return digest("", {"": [str(one) for one in (*names, *calls) if one]})[:8]
+    """Return a digest that distinguishes the callbacks of concurrent calls, which may start in a different order in a replay."""
+    contexts = [getattr(arg, "context", arg) if hasattr(arg, "agent") else arg for arg in given]
+    names = [getattr(arg, "name", "") for arg in given if hasattr(arg, "handoffs")]
+    calls = [getattr(arg, "tool_call_id", "") for arg in (*given, *contexts)]
+    return digest("", {"": [str(part) for part in (*names, *calls) if part]})[:8]
 
 
 def _recorded_guardrail(original: Any) -> Any:
@@ -73,9 +73,9 @@ def _recorded_guardrail(original: Any) -> Any:
                 [CodeOf(function)],
             )
 
-        made = copy.copy(self)
-        made.guardrail_function = checked
-        result = await original(made, *given, **options)
+        guardrail = copy.copy(self)
+        guardrail.guardrail_function = checked
+        result = await original(guardrail, *given, **options)
         if hasattr(result, "guardrail"):
             result.guardrail = self
         return result
@@ -84,15 +84,15 @@ def _recorded_guardrail(original: Any) -> Any:
 
 
 def _judged(arguments: tuple[Any, ...]) -> str:
-    """A digest of what a guardrail judges: its verdict holds for nothing else."""
+    """Return a digest of the data that a guardrail checks, so that a recorded verdict is reused only for the same data."""
     last = arguments[-1]
-    if len(arguments) == 1:  # That of a tool.
+    if len(arguments) == 1:  # A tool guardrail takes a single argument.
         last = last.context.tool_arguments, str(getattr(last, "output", ""))
     return timeless_digest(last)
 
 
 def record_hooks(hooks: Any) -> None:
-    """Wrap the methods that an author has given to `RunHooks` or `AgentHooks`. Outside of turns they stay as they are."""
+    """Record calls of the methods that the author defined on `RunHooks` or `AgentHooks`. Outside a turn they run as usual."""
     if hooks is None or type(hooks).__module__.startswith("aip."):
         return
     for name in HOOKS:
@@ -120,8 +120,8 @@ def _recorded_hook(hooks: Any, name: str, method: Any) -> Any:
 
 
 def recorded_session(turn: TurnLimits, session: Any) -> Any:
-    """A session that a replay reads as it was, and to which it adds only what is missing: it may have been made anew."""
-    made, name = copy.copy(session), f"session.{digest(type(session).__name__, {})[:8]}"
+    """Wrap a session so that a replay gets the recorded reads and adds only missing items. The session may be a new one."""
+    wrapped, name = copy.copy(session), f"session.{digest(type(session).__name__, {})[:8]}"
 
     async def get_items(*given: Any, **options: Any) -> Any:
         return await turn.once(f"{name}.get", "the session", lambda: session.get_items(*given, **options))
@@ -139,5 +139,5 @@ def recorded_session(turn: TurnLimits, session: Any) -> Any:
         return await turn.once(f"{name}.pop", "the session", lambda: session.pop_item(**options))
 
     for hook in (get_items, add_items, pop_item):
-        object.__setattr__(made, hook.__name__, functools.wraps(getattr(session, hook.__name__))(hook))
-    return made
+        object.__setattr__(wrapped, hook.__name__, functools.wraps(getattr(session, hook.__name__))(hook))
+    return wrapped

@@ -1,6 +1,6 @@
-"""Governs each run of the OpenAI Agents SDK within a turn, whoever starts it.
+"""Governs every run of the OpenAI Agents SDK during a turn, whichever code starts it.
 
-The author's agents stay the objects that they are: the SDK's loop gets their models, tools and handoffs through these hooks.
+The author's agent objects are not modified. Instead, the SDK's loop gets their models, tools and handoffs through these hooks.
 
     AgentRunner.run, run_streamed    begin a `Run`; `as_tool`, guardrails and `run_sync` come this way too
     get_all_tools                    function tools pass the guard; the agent's model is looked for in the plan
@@ -40,8 +40,8 @@ from .recorded_call import AGAIN, TYPED
 from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn
 from .ungoverned import ungoverned
 
-GUARDED = "_aip_guarded"  # Marks the copy of a tool.
-FIRST = "_aip_first"  # Set by `agent_of` on the agent with which it starts a run.
+GUARDED = "_aip_guarded"  # This attribute marks the guarded copy of a tool.
+FIRST = "_aip_first"  # `agent_of` sets this attribute on the agent that starts a run.
 ON_SERVER = ("previous_response_id", "auto_previous_response_id", "conversation_id")
 
 
@@ -50,18 +50,18 @@ class _AgentsRun:
     run: Run
     config: Any
     first: tuple[Any, ...]  # The agents that get the tools of `agent_of`.
-    is_on_server: bool  # OpenAI keeps the conversation.
+    is_on_server: bool  # Whether OpenAI's server stores the conversation.
     models: dict[int, str] = dataclasses.field(
         default_factory=dict
-    )  # The plan's or "", by the id of an agent.
+    )  # The name of the plan model, or "" for the agent's own model, by `id(agent)`.
 
 
 _CURRENT: ContextVar[_AgentsRun | None] = ContextVar("aip_agents_run", default=None)
 
 
 def _current() -> _AgentsRun | None:
-    found = _CURRENT.get()
-    return found if found is not None and found.run.turn is governed_turn() else None
+    current = _CURRENT.get()
+    return current if current is not None and current.run.turn is governed_turn() else None
 
 
 def install(agents: ModuleType) -> None:
@@ -72,7 +72,7 @@ def install(agents: ModuleType) -> None:
         (runner, "run", _run),
         (runner, "run_streamed", _run_streamed),
         (agents.AgentBase, "get_all_tools", _all_tools),
-        (loop, "get_all_tools", _all_tools),  # A subclass may add some.
+        (loop, "get_all_tools", _all_tools),  # A subclass of the agent may add tools.
         (loop, "get_model", _model),
         (loop, "get_model_settings", _settings),
         (resolution, "execute_handoffs", _handoffs),
@@ -145,7 +145,7 @@ def _run_streamed(original: Any) -> Any:
 
 
 def _named(here: _AgentsRun, agent: Any) -> tuple[str, str]:
-    """The name of an agent's model, and the address of its client if the code has made one."""
+    """Return the name of an agent's model, and the address of its client if the code created one."""
     config = here.config
     model = getattr(config, "model", None) or agent.model
     if model is None or isinstance(model, str):
@@ -165,7 +165,7 @@ def _named(here: _AgentsRun, agent: Any) -> tuple[str, str]:
 async def _choose_model(here: _AgentsRun, agent: Any, tools: list[Any]) -> str:
     turn, agents = here.run.turn, sdk()
     name, url = _named(here, agent)
-    others = [one for one in tools if not isinstance(one, agents.FunctionTool | agents.WebSearchTool)]
+    others = [tool for tool in tools if not isinstance(tool, agents.FunctionTool | agents.WebSearchTool)]
     if here.run.is_first and turn.model:
         if others:
             raise not_a_function(others[0])
@@ -176,11 +176,11 @@ async def _choose_model(here: _AgentsRun, agent: Any, tools: list[Any]) -> str:
     elif turn.is_older and turn.is_adapted and not agent.model:
         return turn.model
     elif not turn.is_older:
-        searches = any(isinstance(one, agents.WebSearchTool) for one in tools)
-        if found := await turn.on_loop(
+        searches = any(isinstance(tool, agents.WebSearchTool) for tool in tools)
+        if plan_name := await turn.on_loop(
             plan_model_for(turn, name, url, of_framework=True, needs_search=searches)
         ):
-            return found
+            return plan_name
     for tool in others:
         ungoverned(turn, f"tool {tool.name}", "it is no function tool")
     ungoverned(turn, f"model {name or 'of the SDK'}", why)
@@ -212,9 +212,9 @@ def _settings(original: Any) -> Any:
     def get_model_settings(agent: Any, run_config: Any, *given: Any, **options: Any) -> Any:
         if (here := _current()) is None:
             return original(agent, run_config, *given, **options)
-        # Later versions of the SDK pass the model, and the author's agent in place of the copy for which it was chosen.
+        # Newer SDK versions pass the model, and pass the author's agent instead of the copy that the model was chosen for.
         is_plans = isinstance(given[0], _plan_model_class()) if given else bool(here.models[id(agent)])
-        if is_plans:  # With a name, the SDK would send its defaults for that model.
+        if is_plans:  # Given a model name, the SDK would send its defaults for that model.
             run_config = copy.copy(run_config)
             run_config.model = _plan_model_class().__new__(_plan_model_class())
         settings = original(agent, run_config, *given, **options)
@@ -230,7 +230,7 @@ def _plan_model_class() -> Any:
     agents = sdk()
 
     class PlanModel(agents.OpenAIChatCompletionsModel):  # type: ignore[misc,name-defined]
-        """`instead` gives the model that takes a request which this one has failed, or raises."""
+        """The plan's model as an SDK model. After a failed request, `instead` returns a fallback model or raises."""
 
         def __init__(self, run: Run, name: str, instead: Callable[[Exception], Awaitable[Any]]) -> None:
             self.answering, self.instead = _Answering(run, name), instead
@@ -240,11 +240,11 @@ def _plan_model_class() -> Any:
             try:
                 response = await super().get_response(**_searching(given, options))
             except Exception as error:  # noqa: BLE001 - `instead` raises it
-                own = await self.instead(error)
+                fallback = await self.instead(error)
             else:
                 response.output[:0] = self.answering.searches
                 return response
-            return await own.get_response(*given, **options)
+            return await fallback.get_response(*given, **options)
 
         async def stream_response(self, *given: Any, **options: Any) -> AsyncIterator[Any]:
             has_begun = False
@@ -260,8 +260,8 @@ def _plan_model_class() -> Any:
                 if has_begun:
                     with _unwrapped():
                         raise
-                own = await self.instead(error)
-            async with aclosing(own.stream_response(*given, **options)) as events:
+                fallback = await self.instead(error)
+            async with aclosing(fallback.stream_response(*given, **options)) as events:
                 async for event in events:
                     yield event
 
@@ -270,7 +270,7 @@ def _plan_model_class() -> Any:
 
 @dataclasses.dataclass(frozen=True)
 class _Answering(RunModel):
-    """Keeps the sources of the last answer where the code asks for them: chat completions have no place for them."""
+    """Keeps the search sources of the last answer if the code requested them, since chat completions cannot carry them."""
 
     searches: list[Any] = dataclasses.field(default_factory=list)
 
@@ -301,15 +301,18 @@ _PARAMETERS = (
 
 
 def _searching(given: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
-    """The arguments of a request, with the hosted search as chat completions have it."""
+    """Return a request's arguments, with the hosted search tool converted to chat completions' `web_search_options`."""
     options, kind = {**dict(zip(_PARAMETERS, given, strict=False)), **options}, sdk().WebSearchTool
-    if isinstance(items := options["input"], list):  # The SDK cannot write an earlier search as a message.
-        options["input"] = [one for one in items if not (isinstance(one, dict) and one.get("type") == CALL)]
-    search = next((one for one in options["tools"] if isinstance(one, kind)), None)
+    # The SDK cannot convert an earlier search call to a message.
+    if isinstance(items := options["input"], list):
+        options["input"] = [
+            item for item in items if not (isinstance(item, dict) and item.get("type") == CALL)
+        ]
+    search = next((tool for tool in options["tools"] if isinstance(tool, kind)), None)
     if search is None:
         return options
     wanted = search_options(vars(search), options["model_settings"].response_include)
-    tools = [one for one in options["tools"] if not isinstance(one, kind)]
+    tools = [tool for tool in options["tools"] if not isinstance(tool, kind)]
     settings = copy.copy(options["model_settings"])
     settings.extra_body = {**(settings.extra_body or {}), "web_search_options": wanted}
     if not tools or str(settings.tool_choice).startswith("web_search"):
@@ -319,31 +322,31 @@ def _searching(given: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any
 
 @contextmanager
 def _unwrapped() -> Iterator[None]:
-    """Raise AIP's error as itself, which OpenAI's client takes for a broken connection."""
+    """Unwrap and raise an `AIPError` that OpenAI's client has wrapped as a connection error."""
     try:
         yield
     except Exception as error:
-        own = aip_error_in(error)
-        if own is None or own is error:
+        cause = aip_error_in(error)
+        if cause is None or cause is error:
             raise
-        raise own from None
+        raise cause from None
 
 
 def _own_model(turn: TurnLimits, model: Any) -> Any:
     if not turn.is_recorded:
         return model
-    made = copy.copy(model)
+    recording = copy.copy(model)
 
     def asked(given: tuple[Any, ...], options: dict[str, Any]) -> Any:
         return given[1] if len(given) > 1 else options.get("input")
 
-    made.get_response = lambda *given, **options: own_answer(
+    recording.get_response = lambda *given, **options: own_answer(
         turn, asked(given, options), lambda: model.get_response(*given, **options)
     )
-    made.stream_response = lambda *given, **options: own_stream(
+    recording.stream_response = lambda *given, **options: own_stream(
         turn, asked(given, options), lambda: model.stream_response(*given, **options)
     )
-    return made
+    return recording
 
 
 # Tools ------------------------------------------------------------------------------------------------------------------
@@ -361,13 +364,13 @@ def _all_tools(original: Any) -> Any:
         waits = turn.is_adapted or (turn.is_recorded and bool(here.models[id(agent)]))
         is_plain = sdk().FunctionTool
         tools = [
-            _guarded_tool(one, here.run, waits)
-            if isinstance(one, is_plain) and not hasattr(one, GUARDED)
-            else one
-            for one in tools
+            _guarded_tool(tool, here.run, waits)
+            if isinstance(tool, is_plain) and not hasattr(tool, GUARDED)
+            else tool
+            for tool in tools
         ]
-        if any(agent is one for one in here.first):
-            names = {one.name for one in tools if getattr(one, GUARDED, None) is turn}
+        if any(agent is first for first in here.first):
+            names = {tool.name for tool in tools if getattr(tool, GUARDED, None) is turn}
             tools += [_offered(turn, name) for name in turn.tools if name not in names]
         return tools
 
@@ -375,30 +378,32 @@ def _all_tools(original: Any) -> Any:
 
 
 def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
-    """`waits`: the tool's own approval is one of AIP. Otherwise the author's code gets the SDK's interruption."""
-    turn, made = run.turn, copy.copy(tool)
-    setattr(made, GUARDED, True)
-    # Within the SDK's handler of errors, which would tell the model of a needed approval or an effect in doubt.
-    is_handled = hasattr(made.on_invoke_tool, "_invoke_tool_impl")
-    holder, name = (made.on_invoke_tool, "_invoke_tool_impl") if is_handled else (made, "on_invoke_tool")
+    """Return a guarded copy of a tool. If `waits`, its approvals go through AIP; otherwise the SDK interrupts the run."""
+    turn, guarded = run.turn, copy.copy(tool)
+    setattr(guarded, GUARDED, True)
+    # Wrap inside the SDK's error handler, which would otherwise report a needed approval or an effect in doubt to the model.
+    is_handled = hasattr(guarded.on_invoke_tool, "_invoke_tool_impl")
+    holder, name = (
+        (guarded.on_invoke_tool, "_invoke_tool_impl") if is_handled else (guarded, "on_invoke_tool")
+    )
     invoke = getattr(holder, name)
     shared = [CodeOf(getattr(tool, "__wrapped__", invoke))]
     if waits:
-        made.needs_approval = False  # The SDK would end its run; `use` waits instead.
+        guarded.needs_approval = False  # The SDK would end its run; `use` waits instead.
 
     @functools.wraps(invoke)
     async def use(context: Any, arguments: str) -> Any:
-        given = _object(arguments)
-        shown = {"arguments": arguments} if given is None else given
+        parsed = _object(arguments)
+        visible = {"arguments": arguments} if parsed is None else parsed
         needs = waits and await _needs_approval(tool, context, arguments, turn)
-        correction, note = turn.correction(tool.name, shown)
+        correction, note = turn.correction(tool.name, visible)
         if correction:
-            arguments = context.tool_arguments = json.dumps(correction.applied(shown))
-        schema = None if given is None else tool.params_json_schema
+            arguments = context.tool_arguments = json.dumps(correction.applied(visible))
+        schema = None if parsed is None else tool.params_json_schema
         function = Function(schema, correction.digest if correction else "", doc=tool.description or "")
         try:
             result = await turn.own_tool(
-                tool.name, shown, lambda: invoke(context, arguments), _as_read, needs, function, shared
+                tool.name, visible, lambda: invoke(context, arguments), _as_read, needs, function, shared
             )
         except NotRun as refused:
             return str(refused)
@@ -410,11 +415,11 @@ def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
         return f"{result}{note}" if note else result
 
     setattr(holder, name, use)
-    return made
+    return guarded
 
 
 async def _needs_approval(tool: Any, context: Any, arguments: str, turn: TurnLimits) -> bool:
-    """The SDK's verdict. That of a function is recorded: a denial must hold even if the function has changed its mind."""
+    """Return whether the SDK requires approval. A function's verdict is recorded, so a denial holds even if it would change."""
     if not callable(tool.needs_approval):
         return bool(tool.needs_approval)
     evaluate = importlib.import_module("agents.util._approvals").evaluate_function_tool_approval
@@ -429,9 +434,9 @@ async def _needs_approval(tool: Any, context: Any, arguments: str, turn: TurnLim
 
 
 def _as_read(result: Any) -> Any:
-    """The result of a tool if it is plain JSON. An object keeps its class where it can: it may be the run's output."""
+    """Return how to record a tool's result: as is for plain JSON, and typed where possible, since it may be the run's output."""
     parts = result if isinstance(result, list | tuple) else [result]
-    if any(type(one).__module__.partition(".")[0] == "agents" for one in parts):
+    if any(type(part).__module__.partition(".")[0] == "agents" for part in parts):
         return TYPED
     try:
         if str(json.loads(json.dumps(result))) == str(result):
@@ -443,32 +448,32 @@ def _as_read(result: Any) -> Any:
 
 def _object(arguments: str) -> dict[str, Any] | None:
     try:
-        given = json.loads(arguments or "{}")
+        parsed = json.loads(arguments or "{}")
     except ValueError:
         return None
-    return given if isinstance(given, dict) else None
+    return parsed if isinstance(parsed, dict) else None
 
 
 def _offered(turn: TurnLimits, name: str) -> Any:
-    """A capability of another agent as a tool."""
+    """Wrap a capability of another agent as an SDK tool."""
     tool = turn.tools[name]
 
     async def use(context: Any, arguments: str) -> str:
-        given = _object(arguments)
-        if given is None:
+        parsed = _object(arguments)
+        if parsed is None:
             return "error: the arguments must be one JSON object"
-        return await turn.call_tool(name, given)
+        return await turn.call_tool(name, parsed)
 
     # Not strict: strict mode would make every optional parameter of the capability required.
-    made = sdk().FunctionTool(
+    sdk_tool = sdk().FunctionTool(
         name=tool.name,
         description=tool.doc,
         params_json_schema=dict(tool.schema),
         on_invoke_tool=use,
         strict_json_schema=False,
     )
-    setattr(made, GUARDED, turn)
-    return made
+    setattr(sdk_tool, GUARDED, turn)
+    return sdk_tool
 
 
 # Handoffs ---------------------------------------------------------------------------------------------------------------
@@ -502,12 +507,12 @@ async def _handed_over(turn: TurnLimits, handoff: Any, call: Any, context: Any) 
     known = handoff._agent_ref and handoff._agent_ref()
 
     def as_read(agent: Any) -> Any:
-        return agent.name if agent is known else AGAIN  # Only its own function can choose that agent again.
+        return agent.name if agent is known else AGAIN  # Any other agent must be chosen again by the handoff.
 
-    given = _object(call.arguments)
+    parsed = _object(call.arguments)
     target = await turn.own_tool(
         handoff.tool_name,
-        {"arguments": call.arguments} if given is None else given,
+        {"arguments": call.arguments} if parsed is None else parsed,
         lambda: handoff.on_invoke_handoff(context, call.arguments),
         as_read,
         roots=[CodeOf(handoff.on_invoke_handoff)],
@@ -516,21 +521,21 @@ async def _handed_over(turn: TurnLimits, handoff: Any, call: Any, context: Any) 
 
 
 def _not_handed_over(options: dict[str, Any], text: str) -> Any:
-    """The step in which the same agent reads the refusal, and goes on."""
+    """Return an SDK step in which the same agent reads the refusal of its handoff and continues."""
     agents, steps = sdk(), importlib.import_module("agents.run_internal.run_steps")
-    told = [
+    refusals = [
         agents.ToolCallOutputItem(
             output=text,
-            raw_item=agents.ItemHelpers.tool_call_output_item(one.tool_call, text),
+            raw_item=agents.ItemHelpers.tool_call_output_item(handoff.tool_call, text),
             agent=options["public_agent"],
         )
-        for one in options["run_handoffs"]
+        for handoff in options["run_handoffs"]
     ]
     return steps.SingleStepResult(
         original_input=options["original_input"],
         model_response=options["new_response"],
         pre_step_items=options["pre_step_items"],
-        new_step_items=[*options["new_step_items"], *told],
+        new_step_items=[*options["new_step_items"], *refusals],
         next_step=steps.NextStepRunAgain(),
         tool_input_guardrail_results=list(options.get("tool_input_guardrail_results") or ()),
         tool_output_guardrail_results=list(options.get("tool_output_guardrail_results") or ()),

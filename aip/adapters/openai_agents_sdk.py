@@ -19,16 +19,16 @@ DISTRIBUTION = "openai-agents"
 
 @functools.cache
 def sdk() -> Any:
-    """The SDK's module. Raises `Unavailable` where it is not installed, `UsageError` where another module shadows it."""
+    """Return the SDK's module. Raise `Unavailable` if it is not installed, or `UsageError` if another module shadows it."""
     try:
-        home = importlib.metadata.distribution(DISTRIBUTION).locate_file("agents")
+        installed = importlib.metadata.distribution(DISTRIBUTION).locate_file("agents")
     except importlib.metadata.PackageNotFoundError as error:
         raise missing(DISTRIBUTION) from error
     module = importlib.import_module("agents")
-    found = Path(module.__file__ or "").resolve()
-    if Path(str(home)).resolve() not in found.parents:
+    imported = Path(module.__file__ or "").resolve()
+    if Path(str(installed)).resolve() not in imported.parents:
         raise UsageError(
-            f"{found} is called `agents`, like the OpenAI Agents SDK, and is found before it",
+            f"{imported} is called `agents`, like the OpenAI Agents SDK, and is found before it",
             hint="give your module another name, such as my_agents.py",
         )
     return module

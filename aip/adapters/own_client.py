@@ -1,4 +1,4 @@
-"""Records the answers of a model that is not the plan's, so that a replay asks for the tools that have run."""
+"""Records the answers of a model outside the plan, so that a replay requests the same tool calls as the first attempt."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ WHAT = "a model of the code's own client"
 
 
 async def own_answer(turn: TurnLimits, asked: Any, ask: Callable[[], Awaitable[Any]]) -> Any:
-    """`asked` has the messages, without the instructions."""
+    """Call the model once and record its answer. `asked` holds the request's messages, without the instructions."""
     return await turn.once(f"model.{timeless_digest(asked)}", WHAT, ask)
 
 
 async def own_stream(
     turn: TurnLimits, asked: Any, ask: Callable[[], AsyncGenerator[Any, None]]
 ) -> AsyncGenerator[Any, None]:
-    """The same for a stream. Its last event, on which the framework acts, comes once all are on record."""
+    """Stream and record a model's answer. The last event, on which the framework acts, is held until all are recorded."""
     arrived: asyncio.Queue[list[Any]] = asyncio.Queue()
 
     async def read() -> list[Any]:
@@ -34,12 +34,12 @@ async def own_stream(
 
     reading = asyncio.ensure_future(own_answer(turn, asked, read))
     reading.add_done_callback(lambda _: arrived.put_nowait([]))
-    given = 0
+    yielded = 0
     try:
-        while found := await arrived.get():
-            given += 1
-            yield found[0]
-        for event in reading.result()[given:]:
+        while batch := await arrived.get():
+            yielded += 1
+            yield batch[0]
+        for event in reading.result()[yielded:]:
             yield event
     finally:
         reading.cancel()

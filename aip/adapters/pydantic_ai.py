@@ -5,7 +5,7 @@
 
     researcher = pydantic_ai.agent_of(Agent(instructions="You read."), tools=["library.book.find"])
 
-It asks the plan's model through pydantic-ai's own chat model, so that the author's output types, retries and tools work as
+The agent calls the plan's model through pydantic-ai's own chat model, so the author's output types, retries and tools work as
 pydantic-ai documents them. An agent with `deps_type=aip.Context` gets the turn's context as `ctx.deps`.
 """
 
@@ -27,28 +27,28 @@ class PydanticAIAgent(AdaptedAgent):
 
     framework = "pydantic-ai"
     packages = ("pydantic_ai", "openai")
-    deps: Any = None  # A function of the context, or None.
+    deps: Any = None  # A function that builds a run's dependencies from the context, or None.
 
     @classmethod
     def check_framework_agent(cls) -> None:
         from pydantic_ai.capabilities import HandleDeferredToolCalls
 
-        agent, own = cls.framework_agent, list[Any]()
-        agent.root_capability.apply(own.append)
-        if cls.model and (hosted := hosted_tools(own)):
+        agent, installed = cls.framework_agent, list[Any]()
+        agent.root_capability.apply(installed.append)
+        if cls.model and (hosted := hosted_tools(installed)):
             raise not_a_function(hosted[0])
-        if cls.model is None and not any(isinstance(one, HandleDeferredToolCalls) for one in own):
+        if cls.model is None and not any(isinstance(cap, HandleDeferredToolCalls) for cap in installed):
             for toolset in agent.toolsets:
                 for name, tool in getattr(toolset, "tools", {}).items():
                     if tool.requires_approval:
                         raise cannot_wait(name)
 
     async def answer(self, prompt: str, turn: TurnLimits, report: Report) -> Any:
-        given = self._run_options(turn)
+        options = self._run_options(turn)
         try:
-            return _output(await self.framework_agent.run(prompt, **given))
+            return _output(await self.framework_agent.run(prompt, **options))
         finally:
-            _report_usage(report, given["usage"])
+            _report_usage(report, options["usage"])
 
     async def parts(
         self, prompt: str, turn: TurnLimits, report: Report
@@ -56,11 +56,11 @@ class PydanticAIAgent(AdaptedAgent):
         from pydantic_ai import messages
         from pydantic_ai.run import AgentRunResultEvent
 
-        given = self._run_options(turn)
-        guard = given["capabilities"][0]
+        options = self._run_options(turn)
+        guard = options["capabilities"][0]
         is_live = _streams_its_answer(self.framework_agent)
         try:
-            async with self.framework_agent.run_stream_events(prompt, **given) as events:
+            async with self.framework_agent.run_stream_events(prompt, **options) as events:
                 async for event in events:
                     match event:
                         case messages.PartStartEvent(part=messages.TextPart(content=text)) if (
@@ -81,7 +81,7 @@ class PydanticAIAgent(AdaptedAgent):
                         case AgentRunResultEvent(result=result):
                             yield {"answer": _output(result)}
         finally:
-            _report_usage(report, given["usage"])
+            _report_usage(report, options["usage"])
 
     def failures(self) -> Table:
         from pydantic_ai import exceptions
@@ -89,13 +89,13 @@ class PydanticAIAgent(AdaptedAgent):
         return {exceptions.UsageLimitExceeded: StepsExhausted, exceptions.UnexpectedModelBehavior: Misbehaved}
 
     def _run_options(self, turn: TurnLimits) -> dict[str, Any]:
-        """The arguments of a run beside its prompt."""
+        """Return the keyword arguments for a pydantic-ai run, apart from the prompt."""
         from pydantic_ai.toolsets import FunctionToolset
         from pydantic_ai.usage import RunUsage, UsageLimits
 
         deps = turn.context if self.deps is None else self.deps(turn.ctx)
         turn.expect_first_run()
-        given: dict[str, Any] = {
+        options: dict[str, Any] = {
             "deps": deps,
             "usage": RunUsage(),
             "usage_limits": UsageLimits(request_limit=self._steps_max),
@@ -105,10 +105,10 @@ class PydanticAIAgent(AdaptedAgent):
         if turn.earlier:
             from pydantic_ai.capabilities import ReinjectSystemPrompt
 
-            given["message_history"] = _history(turn)
-            # With a history, `system_prompt` is left out.
-            given["capabilities"].append(ReinjectSystemPrompt())
-        return given
+            options["message_history"] = _history(turn)
+            # pydantic-ai omits `system_prompt` when it is given a history.
+            options["capabilities"].append(ReinjectSystemPrompt())
+        return options
 
 
 def agent_of(
@@ -124,16 +124,16 @@ def agent_of(
     workspace: bool = False,
     api_version: str | None = None,
 ) -> type[PydanticAIAgent]:
-    """The class of AIP agents that answer with a `pydantic_ai.Agent`; a plan names it as `use: "module:name"`.
+    """Return an AIP agent class that answers with a `pydantic_ai.Agent`. A plan refers to it as `use: "module:name"`.
 
     Args:
         agent: The framework's agent, with its own tools and output type. Its `name` names the type.
         model: The name of one of the plan's `models`. None lets the code use models of its own, which needs `own_model`.
         tools: More tools: functions, capabilities such as `library.book.find`, or MCP servers such as `tools.git`.
         deps: A function that makes the dependencies of a run from the turn's `aip.Context`.
-        context: In place of `deps`: the same, but fields that are `aip.Kept` last through the turns of a chat.
-        own_model: With `model=None`, the most that one run may use, and the prices.
-        approval: The people who decide what the framework wants approved; by default `role:operator`.
+        context: An alternative to `deps` whose `aip.Kept` fields persist across the turns of a chat.
+        own_model: With `model=None`, the usage limit for one run, and the prices.
+        approval: The people who decide the framework's approval requests; by default `role:operator`.
         workspace: Adds the tools of a workspace: `run`, `read`, `write`, `edit` and `share`.
         api_version: `aip/v2` or `aip/v1`, in place of the `apiVersion` of the plan.
     """
@@ -159,13 +159,13 @@ def agent_of(
         "workspace": workspace,
         "api_version": api_version,
     }
-    # As a static method: a function in a class body would become a method.
+    # Without `staticmethod`, the function would become a bound method of the class.
     bound = {"deps": None if deps is None else staticmethod(deps)}
     return adapted_class(PydanticAIAgent, agent, agent.name or "pydantic-ai-agent", "", **options, **bound)
 
 
 def _streams_its_answer(agent: Any) -> bool:
-    """Whether the model's text is the answer as it is: a validator or an output type may reject or change it."""
+    """Return whether the model's text is the final answer, with no validator or output type that could reject or change it."""
     from pydantic_ai import DeferredToolRequests
 
     while hasattr(agent, "wrapped"):
@@ -190,22 +190,22 @@ def _output(result: Any) -> Any:
 def _history(turn: TurnLimits) -> list[Any]:
     from pydantic_ai import messages
 
-    found: list[Any] = []
-    for one in turn.history():
-        if one["role"] == "user":
-            found.append(messages.ModelRequest([messages.UserPromptPart(one["content"])]))
-        elif one["role"] == "tool":
-            result = messages.ToolReturnPart(one["name"], one["content"], one["tool_call_id"])
-            others = found.pop().parts if found[-1].kind == "request" else []
-            found.append(messages.ModelRequest([*others, result]))
+    history: list[Any] = []
+    for entry in turn.history():
+        if entry["role"] == "user":
+            history.append(messages.ModelRequest([messages.UserPromptPart(entry["content"])]))
+        elif entry["role"] == "tool":
+            result = messages.ToolReturnPart(entry["name"], entry["content"], entry["tool_call_id"])
+            others = history.pop().parts if history[-1].kind == "request" else []
+            history.append(messages.ModelRequest([*others, result]))
         else:
-            parts: list[Any] = [messages.TextPart(one["content"])] if one["content"] else []
-            for call in one.get("tool_calls", ()):
+            parts: list[Any] = [messages.TextPart(entry["content"])] if entry["content"] else []
+            for call in entry.get("tool_calls", ()):
                 parts.append(
                     messages.ToolCallPart(call["function"]["name"], call["function"]["arguments"], call["id"])
                 )
-            found.append(messages.ModelResponse(parts))
-    return found
+            history.append(messages.ModelResponse(parts))
+    return history
 
 
 def _tool(turn: TurnLimits, name: str) -> Any:

@@ -1,7 +1,7 @@
-"""Governs each run of pydantic-ai within a turn, whoever starts it.
+"""Governs every pydantic-ai run during a turn, whichever code starts it.
 
-Every run begins in `Agent.iter`. There it gets the plan's model, and a capability of pydantic-ai through whose hooks its tools
-pass the guard. Source: pydantic-ai's own integrations for Temporal and DBOS are such capabilities too.
+Every run begins in `Agent.iter`. The hook there gives the run the plan's model, and adds a pydantic-ai capability that sends
+its tool calls through the guard. Source: pydantic-ai's own integrations for Temporal and DBOS are capabilities too.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ WITH_ANY_ADDRESS = (
     "ollama",
     "vllm",
     "litellm",
-)  # Others are at their vendors'.
+)  # These systems accept any base URL; the others always use their vendor's.
 
 
 def install(module: ModuleType) -> None:
@@ -51,7 +51,7 @@ def install(module: ModuleType) -> None:
                 yield running
             return
         others = list(options.get("capabilities") or ())
-        guard = next((one for one in others if isinstance(one, guard_class())), None)
+        guard = next((cap for cap in others if isinstance(cap, guard_class())), None)
         if guard is None:
             overridden = self._override_deps.get()
             guard = guard_class()(turn.run(overridden.value if overridden else options.get("deps")))
@@ -64,8 +64,8 @@ def install(module: ModuleType) -> None:
                 yield running
         except Exception as error:
             guard.run.check()
-            if _is_of_client(error) and (own := aip_error_in(error)) is not None:
-                raise own from None
+            if _is_of_client(error) and (cause := aip_error_in(error)) is not None:
+                raise cause from None
             raise
         guard.run.check()
 
@@ -73,7 +73,7 @@ def install(module: ModuleType) -> None:
 
 
 def _require_guard_methods() -> None:
-    """Raise `AttributeError` if pydantic-ai lacks a method that the guard overrides, since it would never call that one."""
+    """Raise `AttributeError` if pydantic-ai lacks a method that the guard overrides, since the override would never run."""
     guard = guard_class()
     for name, method in vars(guard).items():
         if inspect.iscoroutinefunction(method) and not name.startswith("_"):
@@ -100,7 +100,7 @@ def install_validators(module: ModuleType) -> None:
 
 
 def _is_of_client(error: Exception) -> bool:
-    """Whether a client reports a failed request. Later versions raise subclasses, such as `ModelConnectionError`."""
+    """Return whether the error is a client's failed request, including subclasses such as `ModelConnectionError`."""
     return any(kind.__name__ in ("ModelAPIError", "APIConnectionError") for kind in type(error).__mro__)
 
 
@@ -108,34 +108,34 @@ def _is_of_client(error: Exception) -> bool:
 
 
 async def _chosen(agent: Any, run: Run, options: dict[str, Any]) -> Any:
-    """The plan's model for a run; None if it has another, or selects one for each request."""
-    own = list[Any]()
-    agent.root_capability.apply(own.append)
-    own += options["capabilities"]
-    needed = _needed_tools(own)
+    """Return the plan's model for a run, or None if the run keeps its own model or selects one per request."""
+    installed = list[Any]()
+    agent.root_capability.apply(installed.append)
+    installed += options["capabilities"]
+    needed = _needed_tools(installed)
     if run.is_first:
         return _plan_model(run, run.turn.model, needed) if run.turn.model else None
     model = options.get("model") or agent.model
-    if options.get("model") is None and any(getattr(one, "get_model", lambda: None)() for one in own):
+    if options.get("model") is None and any(getattr(cap, "get_model", lambda: None)() for cap in installed):
         return None
     name = await _name_in_plan(run.turn, model, needed, bool(needed))
     return _plan_model(run, name, needed, model) if name else None
 
 
 def _needed_tools(capabilities: list[Any]) -> list[Any]:
-    """The tools that only a vendor can run."""
+    """Return the native tools that the capabilities require, which only a vendor can run."""
     return [
         tool
-        for one in capabilities
-        if hasattr(one, "get_toolset") and one.get_toolset() is None
-        for tool in one.get_native_tools()
+        for cap in capabilities
+        if hasattr(cap, "get_toolset") and cap.get_toolset() is None
+        for tool in cap.get_native_tools()
         if not getattr(tool, "optional", True)
     ]
 
 
 def hosted_tools(capabilities: list[Any]) -> list[Any]:
-    """Those of them that no model of a plan has."""
-    return [one for one in _needed_tools(capabilities) if one.kind != "web_search"]
+    """Return the required native tools that no plan model supports: all except web search."""
+    return [tool for tool in _needed_tools(capabilities) if tool.kind != "web_search"]
 
 
 def _innermost(model: Any) -> Any:
@@ -152,7 +152,7 @@ async def _name_in_plan(turn: TurnLimits, model: Any, native: list[Any], needs_s
     model = _innermost(model)
     if _is_plans(model):
         return str(model.model_name)
-    if turn.is_older or any(one.kind != "web_search" for one in native):
+    if turn.is_older or any(tool.kind != "web_search" for tool in native):
         return ""
     name, url = model or "", ""
     if model is not None and not isinstance(model, str):
@@ -169,18 +169,18 @@ async def _name_in_plan(turn: TurnLimits, model: Any, native: list[Any], needs_s
 
 
 def _plan_model(run: Run, name: str, needed: list[Any], own: Any = None) -> Any:
-    """`own` is the code's model, or its name, in whose place this one answers."""
+    """Build the pydantic-ai model for the plan model `name`. `own` is the code's model, or its name, that it replaces."""
     from pydantic_ai.providers.openai import OpenAIProvider
 
     provider = OpenAIProvider(openai_client=openai_client(RunModel(run, name)))
     profile: Any = None
     if needed:
         profile = {**(provider.model_profile(name) or {}), "openai_chat_supports_web_search": True}
-    made = _plan_model_class()(
+    model = _plan_model_class()(
         name, provider=provider, settings=getattr(own, "settings", None), profile=profile
     )
-    made.own = None if _is_plans(_innermost(own)) else own
-    return made
+    model.own = None if _is_plans(_innermost(own)) else own
+    return model
 
 
 @functools.cache
@@ -191,7 +191,7 @@ def _plan_model_class() -> Any:
         own: Any = None
 
         def unsupported_native_tool_settings(self, native_tool: Any) -> frozenset[str]:
-            """The plan's model obeys or refuses those of a search itself."""
+            """Allow all web search settings, since the plan's model applies or refuses them itself."""
             is_search = native_tool.kind == "web_search"
             return frozenset() if is_search else super().unsupported_native_tool_settings(native_tool)
 
@@ -204,10 +204,10 @@ def _plan_model_class() -> Any:
                     settings = dict(settings or {})
                     if settings.get("openai_include_web_search_sources"):
                         raise not_given("openai_include_web_search_sources")
-                    given = {
-                        name: one for name, one in vars(tool).items() if name not in ("kind", "optional")
+                    fields = {
+                        name: value for name, value in vars(tool).items() if name not in ("kind", "optional")
                     }
-                    search = {"web_search_options": search_options(given)}
+                    search = {"web_search_options": search_options(fields)}
                     settings["extra_body"] = {**(settings.get("extra_body") or {}), **search}
             return settings, parameters
 
@@ -220,7 +220,7 @@ def _own_model_class() -> Any:
     from pydantic_ai.models.wrapper import WrapperModel
 
     class OwnModel(WrapperModel):
-        """The code's model, to which the plan's has given way. Its answers are recorded whole."""
+        """Wraps the code's own model as the fallback for the plan's model. Each answer is recorded in one piece."""
 
         def __init__(self, wrapped: Any, run: Run, step: int) -> None:
             super().__init__(wrapped)
@@ -254,7 +254,7 @@ def _own_model_class() -> Any:
 
 def _asked(step: int, messages: Any) -> Any:
     parts = messages[-1].parts
-    return [step, [getattr(one, "content", "") for one in parts if one.part_kind != "system-prompt"]]
+    return [step, [getattr(part, "content", "") for part in parts if part.part_kind != "system-prompt"]]
 
 
 # Tools ------------------------------------------------------------------------------------------------------------------
@@ -262,7 +262,7 @@ def _asked(step: int, messages: Any) -> Any:
 
 @functools.cache
 def guard_class() -> Any:
-    """A capability of pydantic-ai that takes the author's own tools and toolsets through the guard."""
+    """Return the pydantic-ai capability class that sends the author's own tools and toolsets through the guard."""
     from pydantic_ai.capabilities import AbstractCapability
 
     @dataclass
@@ -270,26 +270,26 @@ def guard_class() -> Any:
         run: Run
         has_plan_model: bool = False
         output: Any = None  # The `output_type` of the run.
-        unapproved: set[str] = field(default_factory=set)  # Ids of calls.
+        unapproved: set[str] = field(default_factory=set)  # The ids of the calls that need approval.
         told: defaultdict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
 
         async def prepare_tools(self, ctx: Any, tool_defs: Any) -> Any:
             return tool_defs if self.run.turn.has_tools else []
 
         async def prepare_model_request(self, ctx: Any, request_context: Any) -> Any:
-            """Catch a model that a selector, a fallback or `override` has put in."""
+            """Replace or report a model that was substituted by a selector, a fallback or `override`."""
             turn, model = self.run.turn, _innermost(request_context.model)
             is_settled = _is_plans(model) or isinstance(request_context.model, _own_model_class())
             if is_settled or model.system in WITHOUT_VENDOR:
                 return request_context
-            asked = request_context.model_request_parameters
-            local = {getattr(one, "unless_native", None) for one in asked.function_tools}
+            params = request_context.model_request_parameters
+            local = {getattr(tool, "unless_native", None) for tool in params.function_tools}
             needed = [
-                one
-                for one in asked.native_tools
-                if not getattr(one, "optional", True) and one.unique_id not in local
+                tool
+                for tool in params.native_tools
+                if not getattr(tool, "optional", True) and tool.unique_id not in local
             ]
-            if name := await _name_in_plan(turn, model, asked.native_tools, bool(needed)):
+            if name := await _name_in_plan(turn, model, params.native_tools, bool(needed)):
                 request_context.model = _plan_model(self.run, name, needed, model)
             else:
                 ungoverned(turn, f"model {model.model_name}", "no model of the plan serves it")
@@ -313,7 +313,7 @@ def guard_class() -> Any:
             raise RetryModelRequest(_own_model_class()(own, self.run, ctx.run_step))
 
         async def handle_deferred_tool_calls(self, ctx: Any, *, requests: Any) -> Any:
-            """Let calls go on to `wrap_tool_execute`, which has them approved; ask the caller for external results."""
+            """Pass deferred calls on to `wrap_tool_execute`, which gets them approved. Ask the caller for external results."""
             turn = self.run.turn
             if not turn.is_adapted and not (turn.is_recorded and self.has_plan_model and requests.approvals):
                 return None
@@ -329,7 +329,7 @@ def guard_class() -> Any:
         async def wrap_output_process(
             self, ctx: Any, *, output_context: Any, output: Any, handler: Any
         ) -> Any:
-            """Run an output function once."""
+            """Run an output function as a recorded step, so that a replay does not repeat it."""
             if not output_context.has_function or ctx.partial_output:
                 return await handler(output)
             with self.run.entered():
@@ -349,15 +349,15 @@ def guard_class() -> Any:
 
         async def _execute(self, ctx: Any, call: Any, tool_def: Any, args: Any, handler: Any) -> Any:
             turn, is_first = self.run.turn, self.run.is_first
-            of_model = (one.tool_call_id for one in getattr(ctx.messages[-1], "tool_calls", ()))
+            of_model = (part.tool_call_id for part in getattr(ctx.messages[-1], "tool_calls", ()))
             if is_first and turn.is_chat and call.tool_call_id in of_model:
-                await self.told[call.tool_call_id].wait()  # The log must have a call before it acts.
+                await self.told[call.tool_call_id].wait()  # The chat log must record the call first.
             needs_approval = call.tool_call_id in self.unapproved
             if is_first and call.tool_name in turn.tools and not needs_approval:
                 return await handler(args)
             function, final = Function(tool_def.parameters_json_schema), args
             if not args.keys() <= function.schema.get("properties", args).keys():
-                function = Function({})  # The schema is that of its only parameter, a model.
+                function = Function({})  # The schema describes the tool's single pydantic parameter.
             function = function._replace(doc=tool_def.description or "")
             correction, note = turn.correction(call.tool_name, args)
             if correction:
@@ -377,24 +377,24 @@ def guard_class() -> Any:
 
 def _shared(ctx: Any, name: str) -> list[Any]:
     tool = ctx.tool_manager.tools.get(name)
-    while hasattr(tool, "source_tool"):  # That of a combined toolset.
+    while hasattr(tool, "source_tool"):  # Unwrap the tool of a combined toolset.
         tool = tool.source_tool
     call = getattr(tool, "call_func", None)
     return [CodeOf(getattr(getattr(call, "__self__", None), "function", None))]
 
 
 async def _validated(ctx: Any, name: str, arguments: dict[str, Any]) -> tuple[Any, str]:
-    """Corrected arguments as the tool takes them, or the objection of its validators."""
+    """Validate corrected arguments. Return them in the tool's types, or None and the validation error."""
     from pydantic_ai import ModelRetry
 
     tool = ctx.tool_manager.tools[name]
     try:
-        found = tool.args_validator.validate_python(arguments, context=ctx.validation_context)
-        if tool.args_validator_func and inspect.isawaitable(check := tool.args_validator_func(ctx, **found)):
+        valid = tool.args_validator.validate_python(arguments, context=ctx.validation_context)
+        if tool.args_validator_func and inspect.isawaitable(check := tool.args_validator_func(ctx, **valid)):
             await check
     except (ValueError, ModelRetry) as error:
         return None, str(error) or repr(error)
-    return found, ""
+    return valid, ""
 
 
 def _noted(result: Any, note: str) -> Any:
@@ -406,11 +406,11 @@ def _noted(result: Any, note: str) -> Any:
 
 
 def _as_read(result: Any) -> Any:
-    """The result of a tool in the plain values that pydantic-ai would send, unless it has files or is a `ToolReturn`."""
+    """Return a tool's result as the plain values that pydantic-ai would send, or `TYPED` for files and `ToolReturn`."""
     from pydantic_ai import messages
 
     parts = result if isinstance(result, list) else [result]
-    if any(isinstance(one, messages.ToolReturn | messages.BinaryContent | messages.FileUrl) for one in parts):
+    if any(isinstance(p, messages.ToolReturn | messages.BinaryContent | messages.FileUrl) for p in parts):
         return TYPED
     try:
         return messages.tool_return_ta.dump_python(result, mode="json", by_alias=True)

@@ -1,4 +1,6 @@
-"""Rules 2 and 4 of `aip/v2` for a framework's tools: one that has raised may have acted, so an equal call gets its error."""
+"""Applies rules 2 and 4 of `aip/v2` to a framework's tools: a tool that raised may have had an effect, so an identical call
+gets the same error instead of running again.
+"""
 
 from __future__ import annotations
 
@@ -14,30 +16,32 @@ from ..runtime.transcripts import typed_values
 from ..runtime.turns.own_effect import has_failed
 from ..runtime.turns.repeated_tools import unlisted
 
-# With these exceptions a tool of pydantic-ai asks to be called again.
+# A pydantic-ai tool raises these exceptions to ask to be called again.
 _CALL_AGAIN = frozenset({"ModelRetry", "ToolRetryError", "ApprovalRequired", "CallDeferred"})
 
 
 class RaisedTools:
-    """The calls of one attempt that have raised, by the digests of their names and arguments.
+    """The tool calls that raised during one attempt, by the digest of their name and arguments.
 
-    A replay skips the calls within a node. So `around` gives the records of the calls that run now, which get each such call too.
+    A replay skips the calls inside a finished node. So each error is also added to the records of the enclosing calls, which
+    `around` returns.
     """
 
     def __init__(
         self, repeatable: Sequence[str] | None, around: Callable[[], Iterable[dict[str, Any]]]
     ) -> None:
         self._around = around
-        self._repeatable = repeatable  # None lets all tools be repeated.
+        self._repeatable = repeatable  # None means that every tool may be repeated.
         self._errors: dict[str, Exception] = {}
-        self.texts: dict[str, str] = {}  # A model reads these for the calls of other agents.
+        # The error texts for failed calls to other agents, as the model reads them.
+        self.texts: dict[str, str] = {}
 
     def note_call(self, call: str, error: AIPError) -> None:
         if may_have_acted(error):
             self.restore({call: error_text(error) + NOT_REPEATED})
 
     def restore(self, recorded: dict[str, Any]) -> None:
-        """Take note of the calls in the record of a call around them."""
+        """Remember the errors stored in a record, and copy them to the records of the enclosing calls."""
         for call, error in recorded.items():
             if isinstance(error, str):
                 self.texts[call] = error
@@ -47,7 +51,7 @@ class RaisedTools:
             record.update(recorded)
 
     def marking(self, tool: str, run: Callable[[], Awaitable[Any]]) -> Callable[[], Awaitable[Any]]:
-        """Wrap a tool, so that its exception is on record as one that may have acted."""
+        """Wrap a tool so that its exceptions are marked as possibly having had an effect."""
 
         async def marked() -> Any:
             try:
@@ -61,7 +65,7 @@ class RaisedTools:
 
     @contextmanager
     def remembering(self, call: str) -> Iterator[None]:
-        """Raise the exception of an equal call, or keep that of the call within."""
+        """Raise the error of an earlier identical call, if any. Otherwise run the block and remember its error."""
         if call in self._errors:
             raise self._errors[call]
         try:

@@ -8,7 +8,7 @@
                           changes: `fields` under `aip/v2` (`declared_context.py`), `context` and `globals` under `aip/v1`
     None                  the call runs again in a replay, and the calls within it are replayed
 
-An exception is the error of the step, and has MORE as an attribute.
+An exception is recorded as the step's error, and carries MORE as an attribute.
 """
 
 from __future__ import annotations
@@ -31,26 +31,28 @@ from ..runtime.turns.turn import CURRENT
 from .open_transactions import Transaction
 
 ATTRIBUTE = "aip_record"
-SHOWN_CHARS_MAX = 500  # Of a result that is recorded with its types, for people.
+SHOWN_CHARS_MAX = 500  # The length of the human-readable preview of a result that is recorded with its types.
 FOR_RULES_BYTES_MAX = 64 * 1024
 _FRAMEWORKS = ("agents.", "langchain", "langgraph", "pydantic_ai", "aip.")
-TYPED, AGAIN = NotImplemented, object()  # Results of `as_read`: record it with its types; run the call again.
+# `as_read` returns `TYPED` to record a result with its types, or `AGAIN` to rerun the call in a replay.
+TYPED, AGAIN = NotImplemented, object()
 _RECORDABLE = "let it give data: JSON-like values, dataclasses or pydantic models, of up to a few MiB"
 
 _RUNNING: ContextVar[RecordedCall | None] = ContextVar("aip_recorded_call", default=None)
-SEND: ContextVar[Callable[[list[Any]], None]] = ContextVar("aip_graph_send")  # Of the graph's task at work.
-OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to another agent anyway.
-OF_WORKSPACE = "aip_workspace"  # Likewise, if that agent is the workspace.
+# Writes to the channels of the running graph task.
+SEND: ContextVar[Callable[[list[Any]], None]] = ContextVar("aip_graph_send")
+OF_AN_AGENT = "aip_tool"  # This metadata key marks a tool whose call is already a message to another agent.
+OF_WORKSPACE = "aip_workspace"  # This metadata key marks a tool that only calls the workspace.
 
 
 def running_call(contexts: ContextRules) -> RecordedCall | None:
-    """The call of this turn within which the calling code runs."""
+    """Return the recorded call of this turn that the calling code is running inside, if any."""
     call = _RUNNING.get()
     return call if call is not None and call.contexts is contexts else None
 
 
 class RecordedCall:
-    """One call, in one attempt. `roots` are the objects that it may change; without `is_recorded` none is watched."""
+    """One call in one attempt. `roots` are the objects that it may change; they are watched only if `is_recorded`."""
 
     def __init__(
         self,
@@ -68,8 +70,8 @@ class RecordedCall:
         self.changes: CallChanges = contexts.of_call(name, what, roots, self.parent and self.parent.changes)
         self.used: Counter[str] = Counter()
         self.sent: list[Any] = []
-        self.raised: dict[str, Any] = {}  # These calls within it have raised (`raised_tools.py`).
-        self.results: list[Any] = []  # Its result, if it has run in this attempt.
+        self.raised: dict[str, Any] = {}  # The nested calls that raised (`raised_tools.py`).
+        self.results: list[Any] = []  # Holds the result if the call ran in this attempt.
         self.failure: Exception | None = None
         self.is_tool = is_tool
         self._run, self._as_read, self._is_recorded = run, as_read, is_recorded
@@ -92,7 +94,7 @@ class RecordedCall:
             return self._record(self.results[0]) if self._is_recorded else None
         except Exception as error:
             self.failure = error
-            vars(error).pop(ATTRIBUTE, None)  # It may be that of a call within this one.
+            vars(error).pop(ATTRIBUTE, None)  # The attribute may belong to a nested call.
             if self.results or isinstance(error, ENDS_THE_ATTEMPT) or not (more := self._more()):
                 raise
             if self._can_carry(error, more):
@@ -106,7 +108,7 @@ class RecordedCall:
             self.changes.drop()
 
     def outcome(self, record: list[Any] | None, skipped: Callable[[dict[str, Any]], None]) -> Any:
-        """The result of the call, whether it has run or is replayed. `skipped` gets the record of a replayed one."""
+        """Return the call's result, whether it ran or was replayed. `skipped` receives the record of a replayed call."""
         if self.failure is not None:
             raise self.failure
         if self.results:
@@ -156,7 +158,7 @@ class RecordedCall:
             more["sent"] = self.sent and {"value": tree_of(self.sent)}
         except InvalidPayload as error:
             more["sent"] = {"lost": error.message}
-        return {name: one for name, one in more.items() if one}
+        return {name: value for name, value in more.items() if value}
 
     def _record(self, result: Any) -> list[Any] | None:
         if (read := self._as_read(result)) is AGAIN:
@@ -166,16 +168,19 @@ class RecordedCall:
             with suppress(InvalidPayload):
                 codec.encode(record := [read, more] if more else [read])
                 return record
-        shown = str(getattr(result, "content", result))[:SHOWN_CHARS_MAX] if self.is_tool else None
+        preview = str(getattr(result, "content", result))[:SHOWN_CHARS_MAX] if self.is_tool else None
         try:
             return _fitted(
-                [shown, {**more, "value": tree_of([result]), **(_for_rules(result) if self.is_tool else {})}]
+                [
+                    preview,
+                    {**more, "value": tree_of([result]), **(_for_rules(result) if self.is_tool else {})},
+                ]
             )
         except InvalidPayload as error:
             return [None, {"lost": error.message}]
 
     def _can_carry(self, error: Exception, more: dict[str, Any]) -> bool:
-        """Whether the record of an exception keeps its attributes. Those of a sandbox do not."""
+        """Return whether the recorded exception can carry `more` as an attribute. In a sandbox it cannot."""
         if CURRENT.get() is None or (isinstance(error, AIPError) and not self.is_tool):
             return False
         try:
@@ -185,11 +190,11 @@ class RecordedCall:
 
 
 def _for_rules(result: Any) -> dict[str, Any]:
-    """The key `json` of a record. Objects of a framework get none, since they may stand for an error."""
+    """Return the `json` entry of a record. A framework's own objects get none, since they may represent an error."""
     from pydantic_core import to_json
 
     parts = result if isinstance(result, list | tuple) else [result]
-    if not any(type(one).__module__.startswith(_FRAMEWORKS) for one in parts):
+    if not any(type(part).__module__.startswith(_FRAMEWORKS) for part in parts):
         with suppress(ValueError, InvalidPayload, RecursionError):
             if len(text := to_json(result)) <= FOR_RULES_BYTES_MAX:
                 return {"json": text.decode()}

@@ -1,10 +1,10 @@
-"""Fits the requests of a framework into its model's window (`model_input/window.py`). The framework keeps all of its messages.
+"""Fits a framework's requests into the model's context window (`model_input/window.py`). The framework keeps all its messages.
 
-A view follows from the messages and from the room that is known. A graph's record of a request is found by its digest, and a
-repeated attempt skips the nodes that have learnt the room. So each task or loop records the room that it begins with.
+A view is determined by the messages and the known window size (`Room`). A graph's recorded request is looked up by its digest,
+and a retry skips the nodes that discovered the window size. So each task or loop records the size that it starts with.
 
-The model's calls of `read_more`, and of the tools for linked files (`model_input/reading_tools.py`), are answered here;
-the framework does not see them.
+The model's calls of `read_more` and of the tools for linked files (`model_input/reading_tools.py`) are answered here, and the
+framework never sees them.
 """
 
 from __future__ import annotations
@@ -23,32 +23,32 @@ from ..models.input.tool_list import ends_the_ask
 from ..models.input.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
 from ..runtime.durable.turn_keys import Scope
 
-SMALL_BYTES = 8_192  # A smaller request is cut only after a refusal, and needs no record of the room.
-READS_MAX = 50  # Before one answer: the longest result has so many pages.
+SMALL_BYTES = 8_192  # Smaller requests are only cut after a refusal, so the window size is not recorded.
+READS_MAX = 50  # The most reads before one answer; this is the page count of the longest result.
 
 
 @dataclass(slots=True)
 class Room:
-    """The bytes that fit into the model's window; 0 if that is not known."""
+    """The size of the model's context window in bytes; 0 if unknown."""
 
     size_bytes: int = 0
 
 
 @dataclass(slots=True)
 class Views:
-    """The views of one turn. `room` is the agent's, and outlasts it."""
+    """Creates the request views of one turn. `room` belongs to the agent and outlives the turn."""
 
     ctx: Context
     capped: Container[str]
     library: Library
     prompt: str = ""
     room: Room = field(default_factory=Room)
-    first_prompt: str | None = None  # The next two fields are for the requests that begin with it.
+    first_prompt: str | None = None  # `has_gap` and `greeting` apply to requests that begin with this prompt.
     has_gap: bool = False
     greeting: str = ""
-    is_cut: bool = False  # The limit of output tokens has ended the latest answer.
-    _rooms: dict[str, Room] = field(default_factory=dict)  # By scope.
-    _reads: dict[str, list[Message]] = field(default_factory=dict)  # Of the agent's loop.
+    is_cut: bool = False  # Whether the latest answer hit the output token limit.
+    _rooms: dict[str, Room] = field(default_factory=dict)  # The window size, by scope.
+    _reads: dict[str, list[Message]] = field(default_factory=dict)  # The reads made in the agent's own loop.
 
     async def of(self, arguments: Mapping[str, Any], scope: Scope) -> View:
         async def known() -> int:
@@ -60,15 +60,15 @@ class Views:
                 await (self.ctx.step("aip.window", known) if turn_of(self.ctx).is_durable else known())
             )
         view = View(self, arguments, self._rooms.get(name, Room()), self._reads if scope.single else {})
-        first = next((one.get("content") for one in arguments["messages"] if one["role"] == "user"), "")
+        first = next((msg.get("content") for msg in arguments["messages"] if msg["role"] == "user"), "")
         if first == self.first_prompt:
-            # Any other request is found by its digest, and records of earlier releases have no greeting.
+            # Other requests are looked up by digest, and records of earlier releases have no greeting.
             view.begin_with(self.has_gap, self.greeting if scope.single else "")
         return view
 
 
 class View:
-    """One request. `reads` has what the model has read on in, by the id of the tool call that it made next."""
+    """One request, fitted to the window. `reads` holds the model's earlier reads, by the id of the tool call that followed."""
 
     def __init__(
         self, views: Views, arguments: Mapping[str, Any], room: Room, reads: dict[str, list[Message]]
@@ -77,10 +77,10 @@ class View:
         self._read: list[Message] = []
         self._tools: list[Any] = arguments.get("tools", [])
         self.messages: list[Message] = []
-        for one in arguments["messages"]:
+        for message in arguments["messages"]:
             self.messages += [
-                *(reads.get(one["tool_calls"][0]["id"], ()) if one.get("tool_calls") else ()),
-                one,
+                *(reads.get(message["tool_calls"][0]["id"], ()) if message.get("tool_calls") else ()),
+                message,
             ]
         views.library.note(self.messages)
         names = [tool["function"]["name"] for tool in self._tools]
@@ -107,7 +107,7 @@ class View:
         return {**self._arguments, **more, "messages": self._window.messages()}
 
     def shortened(self, error: AIPError) -> bool:
-        """Whether the request, refused with `error`, is to be sent again with less in it."""
+        """Shorten the request if `error` says that it was too long, and return whether to send it again."""
         if error.code != "model.too_long":
             return False
         refused = self._window.size_bytes()
@@ -115,14 +115,14 @@ class View:
         return self._window.fit(self._room.size_bytes) or bool(self._window.shorten())
 
     async def reads_on(self, answer: Mapping[str, Any], sent: Sequence[Message]) -> bool:
-        """Take the model's answer, and return whether it is to be asked again with the text that it has asked for."""
+        """Serve any read calls in the model's answer, and return whether the model must be called again with their results."""
         if not answer.get("instead_of") and not _has_files(sent):
             room = room_bytes(answer, self._window.size_bytes(), self._arguments.get("max_output_tokens"))
             self._room.size_bytes = room or self._room.size_bytes
             self._views.room.size_bytes = self._room.size_bytes or self._views.room.size_bytes
         calls = answer["tool_calls"]
-        own = {*self._reading, *[READ] * self._may_read()} if len(self._read) < 2 * READS_MAX else set()
-        if all(call["name"] not in own for call in calls):
+        readers = {*self._reading, *[READ] * self._may_read()} if len(self._read) < 2 * READS_MAX else set()
+        if all(call["name"] not in readers for call in calls):
             if calls and self._read:
                 self._reads[calls[0]["id"]] = self._read
             return False
@@ -130,14 +130,14 @@ class View:
             {**raw, "id": call["id"]}
             for raw, call in zip(answer["message"]["tool_calls"], calls, strict=True)
         ]
-        asked = {**answer["message"], "tool_calls": named}
+        message = {**answer["message"], "tool_calls": named}
         results = [
             {"role": "tool", "tool_call_id": call["id"], "content": await self._result(call)}
             for call in calls
         ]
-        self._read += [asked, *results]
-        self.messages += [asked, *results]
-        self._window.add_round(asked, results)
+        self._read += [message, *results]
+        self.messages += [message, *results]
+        self._window.add_round(message, results)
         self._window.fit(self._room.size_bytes)
         return True
 
@@ -165,10 +165,10 @@ class View:
 
 
 def _has_files(messages: Sequence[Message]) -> bool:
-    """Pictures and files have far fewer tokens than bytes, so that sizes say nothing."""
+    """Return whether messages contain pictures or files, whose byte size says nothing about their token count."""
     lists = (
-        one["content"]
-        for one in messages
-        if one["role"] != "assistant" and isinstance(one.get("content"), list)
+        msg["content"]
+        for msg in messages
+        if msg["role"] != "assistant" and isinstance(msg.get("content"), list)
     )
     return any(part.get("type") != "text" for parts in lists for part in parts)

@@ -1,11 +1,11 @@
 """Limits of one turn: what a framework may do while it works for an AIP agent, and what ends it.
 
-Everything that leaves a framework passes through `TurnLimits`: its questions to the plan's models (`chat`, `chat_stream`), its
-calls of other agents (`call_tool`), and those of the author's own tools (`own_tool`). Each is a message of this agent, so the
-guard, the budget, the deadline, the audit log and a kill order apply to it. Nodes and callbacks are steps (`once`).
+Every call that leaves a framework passes through `TurnLimits`: requests to the plan's models (`chat`, `chat_stream`), calls to
+other agents (`call_tool`), and calls of the author's own tools (`own_tool`). Each is a message from this agent, so the guard,
+the budget, the deadline, the audit log and kill orders apply to it. Nodes and callbacks are recorded steps (`once`).
 
-The hooks in each framework (`runtime/turns/frameworks.py`) find these limits by the turn that their caller works for, at any
-depth. `agent_of` only makes them beforehand, with the model, the tools and the budget of its agent.
+The hooks in each framework (`runtime/turns/frameworks.py`) look up these limits through the current turn, at any depth.
+`agent_of` merely creates them in advance, with its agent's model, tools and budget.
 
     a call of another agent                                     its model reads
     is answered                                                 the answer
@@ -13,12 +13,12 @@ depth. `agent_of` only makes them beforehand, with the model, the tools and the 
     fails                                                       `error: …`
     ends in a budget, a kill, a cancellation, a doubt           nothing: the turn ends with that error
 
-Frameworks catch exceptions: to retry, to fall back, to let their model explain them away. So an error that ends the turn is kept:
-every later call raises it again, and the caller gets it, whatever the framework answers after it. In a capability of the
-author's own, it ends the outermost `Run`, and the code around that may catch it.
+Frameworks catch exceptions to retry, to fall back, or to let their model explain them away. So an error that ends the turn is
+remembered: every later call raises it again, and the caller gets it regardless of what the framework answers afterwards. In the
+author's own capability, the error ends only the outermost `Run`, and the surrounding code may catch it.
 
-Frameworks keep only the fields of OpenAI's format. The fields that an endpoint wants back beside its answers (`ExtraFields`) and
-the pictures of tools are kept here and put into the next question.
+Frameworks keep only the fields of OpenAI's format. The extra fields that an endpoint expects back (`ExtraFields`) and the
+pictures returned by tools are stored here and added to the next request.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ from .turn_loop import LoopBlocked as LoopBlocked
 from .turn_loop import TurnLoop
 
 CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends earlier.
-APPROVAL = Approval("role:operator")  # As for a rule that names no approvers.
+APPROVAL = Approval("role:operator")  # The same default as for a rule that names no approvers.
 NO_TOOLS = "no tool may be used for this answer"
 USAGE = ("tokens", "usd_micro", "requests", "input_tokens", "output_tokens")
 
@@ -82,7 +82,7 @@ _HELD: ContextVar[asyncio.Lock | None] = ContextVar("aip_workspace_order", defau
 
 
 def current_context() -> Context:
-    """The context of the current turn: for the author's own tools and nodes, in threads of a framework too."""
+    """Return the current turn's context. Call this from your own tools and nodes, including in a framework's threads."""
     turn = current_turn()
     if turn is None:
         raise UsageError(
@@ -94,7 +94,7 @@ def current_context() -> Context:
 
 
 def governed_turn() -> TurnLimits | None:
-    """The limits of the turn that the calling code works for; None outside of turns."""
+    """Return the limits of the current turn, or None outside a turn."""
     turn = current_turn()
     if turn is None or turn.keys.task is None:
         return None
@@ -105,7 +105,7 @@ def governed_turn() -> TurnLimits | None:
 
 
 def current_turn_limits() -> TurnLimits:
-    """The same for models and tools that were made before there was a turn, and work only within one."""
+    """Return the limits of the current turn, or raise `UsageError` outside a turn. Used by models and tools built earlier."""
     limits = governed_turn()
     if limits is None:
         raise UsageError(
@@ -117,19 +117,19 @@ def current_turn_limits() -> TurnLimits:
 
 @dataclass(slots=True, eq=False)
 class Run:
-    """One run of a framework's agent or graph. `roots` has its context and those of the runs around it."""
+    """One run of a framework's agent or graph. `roots` holds its context and the contexts of the enclosing runs."""
 
     turn: TurnLimits
     outer: Run | None
     roots: Sequence[Any]
-    is_first: bool  # It is the agent that `agent_of` was given.
+    is_first: bool  # Whether this is the run of the agent passed to `agent_of`.
     number: int
     transaction: Transaction
     ended: AIPError | None = None
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Let the code within, and the tasks that it starts, belong to this run."""
+        """Make this the current run for the enclosed code and the tasks that it starts."""
         token = _RUN.set(self)
         try:
             yield
@@ -143,7 +143,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class RunModel:
-    """A model of the plan as one run asks it: what `openai_client` needs of a turn."""
+    """A plan model bound to one run. It provides the two methods that `openai_client` needs."""
 
     run: Run
     model: str
@@ -156,7 +156,7 @@ class RunModel:
 
 
 class NotRun(Exception):
-    """A tool of the author was refused or cut off. Its text is for the model."""
+    """A call of the author's tool was refused or cut off. The message is meant for the model."""
 
     def __init__(self, error: AIPError) -> None:
         super().__init__(error_text(error))
@@ -164,7 +164,7 @@ class NotRun(Exception):
 
 
 def timeless_digest(value: Any) -> str:
-    """A digest of an input without the ids of its messages and without today's times, which differ in each attempt."""
+    """Return a digest of an input that ignores message ids and today's timestamps, which differ in each attempt."""
     from pydantic_core import to_jsonable_python
 
     def bare(one: Any) -> Any:
@@ -174,7 +174,7 @@ def timeless_digest(value: Any) -> str:
         return [bare(item) for item in one] if isinstance(one, list) else one
 
     try:
-        plain = to_jsonable_python(value, bytes_mode="base64", fallback=lambda one: type(one).__name__)
+        plain = to_jsonable_python(value, bytes_mode="base64", fallback=lambda obj: type(obj).__name__)
         text = msgspec.json.encode(bare(plain), order="deterministic").decode()
     except (ValueError, TypeError, RecursionError):
         text = type(value).__name__
@@ -183,7 +183,7 @@ def timeless_digest(value: Any) -> str:
 
 
 def _plain(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments of a tool as values of a message, for the guard; other objects as their text."""
+    """Convert a tool's arguments to JSON values for the guard. Other objects become their text."""
     from pydantic_core import to_jsonable_python
 
     plain: dict[str, Any] = to_jsonable_python(dict(arguments), serialize_unknown=True, bytes_mode="base64")
@@ -191,7 +191,10 @@ def _plain(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class TurnLimits:
-    """One turn in which a framework works. `model` is that of `agent_of`; "" in other turns, and with a client of its own."""
+    """Governs a framework during one turn.
+
+    `model` is the model given to `agent_of`; it is "" in other turns, and if the agent has its own client.
+    """
 
     def __init__(
         self,
@@ -204,34 +207,35 @@ class TurnLimits:
         turn = turn_of(ctx)
         self._is_one_loop = is_one_loop
         self.ctx = ctx
-        self.context: Any = ctx  # The application's, in the turn of an `agent_of`.
+        self.context: Any = ctx  # In an `agent_of` turn, this becomes the application's own context.
         self.model = model
         self.tools = tools
         self.ended: AIPError | None = None
         self.extra_fields = ExtraFields()
         self.library = Library(ctx, tools)
-        self.left_out: dict[str, None] = {}  # Of linked files, by the answers of the models.
+        self.left_out: dict[str, None] = {}  # Notices about content that was left out, such as linked files.
         self.views = Views(ctx, tools, self.library)
         self.pictures = Pictures()
         self.used: Counter[str] = Counter(tokens=0, usd_micro=0, requests=0)  # Usage of the plan's models.
-        # For a chat: in more detail, and with the answers that the framework has from earlier attempts.
+        # Usage for a chat: it has more units, and includes the answers that the framework kept from earlier attempts.
         self.spent: Counter[str] = Counter()
-        self.is_adapted = False  # The turn is that of an `agent_of`.
+        self.is_adapted = False  # Whether the turn belongs to an `agent_of` agent.
         self.is_chat = False
-        self.earlier: list[Exchange] = []  # The turns of a chat before this one.
-        self.state: dict[str, Any] = {}  # What the agent has kept at the end of those.
+        self.earlier: list[Exchange] = []  # The earlier turns of the chat.
+        self.state: dict[str, Any] = {}  # The state that the agent saved after the earlier turns.
         self.has_tools = True  # False under `tool_choice: none`.
-        self.approval = APPROVAL  # For what the framework wants approved.
-        # An earlier release has begun this work, and its records have only the calls that were governed then.
+        self.approval = APPROVAL  # Who decides the framework's approval requests.
+        # True if an earlier release began this work. Its records contain only the calls that that release governed.
         self.is_older: bool = getattr(turn, "is_older", False)
         self.is_recorded = turn.is_durable and not self.is_older
         self.keeps_threads = (
-            False  # A checkpointer resumes the graph of `agent_of`, whose nodes are no steps.
+            False  # If true, a checkpointer resumes the `agent_of` graph, and its nodes are not steps.
         )
-        self.asks_caller = False  # The interrupts of a graph are questions to the caller.
-        self.threads: set[tuple[Any, ...]] = set()  # Of checkpointers, to which this attempt has written.
-        self.guarded: Counter[str] = Counter()  # The calls of the author's tools, by name.
-        self.runs = 0  # Of frameworks, that have begun.
+        self.asks_caller = False  # Whether a graph's interrupts become questions to the caller.
+        # The checkpointer threads that this attempt has written to.
+        self.threads: set[tuple[Any, ...]] = set()
+        self.guarded: Counter[str] = Counter()  # The number of guarded calls of each of the author's tools.
+        self.runs = 0  # The number of framework runs started so far.
         self.keys = turn.keys
         assert self.keys.task is not None
         self.loop = TurnLoop(self.keys.task.get_loop())
@@ -244,7 +248,8 @@ class TurnLimits:
             lambda: (call.raised for call in (self.running.lineage() if self.running else ())),
         )
         self._other_views: dict[str, Views] = {}
-        self._admitted: defaultdict[str, list[Scope]] = defaultdict(list)  # By the digest of a call.
+        # The admitted scopes, by call digest.
+        self._admitted: defaultdict[str, list[Scope]] = defaultdict(list)
         self._handed: dict[str, tuple[str, str, RecordedCall | None]] = {}  # Admitted calls, by their ids.
         self._is_first_due = False
         self._workspace_order = asyncio.Lock()
@@ -254,11 +259,11 @@ class TurnLimits:
         return self.is_adapted and not self.model
 
     def activate(self) -> None:
-        """Make these the limits of the turn of an `agent_of`."""
+        """Install this object as the limits of the current `agent_of` turn."""
         self.keys.adapter, self.is_adapted = self, True
 
     def run(self, context: Any, *others: Any) -> Run:
-        """Begin a run of a framework with the application's context. Only `aip/v1` follows the `others`."""
+        """Begin a framework run with the application's context. Only `aip/v1` tracks changes to the `others`."""
         try:
             self.contexts.start(context)
         except UsageError as error:
@@ -269,7 +274,7 @@ class TurnLimits:
         return Run(self, outer, roots, is_first, self.runs, Transaction(context))
 
     def expect_first_run(self) -> None:
-        """Take the next run for that of the agent of `agent_of`."""
+        """Treat the next run as the run of the agent passed to `agent_of`."""
         self._is_first_due = True
 
     def _run(self) -> Run | None:
@@ -277,13 +282,13 @@ class TurnLimits:
         return run if run is not None and run.turn is self else None
 
     def branch(self) -> tuple[object, ...]:
-        """The path of the author's task that runs now, the same in each attempt."""
+        """Return the path of the author's currently running asyncio task, which is the same in every attempt."""
         branches = self.keys.branches
         return branches.position()[1] if branches is not None and asyncio._get_running_loop() else ()
 
     @contextmanager
     def unchanged_context(self) -> Iterator[None]:
-        """Stop at a change of the context by a node that a checkpointer would skip."""
+        """Stop the work if a node changes the context, since a checkpointer would skip that node on resume."""
         is_watched = self.keeps_threads and self.context is not self.ctx
         call = self.contexts.of_call("", "a node", [self.context], None) if is_watched else None
         if call is not None:
@@ -304,19 +309,19 @@ class TurnLimits:
 
     @property
     def running(self) -> RecordedCall | None:
-        """The tool, node or callback within which the calling code runs."""
+        """The tool, node or callback that the calling code is running inside."""
         return running_call(self.contexts)
 
     def go_on_from(self, earlier: list[Exchange]) -> None:
-        """Make this the turn of a chat, after these."""
+        """Mark this as a chat turn that follows the `earlier` exchanges."""
         self.is_chat, self.earlier = True, earlier
         for message in model_messages(earlier):
             if message["role"] == "assistant" and has_extra(message):
                 self.extra_fields.add(message)
 
     def history(self) -> History:
-        """The earlier turns as messages of chat completions, without extra fields. Results have the names of their tools."""
-        names, found = {}, []
+        """Return the earlier turns as chat completion messages without extra fields. Tool results include their tool's name."""
+        names, messages = {}, []
         for message in model_messages(self.earlier):
             plain = {"role": message["role"], "content": message["content"] or ""}
             for call in message.get("tool_calls") or ():
@@ -327,13 +332,13 @@ class TurnLimits:
                 names[call["id"]] = function["name"]
             if id := message.get("tool_call_id"):
                 plain |= {"tool_call_id": id, "name": names.get(id, "")}
-            found.append(plain)
-        return found
+            messages.append(plain)
+        return messages
 
     def extra_of(self, answer: Any) -> dict[str, Any]:
-        """The fields that the endpoint wants back beside this answer in later turns."""
-        kept = self.extra_fields.of({"text": answer, "tool_calls": []}) if isinstance(answer, str) else None
-        return {name: value for name, value in (kept or {}).items() if name not in ("role", "content")}
+        """Return the extra fields that the endpoint expects back with this answer in later turns."""
+        stored = self.extra_fields.of({"text": answer, "tool_calls": []}) if isinstance(answer, str) else None
+        return {name: value for name, value in (stored or {}).items() if name not in ("role", "content")}
 
     def on_loop(self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
         return self.loop.run(work)
@@ -347,7 +352,7 @@ class TurnLimits:
     async def chat(
         self, arguments: Mapping[str, Any], model: str = "", run: Run | None = None
     ) -> dict[str, Any]:
-        """Ask a model of the plan. Takes and returns what `ModelAgent.chat` does."""
+        """Call one of the plan's models. The arguments and result are those of `ModelAgent.chat`."""
 
         async def answered() -> dict[str, Any]:
             (answer,) = [part async for part in self._asked(arguments, model, run, streamed=False)]
@@ -358,7 +363,7 @@ class TurnLimits:
     def chat_stream(
         self, arguments: Mapping[str, Any], model: str = "", run: Run | None = None
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Ask it for a stream: `{"delta"}` again and again, and the answer last."""
+        """Stream from one of the plan's models: yield `{"delta"}` parts, then the complete answer."""
         parts = self._asked(arguments, model, run, streamed=True)
         return parts if self.loop.is_here else self.loop.parts(parts)
 
@@ -409,7 +414,7 @@ class TurnLimits:
                 return
 
     def call_tool(self, name: str, arguments: Mapping[str, Any]) -> Awaitable[str]:
-        """Call the capability behind an offered name, and return what the model reads of it."""
+        """Call the capability offered as the tool `name`, and return the result text for the model."""
         return self.loop.run(self._call_tool(name, arguments))
 
     async def _call_tool(self, name: str, arguments: Mapping[str, Any]) -> str:
@@ -419,7 +424,7 @@ class TurnLimits:
         tool = self.tools[name]
         if text := self._raised.texts.get(digest(name, arguments)):
             return text
-        # Equal for the same call of the same task, so that a retry does not repeat effects.
+        # The key is the same for the same call of the same task, so that a retry does not repeat effects.
         key = f"{self.ctx.idempotency_key}:{self.keys.numbered(digest(name, arguments))}"
         self.keys.model_calls[key] = tool.read(arguments)
 
@@ -444,7 +449,7 @@ class TurnLimits:
 
     @asynccontextmanager
     async def in_order(self, is_of_workspace: bool) -> AsyncIterator[None]:
-        """Run the tools of the workspace one by one, as they were started: a model writes a script and runs it in one answer."""
+        """Run workspace tools one at a time, in starting order, since a model may write a script and run it in one answer."""
         if not is_of_workspace or not self.loop.is_here or _HELD.get() is self._workspace_order:
             yield
             return
@@ -457,9 +462,9 @@ class TurnLimits:
                     _HELD.reset(token)
 
     async def call_workspace(self, capability: str, arguments: Mapping[str, Any]) -> Any:
-        """Call the workspace for a framework's own tool. An error that ends the turn does so even if it is caught."""
+        """Call the workspace on behalf of a framework's own tool. A fatal error ends the turn even if the tool catches it."""
         self.check()
-        if self.is_adapted and all(one.agent != WORKSPACE for one in self.tools.values()):
+        if self.is_adapted and all(tool.agent != WORKSPACE for tool in self.tools.values()):
             self.stop(no_workspace())
         key = f"{self.ctx.idempotency_key}:{self.keys.numbered(digest(capability, arguments))}"
         try:
@@ -483,12 +488,12 @@ class TurnLimits:
         return True
 
     def correction(self, name: str, arguments: Mapping[str, Any]) -> tuple[Correction | None, str]:
-        """An approver's correction of the call that `own_tool` gets next, and the note for the end of its result."""
-        if not (known := in_force(self.ctx.labels)):
+        """Return an approver's correction for the next `own_tool` call, if any, and the note to append to its result."""
+        if not (corrections := in_force(self.ctx.labels)):
             return None, ""
         admitted = self._admitted.get(call := digest(name, _plain(arguments)))
         key = f"{self.ctx.idempotency_key}:{admitted[0].name if admitted else self.keys.upcoming(call)}"
-        return next((one for one in known if one.key == key), None), note_for_model(self.ctx.labels, key)
+        return next((c for c in corrections if c.key == key), None), note_for_model(self.ctx.labels, key)
 
     async def own_tool(
         self,
@@ -501,20 +506,20 @@ class TurnLimits:
         roots: Sequence[Any] = (),
         is_of_model: bool = True,
     ) -> Any:
-        """Run a tool of the author as a call of this agent, and return its result or raise its exception.
+        """Run one of the author's tools as a guarded call of this agent, and return its result or raise its exception.
 
-        A repeated attempt gets `as_read(result)`, of which the model must read the same (`recorded_call.py` has two exceptions),
-        and the changes to `roots` and to the context. Raises `NotRun` if the guard or an approver refuses it.
+        A replay returns `as_read(result)`, which must look the same to the model (`recorded_call.py` has two exceptions), and
+        restores the changes to `roots` and to the context. Raises `NotRun` if the guard or an approver refuses the call.
         """
-        given = _plain(arguments)
+        plain = _plain(arguments)
         if is_of_model and (around := self._run()) is not None:
             function = (function or Function())._replace(group=around.number)
-        admitted = self._admitted.get(digest(name, given))
-        scope = admitted.pop(0) if admitted else Scope(self.keys.numbered(digest(name, given)))
+        admitted = self._admitted.get(digest(name, plain))
+        scope = admitted.pop(0) if admitted else Scope(self.keys.numbered(digest(name, plain)))
         if not (function and function.only_delegates):
             run = self._raised.marking(name, run)
         call = self._call(scope, f"tool {name}", roots, run, as_read, is_tool=True)
-        return await self.loop.run(self._guarded(name, given, scope, call, needs_approval, function))
+        return await self.loop.run(self._guarded(name, plain, scope, call, needs_approval, function))
 
     async def _guarded(
         self,
@@ -544,7 +549,8 @@ class TurnLimits:
                     raise call.failure from call.failure.__cause__
                 if isinstance(error, StepsDiverged):
                     raise
-                if not call.results and error.__cause__ is not None:  # Its exception in an earlier attempt.
+                # The tool raised this in an earlier attempt.
+                if not call.results and error.__cause__ is not None:
                     call.replayed(error.__cause__, self._skipped)
                     if may_have_acted(error):
                         mark_acted(error.__cause__)
@@ -559,35 +565,39 @@ class TurnLimits:
         needs_approval: bool = False,
         function: Function | None = None,
     ) -> None:
-        """Take a call through the guard that the author's code is about to make. Raises `NotRun`.
+        """Pass a call that the author's code is about to make through the guard. Raise `NotRun` if it is refused.
 
-        If it is then made by a framework's tool, that has the same key, and so the same approval.
+        If a framework's tool then makes the call, it uses the same key and therefore the same approval.
         """
-        given = _plain(arguments)
-        scope = Scope(self.keys.numbered(digest(name, given)))
+        plain = _plain(arguments)
+        scope = Scope(self.keys.numbered(digest(name, plain)))
         call = self._call(scope, f"tool {name}", (), _admitted, str, is_tool=True)
         admission = (function or Function())._replace(only_admits=True)
-        await self.loop.run(self._guarded(name, given, scope, call, needs_approval, admission))
+        await self.loop.run(self._guarded(name, plain, scope, call, needs_approval, admission))
         if not (function and function.correction):
-            self._admitted[digest(name, given)].append(scope)
+            self._admitted[digest(name, plain)].append(scope)
 
     async def admit(self, answer: Mapping[str, Any], but: Sequence[str] = ()) -> None:
-        """Apply the rules to the tool calls of an answer that the author's code will carry out by itself."""
-        calls = [one for one in answer["tool_calls"] if one["name"] not in (*but, *self.tools)]
+        """Apply the rules to the tool calls in an answer that the author's code will execute itself."""
+        calls = [call for call in answer["tool_calls"] if call["name"] not in (*but, *self.tools)]
         if calls and not self.is_older:
             await self.apply_rules(calls)
             await self.note_handed(calls)
-            for one in calls if self.is_recorded else ():
-                self._handed[one["id"]] = (
-                    one["name"],
-                    digest(one["name"], _plain(_arguments_of(one))),
+            for call in calls if self.is_recorded else ():
+                self._handed[call["id"]] = (
+                    call["name"],
+                    digest(call["name"], _plain(_arguments_of(call))),
                     self.running,
                 )
 
     async def apply_rules(self, calls: Sequence[Mapping[str, Any]]) -> None:
-        """A refusal ends the run: no model can be told of it, and code that caught it would go on as if the call had failed."""
+        """Pass the calls through the guard.
+
+        A refusal ends the run, since no model can be told about it, and code that caught it would continue as if the call had
+        merely failed.
+        """
         outcomes = await asyncio.gather(
-            *(self.approve(one["name"], _arguments_of(one)) for one in calls), return_exceptions=True
+            *(self.approve(call["name"], _arguments_of(call)) for call in calls), return_exceptions=True
         )
         for outcome in filter(None, outcomes):
             if isinstance(outcome, NotRun):
@@ -595,13 +605,13 @@ class TurnLimits:
             raise outcome
 
     async def note_handed(self, calls: Sequence[Mapping[str, Any]], number: int = 0) -> None:
-        """Record that the author's code gets these calls, so that a replay knows that they may have been made."""
-        if names := [one["name"] for one in calls if one["name"] not in self.tools]:
+        """Record that the author's code received these calls, so that a replay knows that they may have run."""
+        if names := [call["name"] for call in calls if call["name"] not in self.tools]:
             await self.once(handed_name(number, names), "the calls of a model", _admitted, str)
 
     async def _note_by_hand(self, messages: History) -> None:
-        """Tell the recorder of a call that the asking code has carried out itself. A replay of that code repeats it."""
-        answered = [one.get("tool_call_id") or "" for one in messages] if self._handed else []
+        """Record that the code now calling the model executed a tool call itself. A replay of that code repeats the call."""
+        answered = [msg.get("tool_call_id") or "" for msg in messages] if self._handed else []
         handed = [self._handed.pop(id) for id in answered if id in self._handed]
         for name, call, within in handed:
             if self._admitted.get(call) and within is self.running:
@@ -618,7 +628,7 @@ class TurnLimits:
         scope: str = "",
         kind: str = CALLBACK,
     ) -> Any:
-        """Run a node or a callback as a step, which a replay knows by `name` and its order. `scope` names its effects."""
+        """Run a node or callback as a recorded step, identified by `name` and its order. `scope` names its effects."""
         if not self.is_recorded:
             return await run()
         step = self.keys.numbered(kind + re.sub(r"[^\w.]", "_", name))
@@ -673,12 +683,12 @@ class TurnLimits:
             self.stop(error)
 
     def stop(self, error: AIPError) -> NoReturn:
-        """End the work with this error, whatever its code catches."""
+        """End the work with this error, even if the author's code catches it."""
         self.keys.refusal = self.keys.refusal or error
         raise error
 
     def check_can_wait(self, tool: str) -> None:
-        """End the turn if it could not go on after a wait for a person. A graph has its thread for that."""
+        """End the turn if it could not resume after waiting for a person. A graph can always resume from its thread."""
         if self._is_one_loop and not self.model:
             self._end(cannot_wait(tool))
 
@@ -700,27 +710,28 @@ class TurnLimits:
         return self if self.is_adapted else run
 
     def _scope(self, arguments: Mapping[str, Any], run: Run | None) -> Scope:
-        """Name a request so that a replay finds its answer, though its instructions may have the time in them."""
+        """Return the scope under which a replay finds this request's answer, even if the instructions contain the time."""
         here = self.keys.scope()
         if self._is_one_loop and not here.name and (self.is_older or (run is not None and run.is_first)):
             return Scope(self.keys.numbered("model"), single=True)
         if not self.is_recorded or (self.keeps_threads and self.running is None):
             return here
-        said = [one for one in arguments["messages"] if one.get("role") not in ("system", "developer")]
-        name = f"{LIKE}{timeless_digest([len(said), said[:1], said[-1:]])}"
+        dialog = [msg for msg in arguments["messages"] if msg.get("role") not in ("system", "developer")]
+        name = f"{LIKE}{timeless_digest([len(dialog), dialog[:1], dialog[-1:]])}"
         return Scope(f"{here.name}/{name}" if here.name else name, single=True)
 
     def _request(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         messages = self.pictures.shown([*map(self._with_mark, arguments["messages"])])
         request = {**arguments, "messages": messages}
         if not self.has_tools and "tools" in request:
-            request.setdefault("tool_choice", "none")  # A call that the framework demands may be its output.
+            # A forced tool call may be the framework's structured output.
+            request.setdefault("tool_choice", "none")
         if self._budget:
             request["limit"] = {unit: max(0, most - self.used[unit]) for unit, most in self._budget.items()}
         return request
 
     def _with_mark(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
-        """A picture from `read_file` of deepagents as that of any tool: most endpoints take none within a result."""
+        """Treat a picture from deepagents' `read_file` like any tool's picture, since most endpoints reject one in a result."""
         match message:
             case {"role": "tool", "name": "read_file", "content": [{"image_url": {"url": str(url)}}]}:
                 return {**message, "content": self.pictures.result_text(url)}
@@ -735,7 +746,7 @@ class TurnLimits:
         return answer
 
     def _skipped(self, record: Mapping[str, Any]) -> None:
-        """Take over what the calls within a replayed call have used and raised."""
+        """Restore the usage and the errors of the calls nested in a replayed call."""
         if "used" in record:
             self._count(record["used"])
         self._raised.restore(record.get("raised_within", {}))

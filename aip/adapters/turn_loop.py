@@ -1,4 +1,4 @@
-"""Brings the calls of a framework to the event loop of their turn: from threads, and from the loops of `run_sync`."""
+"""Runs a framework's calls on their turn's event loop, when they come from threads or from the loops of `run_sync`."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ from ..errors import UsageError
 from ..runtime.current_turn import TURNS
 
 LOOK_S = 0.25
-BLOCKED_S = 2.0  # Code of the turn that keeps the loop for so long is taken to wait for the calling thread.
+# A task of the turn that blocks the loop this long is assumed to be waiting for the calling thread.
+BLOCKED_S = 2.0
 
 T = TypeVar("T")
 Later = Callable[[], Awaitable[Any]]
 
 
 class LoopBlocked(UsageError):
-    """Synchronous code asks for something that needs the event loop, which that code keeps from running."""
+    """Synchronous code made a call that needs the event loop, while itself blocking that loop."""
 
     code = "adapter.loop_blocked"
     default_hint = (
@@ -34,11 +35,11 @@ class LoopBlocked(UsageError):
 
 
 class CutOff(asyncio.CancelledError):
-    """The work for which a thread waits was cancelled, as it is when its turn begins to wait for a person."""
+    """The work that a thread was waiting for was cancelled, for example because its turn began to wait for a person."""
 
 
 class TurnLoop:
-    """The event loop of a turn."""
+    """Submits work to a turn's event loop from any thread or loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -51,7 +52,7 @@ class TurnLoop:
         return asyncio._get_running_loop() is self._loop
 
     def close(self) -> None:
-        """Cancel what threads still wait for. The threads themselves cannot be cancelled."""
+        """Cancel the work that threads are still waiting for. The threads themselves cannot be cancelled."""
         for waiting in list(self._waiting):
             waiting.cancel()
 
@@ -71,7 +72,7 @@ class TurnLoop:
         return await asyncio.wrap_future(self._submit(work))
 
     def back_here(self, function: Later) -> Later:
-        """`function` for the turn's loop to await, while it runs on the caller's."""
+        """Wrap `function` so that it runs on the caller's loop while the turn's loop awaits it."""
         if self.is_here:
             return function
         here = asyncio.get_running_loop()
@@ -82,7 +83,7 @@ class TurnLoop:
         return lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(awaited(), here))
 
     async def parts(self, parts: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
-        """Read a stream of the turn's loop from another one."""
+        """Iterate, from another event loop, over a stream that runs on the turn's loop."""
 
         async def following() -> list[T]:
             async for part in parts:
@@ -90,17 +91,17 @@ class TurnLoop:
             return []
 
         try:
-            while found := await self.run(following()):
-                yield found[0]
+            while batch := await self.run(following()):
+                yield batch[0]
         finally:
             self.soon(_closed(parts))
 
     def from_thread(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run on the loop what synchronous code asks for, and wait for it. Raises `LoopBlocked`."""
+        """Run `work` on the turn's loop and block until it ends. Raise `LoopBlocked` if that would deadlock."""
         return _result(self._submit(work))
 
     def around(self, function: Callable[[], Any], work: Callable[[Later], Coroutine[Any, Any, T]]) -> T:
-        """As `from_thread`, for work that calls `function`. That runs in this thread, as it would without AIP."""
+        """Like `from_thread`, but `work` may call back `function`, which then runs in this thread as it would without AIP."""
         calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
         def perform(outcome: concurrent.futures.Future[Any]) -> None:
@@ -131,7 +132,7 @@ class TurnLoop:
         return waiting
 
     def is_blocked(self) -> bool:
-        """Whether the caller cannot wait for the loop: it runs on it, or a task of its turn may be waiting for its thread."""
+        """Return whether waiting for the loop could deadlock: the caller is on the loop, or the loop may be waiting for it."""
         if self.is_here:
             return True
         task = asyncio.current_task(self._loop)
@@ -152,7 +153,7 @@ def _result(waiting: concurrent.futures.Future[T]) -> T:
         return waiting.result()
     except (
         concurrent.futures.CancelledError
-    ):  # An `Exception`, for which the author's handlers of errors would run.
+    ):  # This one is an `Exception`, so it would trigger the author's error handlers.
         raise CutOff from None
 
 
@@ -166,5 +167,5 @@ def _is_of_this_turn(task: asyncio.Task[Any]) -> bool:
 
 
 async def _closed(parts: AsyncGenerator[Any, None]) -> None:
-    if not parts.ag_running:  # type: ignore[attr-defined]  # Else the cancellation of its reader ends it.
+    if not parts.ag_running:  # type: ignore[attr-defined]  # A running stream ends when its reader is cancelled.
         await parts.aclose()

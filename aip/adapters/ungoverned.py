@@ -1,4 +1,4 @@
-"""Reports or refuses what a turn does past the guard (`runtime/turns/ungoverned.py`)."""
+"""Reports or refuses the calls in a turn that bypass the guard (`runtime/turns/ungoverned.py`)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _passed: WeakKeyDictionary[TurnLimits, frozenset[str]] = WeakKeyDictionary()
 
 
 def ungoverned(turn: TurnLimits, what: str, why: str, *, of_framework: bool = True) -> None:
-    """Report that `what` is about to pass the guard, and raise if it must not. Any thread may call this."""
+    """Report that `what` is about to bypass the guard, and raise if that is forbidden. Any thread may call this."""
     of_turns.report(turn_of(turn.ctx), what, why)
     if (
         of_framework
@@ -30,5 +30,5 @@ def is_refusing(turn: TurnLimits) -> bool:
 
 
 def passed_models(turn: TurnLimits) -> frozenset[str]:
-    """The reports of frameworks about their models, which the hooks in the SDKs below them do not repeat."""
+    """Return the models that frameworks have already reported as ungoverned, so that the SDK hooks do not repeat them."""
     return _passed.get(turn, frozenset())

@@ -1,7 +1,7 @@
-"""Has the plan's models make the embeddings of `openai` and `google.genai`, on which the frameworks' classes stand.
+"""Routes the embedding requests of `openai` and `google.genai`, which the frameworks build on, to the plan's models.
 
-A request becomes as many calls of `embed` as its size needs. Each is guarded, paid for and, in durable work, recorded.
-A request that no model of the plan takes is reported or refused (`ungoverned.py`).
+A request is split into as many `embed` calls as its size requires. Each call is guarded, charged and, in durable work,
+recorded. A request that no plan model serves is reported or refused (`ungoverned.py`).
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def _hook(resource: Any, async_resource: Any, method: str, new_request: Callable
 
 
 class _Request:
-    """One request of an SDK. A subclass reads its options, and writes its reply."""
+    """One embedding request of an SDK. Each subclass parses its SDK's options and builds its reply."""
 
     def __init__(self, turn: TurnLimits, resource: Any, options: Json) -> None:
         self.turn, self.resource, self.options = turn, resource, options
@@ -85,7 +85,7 @@ class _Request:
         return await embedding_model_for(self.turn, self.name)
 
     async def arguments(self, model: Served) -> Json:
-        """The arguments of `embed` for all texts. Raises `InvalidPayload`."""
+        """Return the arguments of `embed` for all texts. Raise `InvalidPayload` for an unsupported option."""
         raise NotImplementedError
 
     def reply(self, send: Send) -> Any:
@@ -95,12 +95,12 @@ class _Request:
         return self.reply(send)
 
     def report(self) -> None:
-        """Refuse the request with its cause. One that may go out is reported on its way, like any other."""
+        """Refuse the request, with the reason, if ungoverned calls are forbidden. Otherwise it is reported when it is sent."""
         if is_refusing(self.turn):
             ungoverned(self.turn, f"model {self.name}", self.why, of_framework=False)
 
     def can_wait(self, *, is_async: bool) -> bool:
-        """Whether the caller can wait for the loop of its turn."""
+        """Return whether the caller can wait for its turn's event loop. If not, store the reason in `why`."""
         task, loop = self.turn.keys.task, self.turn.loop
         if task is None or task.done():
             self.why = "the turn that has started its task or thread has ended"
@@ -109,7 +109,7 @@ class _Request:
         return self.why == UNSERVED
 
     async def ask_plan(self) -> bool:
-        """Whether a model of the plan has made the vectors."""
+        """Get the vectors from a plan model, and return whether that succeeded."""
         if (model := await self.plan_model()) is None:
             return False
         try:
@@ -130,7 +130,7 @@ class _Request:
 
 async def _embed(turn: TurnLimits, model: str, arguments: Json) -> Any:
     turn.check()
-    # A replay knows the call by its texts alone, since the rest of the budget depends on the order of parallel calls.
+    # Identify the call without its `limit`, since the remaining budget depends on the order of parallel calls.
     scope = Scope(turn.keys.numbered(f"{EMBED}.{digest(model, arguments)}"), single=True)
     if limit := turn._request({"messages": []}).get("limit"):
         arguments = {**arguments, "limit": limit}
@@ -156,7 +156,7 @@ class _OpenAIRequest(_Request):
         return self.resource._client
 
     async def plan_model(self) -> Served | None:
-        # A name alone moves no request of `aip/v1` that can go out: its vectors might not fit into the records of its work.
+        # Under `aip/v1`, a name match does not reroute a request that can be sent: its vectors might be too large to record.
         key = self.client.api_key
         is_shared = self.turn.keys.is_explicit and key == os.environ.get("OPENAI_API_KEY")
         is_named = is_shared or key == PLACEHOLDER or is_refusing(self.turn)
@@ -167,7 +167,7 @@ class _OpenAIRequest(_Request):
     async def arguments(self, model: Served) -> Json:
         import openai
 
-        if isinstance(self.options.get("input"), Iterator):  # The code's own client may yet need it.
+        if isinstance(self.options.get("input"), Iterator):  # Keep a copy for the code's own client.
             self.options["input"] = list(self.options["input"])
         body = {
             name: value
@@ -186,7 +186,7 @@ class _OpenAIRequest(_Request):
         return {"texts": texts, **body}
 
     def reply(self, send: Send) -> Any:
-        """Have the SDK read the vectors from a transport of their own, so that its raw and streamed responses work too."""
+        """Serve the vectors to the SDK through a mock transport, so that its raw and streamed responses work too."""
         import openai
 
         is_async = isinstance(self.client, openai.AsyncOpenAI)
@@ -222,7 +222,7 @@ def _base64(vector: list[float]) -> str:
 
 
 def _decoded(token_lists: list[Any], model: str) -> list[str]:
-    """The texts of lists of tokens, which LangChain sends. Rules read texts, and the plan's model may have other tokens."""
+    """Decode the token lists that LangChain sends. Rules need text, and the plan's model may use another tokenizer."""
     try:
         encoding = importlib.import_module("tiktoken").encoding_for_model(model)
         return [encoding.decode(list(tokens)) for tokens in token_lists]
@@ -241,7 +241,7 @@ class _Body(Exception):
 
 
 class _BodyCatcher:
-    """Stands in for the SDK's client, since only the SDK knows which of its many forms of `contents` make one vector."""
+    """A fake SDK client that captures the request body, since only the SDK knows how `contents` splits into vectors."""
 
     vertexai = False
 
@@ -274,7 +274,7 @@ class _GeminiRequest(_Request):
             for name in request.keys() - {"model", "content"}:  # The SDK gives all texts the same settings.
                 arguments[GEMINI_SETTINGS.get(name) or _refuse(name)] = request[name]
         if not embeddings.has_tasks(model["provider"], model["model"]):
-            arguments.pop("task", None)  # The plan has chosen a model that has one vector for all tasks.
+            arguments.pop("task", None)  # The plan's model produces the same vector for every task.
         return arguments
 
     def reply(self, send: Send) -> Any:

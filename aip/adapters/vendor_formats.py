@@ -1,7 +1,7 @@
-"""The three formats in which the vendors' SDKs ask a model, as requests to a model of the plan and as its answers. Pure.
+"""Translates the three request formats of the vendors' SDKs to calls of a plan model, and its answers back. Does no I/O.
 
-OpenAI's Responses and Anthropic's messages become chat completions first (`chat_completions.py`), and the same rule holds:
-whatever would change the answer and has no translation raises `InvalidPayload`, which names it.
+OpenAI's Responses and Anthropic's Messages are first converted to chat completions (`chat_completions.py`), and the same rule
+applies: any field that would change the answer and cannot be translated raises `InvalidPayload` with its name.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from .chat_completions import arguments_of, chunks, completion
 Json = dict[str, Any]
 Answer = Mapping[str, Any]
 
-RESPONSE_ID = "resp_aip_"  # No vendor knows the ids that begin so.
+RESPONSE_ID = "resp_aip_"  # The prefix of response ids made by AIP, which no vendor knows.
 
 
 class Format:
-    """One request in the format of chat completions. `arguments` are those of `chat`."""
+    """One request in chat completions format; subclasses handle the other formats. `arguments` are the arguments of `chat`."""
 
-    is_stored = False  # The vendor would keep the answer, and a later request may refer to it.
+    is_stored = False  # Whether the vendor would store the answer for later requests to refer to.
 
     def __init__(self, body: Json, earlier: dict[str, list[Json]]) -> None:
-        """`earlier` has the conversations that the turn's responses have ended, by their ids."""
+        """`earlier` maps the id of each earlier response in this turn to the conversation up to that response."""
         self.model, self._body, self._earlier = str(body.get("model")), body, earlier
         self._text = ""  # The text streamed so far.
         self.arguments = arguments_of(self._as_chat(dict(body)))
@@ -36,29 +36,29 @@ class Format:
         if body.get("web_search_options") is not None:
             _refuse("web_search_options")
         self.is_stored = bool(body.get("store"))
-        return {**body, "messages": [_chat_message(one) for one in body["messages"]]}
+        return {**body, "messages": [_chat_message(msg) for msg in body["messages"]]}
 
     def whole(self, answer: Answer) -> Json:
-        """The body of the reply."""
+        """Return the response body for a complete answer."""
         return completion(answer, self.model)
 
     def events(self, part: Answer) -> Iterator[Json]:
-        """One part of `chat_stream` as events of a streamed reply."""
+        """Convert one part of `chat_stream` to the events of a streamed response."""
         has_usage = (self._body.get("stream_options") or {}).get("include_usage")
-        return (one for one in chunks(part, self.model) if one["choices"] or has_usage)
+        return (c for c in chunks(part, self.model) if c["choices"] or has_usage)
 
     def _id(self, answer: Answer | None = None) -> str:
         return digest(self.model, {"asked": self.arguments, "text": answer and answer["text"]})[:24]
 
 
 def _chat_message(message: Json) -> Json:
-    """A message without what the SDK has added to an earlier answer."""
-    kept = {name: one for name, one in message.items() if one is not None or name == "content"}
-    if calls := kept.pop("tool_calls", None):
-        kept["tool_calls"] = [
-            _call(one["id"], one["function"]["name"], one["function"]["arguments"]) for one in calls
+    """Return a message without the fields that the SDK added to an earlier answer."""
+    fields = {name: value for name, value in message.items() if value is not None or name == "content"}
+    if calls := fields.pop("tool_calls", None):
+        fields["tool_calls"] = [
+            _call(call["id"], call["function"]["name"], call["function"]["arguments"]) for call in calls
         ]
-    return {name: one for name, one in kept.items() if name not in ("parsed", "annotations")}
+    return {name: value for name, value in fields.items() if name not in ("parsed", "annotations")}
 
 
 def _call(id: str, name: str, arguments: str) -> Json:
@@ -66,8 +66,8 @@ def _call(id: str, name: str, arguments: str) -> Json:
 
 
 def _function(tool: Json, schema: Any) -> Json:
-    given = {"name": tool["name"], "description": tool.get("description"), "strict": tool.get("strict")}
-    function = {name: one for name, one in {**given, "parameters": schema}.items() if one is not None}
+    fields = {"name": tool["name"], "description": tool.get("description"), "strict": tool.get("strict")}
+    function = {name: value for name, value in {**fields, "parameters": schema}.items() if value is not None}
     return {"type": "function", "function": function}
 
 
@@ -88,17 +88,17 @@ class Responses(Format):
         self._said: list[Json] = []
         if previous := body.pop("previous_response_id", None):
             self._said += self._earlier.get(previous) or _refuse("previous_response_id")
-        given = body.pop("input")
-        for item in [{"role": "user", "content": given}] if isinstance(given, str) else given:
+        items = body.pop("input")
+        for item in [{"role": "user", "content": items}] if isinstance(items, str) else items:
             _add_item(self._said, item)
         instructions = body.pop("instructions", None)
         body["messages"] = [*[{"role": "system", "content": instructions}] * bool(instructions), *self._said]
         body["max_tokens"] = body.pop("max_output_tokens", None)
         body["tools"] = [
-            _function(one, one.get("parameters"))
-            if one["type"] == "function"
-            else _refuse(f"tool {one['type']}")
-            for one in body.get("tools") or ()
+            _function(tool, tool.get("parameters"))
+            if tool["type"] == "function"
+            else _refuse(f"tool {tool['type']}")
+            for tool in body.get("tools") or ()
         ]
         if isinstance(choice := body.get("tool_choice"), dict):
             name = choice["name"] if choice["type"] == "function" else _refuse("tool_choice")
@@ -115,16 +115,16 @@ class Responses(Format):
     def whole(self, answer: Answer) -> Json:
         output = [self._message(answer["text"])] if answer["text"] or not answer["tool_calls"] else []
         output += [
-            {"type": "function_call", "id": f"fc_{one['id']}", "call_id": one["id"], "status": "completed"}
-            | {"name": one["name"], "arguments": one["arguments"]}
-            for one in answer["tool_calls"]
+            {"type": "function_call", "id": f"fc_{call['id']}", "call_id": call["id"], "status": "completed"}
+            | {"name": call["name"], "arguments": call["arguments"]}
+            for call in answer["tool_calls"]
         ]
-        reply, usage, said = self._response(output), answer["usage"], list(self._said)
-        if not self._body.get("stream"):  # A stream has told its id before the answer was known.
+        reply, usage, history = self._response(output), answer["usage"], list(self._said)
+        if not self._body.get("stream"):  # A stream announces its id before the answer is known.
             reply["id"] = RESPONSE_ID + self._id(answer)
         for item in output:
-            _add_item(said, item)
-        self._earlier[reply["id"]] = said
+            _add_item(history, item)
+        self._earlier[reply["id"]] = history
         reason = {"length": "max_output_tokens", "content_filter": "content_filter"}.get(answer["finish"])
         return reply | {
             "status": "incomplete" if reason else "completed",
@@ -180,7 +180,7 @@ class Responses(Format):
     def _response(self, output: list[Json]) -> Json:
         usual = {"tools": [], "tool_choice": "auto", "parallel_tool_calls": True, "metadata": {}}
         return {
-            **{name: self._body.get(name, one) for name, one in usual.items()},
+            **{name: self._body.get(name, default) for name, default in usual.items()},
             "id": RESPONSE_ID + self._id(),
             "object": "response",
             "created_at": 0,
@@ -215,7 +215,7 @@ def _item_content(content: Any) -> Any:
         image = {"url": one["image_url"], "detail": one.get("detail") or "auto"}
         return {"type": "image_url", "image_url": image}
 
-    return content if isinstance(content, str) else _content([part(one) for one in content])
+    return content if isinstance(content, str) else _content([part(item) for item in content])
 
 
 # Anthropic's messages ---------------------------------------------------------------------------------------------------
@@ -228,13 +228,13 @@ class Messages(Format):
     def _as_chat(self, body: Json) -> Json:
         system = body.pop("system", None)
         messages = [*[{"role": "system", "content": system}] * bool(system), *body["messages"]]
-        body["messages"] = [one for message in messages for one in _turn_messages(message)]
+        body["messages"] = [chat for message in messages for chat in _turn_messages(message)]
         body["stop"] = body.pop("stop_sequences", None)
         body["tools"] = [
-            _function(one, one["input_schema"])
-            if one.get("type") in (None, "custom")
-            else _refuse(f"tool {one['type']}")
-            for one in body.get("tools") or ()
+            _function(tool, tool["input_schema"])
+            if tool.get("type") in (None, "custom")
+            else _refuse(f"tool {tool['type']}")
+            for tool in body.get("tools") or ()
         ]
         if choice := body.get("tool_choice"):
             named = {"type": "function", "function": {"name": choice.get("name")}}
@@ -256,8 +256,8 @@ class Messages(Format):
     def whole(self, answer: Answer) -> Json:
         content = [{"type": "text", "text": answer["text"]}] if answer["text"] else []
         content += [
-            {"type": "tool_use", "id": one["id"], "name": one["name"], "input": _input(one)}
-            for one in answer["tool_calls"]
+            {"type": "tool_use", "id": call["id"], "name": call["name"], "input": _input(call)}
+            for call in answer["tool_calls"]
         ]
         reason = STOP_REASONS.get(answer["finish"], "tool_use" if answer["tool_calls"] else "end_turn")
         return self._message(content, reason, answer["usage"])
@@ -278,9 +278,9 @@ class Messages(Format):
         reply = self.whole(part)
         for index, block in enumerate(reply["content"]):
             if block["type"] == "tool_use":
-                given = {"type": "input_json_delta", "partial_json": json.dumps(block["input"])}
+                partial = {"type": "input_json_delta", "partial_json": json.dumps(block["input"])}
                 yield {"type": "content_block_start", "index": index, "content_block": {**block, "input": {}}}
-                yield {"type": "content_block_delta", "index": index, "delta": given}
+                yield {"type": "content_block_delta", "index": index, "delta": partial}
             yield {"type": "content_block_stop", "index": index}
         end = {"stop_reason": reply["stop_reason"], "stop_sequence": None}
         yield {"type": "message_delta", "delta": end, "usage": reply["usage"]}
@@ -306,7 +306,7 @@ class Messages(Format):
 
 
 def _turn_messages(message: Json) -> Iterator[Json]:
-    """A message of Anthropic's holds the results of tools too, which are messages of their own in chat completions."""
+    """Convert an Anthropic message to chat messages. Its tool results become separate messages."""
     role, content = message["role"], message["content"]
     parts, calls = [], []
     for block in _blocks(content):
@@ -336,15 +336,15 @@ def _block_part(block: Json) -> Json:
 
 
 def _input(call: Mapping[str, Any]) -> Json:
-    """Arguments that are no JSON object come as the guard has seen them."""
+    """Parse a call's arguments. Anything but a JSON object is wrapped in the same way as the guard saw it."""
     try:
-        found = json.loads(call["arguments"] or "{}")
+        parsed = json.loads(call["arguments"] or "{}")
     except (ValueError, RecursionError):
-        found = None
-    return found if isinstance(found, dict) else {"arguments": call["arguments"]}
+        parsed = None
+    return parsed if isinstance(parsed, dict) else {"arguments": call["arguments"]}
 
 
-# By the path of a request.
+# The format of a request, by its URL path.
 FORMATS: Mapping[str, type[Format]] = {
     "/chat/completions": Format,
     "/responses": Responses,

@@ -1,4 +1,4 @@
-"""Takes the requests of the vendors' own SDKs through the plan's models, or reports them as ungoverned.
+"""Routes the requests of the vendors' own SDKs through the plan's models, or reports them as ungoverned.
 
     within a turn, a request of `openai` or `anthropic`              is
     for a model that a pattern in `serves` matches                   answered by that model of the plan
@@ -6,11 +6,12 @@
     of a framework that has reported its model already               sent as it is
     of any other kind, and of `litellm`                              reported or refused (`ungoverned.py`), and sent as it is
 
-A name alone takes no request from a client with a key of its own, whose account is to pay, nor one whose answer the vendor is to
-keep for later requests. It does where they could not go out: without a key, in a rehearsal, and with `ungoverned: refuse`.
+A match by name alone does not reroute a request if the client has its own key, whose account should pay, or if the vendor
+should store the answer for later requests. It does reroute them when they could not be sent anyway: without a key, in a
+rehearsal, and under `ungoverned: refuse`.
 
-The hook is above the SDK's retries and time limits: the model agent has its own, and an error of AIP reaches the code as it is.
-The code carries out the tool calls of an answer by itself, so the rules are applied before it gets them.
+The hook sits above the SDK's retries and timeouts, because the model agent has its own, and AIP's errors reach the code
+unchanged. The code executes an answer's tool calls itself, so the rules are applied before it receives them.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ from .turn_limits import TurnLimits, governed_turn
 from .ungoverned import is_refusing, passed_models, ungoverned
 from .vendor_formats import FORMATS, RESPONSE_ID, Format
 
-# The hook in LangChain sees each request to a chat model. Those in the other frameworks see the requests of agents.
+# LangChain's hook sees every request to a chat model. The hooks of the other frameworks see only their agents' requests.
 LANGCHAIN_MODELS = "langchain_core.language_models.chat_models"
-LANGCHAIN_IN_THREAD = ("_generate", "_stream")  # Of a model without asynchronous forms.
+LANGCHAIN_IN_THREAD = ("_generate", "_stream")  # A model without async methods runs these in a thread.
 OTHER_MODELS = ("agents.models.", "agents.extensions.models.", "pydantic_ai.models.", "litellm.")
 
 _REPLY: ContextVar[Any] = ContextVar("reply_of_plan")
@@ -58,7 +59,7 @@ def install_anthropic(anthropic: ModuleType) -> None:
 
 
 def _install(sdk: ModuleType, *clients: type) -> None:
-    """Hook `request` in the base classes that the clients for Azure, Bedrock and Vertex share with these."""
+    """Hook `request` in the base classes of `clients`, which the Azure, Bedrock and Vertex clients share."""
     bases: list[Any] = [
         [base for base in client.__mro__ if "request" in vars(base)][-1] for client in clients
     ]
@@ -83,7 +84,7 @@ def _install(sdk: ModuleType, *clients: type) -> None:
 
     @functools.cache
     def reader(is_async: bool) -> Any:
-        """A client without a network, through which the SDK parses an answer of the plan's model as it would the vendor's."""
+        """Return an offline client, which lets the SDK parse the plan model's answer as if it came from the vendor."""
         transport = http.MockTransport(lambda _: _REPLY.get())
         local = (http.AsyncClient if is_async else http.Client)(transport=transport, trust_env=False)
         return clients[is_async](api_key="none", base_url=BASE_URL, max_retries=0, http_client=local)
@@ -104,13 +105,13 @@ def _install(sdk: ModuleType, *clients: type) -> None:
         if turn := _turn_of(self, options):
             if hasattr(self, "_copy_and_prepare"):
                 options = self._copy_and_prepare(options)
-            asked = _Request(turn, self, options)
-            if asked.format and turn.loop.is_blocked():
-                asked.why = BLOCKS
-            elif asked.format and turn.from_thread(asked.begin()):
-                with replying(asked, asked.events_in_thread):
+            intercepted = _Request(turn, self, options)
+            if intercepted.format and turn.loop.is_blocked():
+                intercepted.why = BLOCKS
+            elif intercepted.format and turn.from_thread(intercepted.begin()):
+                with replying(intercepted, intercepted.events_in_thread):
                     return send(reader(False), cast_to, options, **how)
-            asked.report()
+            intercepted.report()
         check_key(self, _model_of(options))
         if not _leaves_turn(self):
             return send(self, cast_to, options, **how)
@@ -122,13 +123,13 @@ def _install(sdk: ModuleType, *clients: type) -> None:
         if turn := _turn_of(self, options):
             if hasattr(self, "_copy_and_prepare"):
                 options = await self._copy_and_prepare(options)
-            asked = _Request(turn, self, options)
-            if asked.format and not turn.loop.is_here and turn.loop.is_blocked():
-                asked.why = BLOCKS
-            elif asked.format is not None and await turn.on_loop(asked.begin()):
-                with replying(asked, asked.events):
+            intercepted = _Request(turn, self, options)
+            if intercepted.format and not turn.loop.is_here and turn.loop.is_blocked():
+                intercepted.why = BLOCKS
+            elif intercepted.format is not None and await turn.on_loop(intercepted.begin()):
+                with replying(intercepted, intercepted.events):
                     return await send_async(reader(True), cast_to, options, **how)
-            asked.report()
+            intercepted.report()
         check_key(self, _model_of(options))
         if not _leaves_turn(self):
             return await send_async(self, cast_to, options, **how)
@@ -170,12 +171,12 @@ def _report(sdk: str, model: str, endpoint: str) -> None:
 
 
 def _leaves_turn(client: Any) -> bool:
-    """Whether a turn sends this client's request to the network, and not to a model of the plan."""
+    """Return whether this client's request is made in a turn and goes to the network instead of a plan model."""
     return not str(client.base_url).startswith(BASE_URL) and governed_turn() is not None
 
 
 def _turn_of(client: Any, options: Any) -> TurnLimits | None:
-    """The turn whose guard a request would pass unseen."""
+    """Return the current turn if this request would bypass its guard without having been reported; otherwise None."""
     turn = governed_turn() if _leaves_turn(client) else None
     return None if turn is None or _is_reported(turn, _model_of(options)) else turn
 
@@ -185,10 +186,10 @@ def _model_of(options: Any) -> str:
 
 
 def _is_reported(turn: TurnLimits, model: str) -> bool:
-    """Whether the caller is a framework's model that its own hook has let pass."""
+    """Return whether the request comes from a framework's model that the framework's own hook has already reported."""
     if not (passed := passed_models(turn)):
         return False
-    is_named = any(one.endswith((model, "of the SDK")) for one in passed)
+    is_named = any(what.endswith((model, "of the SDK")) for what in passed)
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         name = str(frame.f_globals.get("__name__"))
@@ -200,14 +201,14 @@ def _is_reported(turn: TurnLimits, model: str) -> bool:
 
 
 class _Request:
-    """One request of an SDK. It has a `format` if a model of the plan could answer it, and else the reason `why` not."""
+    """One request of an SDK. `format` is set if a plan model could answer it; otherwise `why` gives the reason."""
 
     def __init__(self, turn: TurnLimits, client: Any, options: Any) -> None:
         self._turn, self._client, self._model = turn, client, _model_of(options)
         self._sdk = type(options).__module__.partition(".")[0]
         self._path: str = options.url.partition("?")[0]
         self._plan_model = self._previous = ""
-        self.answer: dict[str, Any] = {}  # Or the first part of a stream.
+        self.answer: dict[str, Any] = {}  # The response body, or the first part of a stream.
         self.format: Format | None = None
         self.why, self.is_streamed = UNSERVED, False
         if options.method.lower() != "post" or self._path not in FORMATS:
@@ -221,7 +222,7 @@ class _Request:
 
     @property
     def _endpoint(self) -> str:
-        """The path without the ids in it."""
+        """The request path without any ids."""
         return "/" + self._path.removeprefix("/v1").lstrip("/").partition("/")[0]
 
     def _translate(self, options: Any) -> None:
@@ -235,7 +236,7 @@ class _Request:
             self.why = "AIP cannot read its request"
 
     async def begin(self) -> bool:
-        """Whether a model of the plan has answered, or has begun to."""
+        """Send the request to a plan model. Return whether that model has answered, or has begun to stream."""
         assert self.format is not None
         if not await self._choose_model():
             return False
@@ -265,7 +266,7 @@ class _Request:
         return bool(self._plan_model)
 
     def report(self) -> None:
-        """Report that the request goes out. Raises if it must not, or cannot."""
+        """Report that the request goes to the vendor. Raise if that is forbidden or impossible."""
         if self._previous.startswith(RESPONSE_ID):
             raise UsageError(
                 "previous_response_id names an answer of the plan's model, which no vendor has, and this request cannot go on "
@@ -277,7 +278,7 @@ class _Request:
         ungoverned(self._turn, what, self.why, of_framework=False)
 
     async def events(self) -> AsyncGenerator[bytes, None]:
-        """Server-sent events. Closing them early cancels the call of the model."""
+        """Yield the answer as server-sent events. Closing the stream early cancels the model call."""
         assert self.format is not None
         part: dict[str, Any] | None = self.answer
         loop = self._turn.loop
@@ -304,5 +305,5 @@ class _Request:
 
 
 def _plain(value: Any) -> Any:
-    """An object of the SDK in a request, such as a message of an earlier answer."""
+    """Serialize an SDK object found in a request, such as a message from an earlier answer."""
     return value.model_dump(mode="json", exclude_unset=True, by_alias=True)

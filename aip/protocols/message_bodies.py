@@ -1,4 +1,4 @@
-"""The requests about durable messages that `/v1` and `/acp/messages` share."""
+"""The request bodies for durable messages that `/v1` and `/acp/messages` share."""
 
 from __future__ import annotations
 

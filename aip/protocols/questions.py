@@ -1,6 +1,6 @@
-"""Questions of agents, and their answers, in protocols that have only messages for both. Pure.
+"""Represents agents' questions and their answers as messages, for protocols that have nothing else. Does no I/O.
 
-`message` is a map, as `aip.messaging.views` shows a message. Questions and answers are whole messages (`aip.Message`).
+`message` is always a dict from `aip.messaging.views`. Questions and answers are complete messages (`aip.Message`).
 """
 
 from __future__ import annotations
@@ -15,37 +15,38 @@ Json = Mapping[str, Any]
 
 
 def questions_in(message: Json) -> Sequence[Json]:
-    """The questions of a message that asks, with all their fields."""
-    found = [one for wait in message.get("waits", ()) for one in wait.get("questions", ())]
-    if not found and message["state"] == "asking":
-        found = message["error"]["details"].get("questions", [])
-    return [{"name": "", "text": "", "kind": "question", **one} for one in found]
+    """Return the open questions of a message, with defaults for any missing fields."""
+    questions = [question for wait in message.get("waits", ()) for question in wait.get("questions", ())]
+    if not questions and message["state"] == "asking":
+        questions = message["error"]["details"].get("questions", [])
+    return [{"name": "", "text": "", "kind": "question", **question} for question in questions]
 
 
 def question_of(message: Json) -> dict[str, Any]:
-    """The agent's questions as its message: their texts, and the schemas of answers that are more than a text."""
-    asked = questions_in(message)
-    parts: list[dict[str, Any]] = [{"type": "text", "text": one["text"] or one["kind"]} for one in asked]
-    schemas = {one["name"] or one["id"]: one["schema"] for one in asked if not _takes_text(one)}
+    """Build the agent's message for its open questions: their texts, plus the schemas of answers that are not plain text."""
+    questions = questions_in(message)
+    parts: list[dict[str, Any]] = [{"type": "text", "text": q["text"] or q["kind"]} for q in questions]
+    schemas = {q["name"] or q["id"]: q["schema"] for q in questions if not _takes_text(q)}
     if schemas:
         parts.append({"type": "data", "data": {"schemas": schemas}})
     return {"type": TYPE, "role": "agent", "parts": parts}
 
 
 def answers_in(asked: Sequence[Json], given: Json) -> dict[str, Any]:
-    """A client's message as the answers to questions, by their ids. Raises `InvalidPayload`.
+    """Convert a client's message to answers, by question id. Raise `InvalidPayload` if it does not match the questions.
 
-    One question is answered by the message's data, else by its text. Several are answered by an object with their names or ids.
+    A single question is answered by the message's data, or else by its text. Several need an object keyed by their names or
+    ids.
     """
     data = [part["data"] for part in given["parts"] if part["type"] == "data"]
     text = text_of(given["parts"])
     if len(asked) == 1:
         return {asked[0]["id"]: _answer(asked[0], given, data, text)}
-    names = {name: one["id"] for one in asked for name in (one["id"], one["name"]) if name}
+    names = {name: q["id"] for q in asked for name in (q["id"], q["name"]) if name}
     if not data or not isinstance(data[0], Mapping) or not set(data[0]) <= set(names):
         raise InvalidPayload(
             f"the agent asks {len(asked)} questions",
-            hint=f"answer with an object as data, with: {', '.join(one['name'] or one['id'] for one in asked)}",
+            hint=f"answer with an object as data, with: {', '.join(q['name'] or q['id'] for q in asked)}",
         )
     return {names[name]: value for name, value in data[0].items()}
 
@@ -65,12 +66,12 @@ def _answer(question: Json, given: Json, data: Sequence[Any], text: str) -> Any:
             try:
                 return int(text) if schema["type"] == "integer" else float(text)
             except ValueError:
-                return text  # The agent asks again, and says what it wants.
+                return text  # The agent will ask again, and say what it expects.
         case "object" if len(schema.get("properties", {})) == 1:
             return {next(iter(schema["properties"])): text}
     return text
 
 
 def _takes_text(question: Json) -> bool:
-    """Whether any text is an answer."""
+    """Return whether the question accepts any text as its answer."""
     return question.get("schema") in (None, {}, {"type": "string"}, MESSAGE_FIELD)

@@ -1,4 +1,4 @@
-"""Verifies webhooks, and reads their events. Pure. All four sign with HMAC-SHA256:
+"""Verifies signed webhooks and parses their events. Does no I/O. All four kinds sign with HMAC-SHA256:
 
     kind        signed                 the event's id
     standard    id.timestamp.body      `webhook-id`, or Svix's `svix-id`
@@ -6,7 +6,7 @@
     slack       v0:timestamp:body      `event_id`; of a message its channel and time, since a mention comes as two events
     github      body                   the body's digest: `X-GitHub-Delivery` is not signed, so a replay could change it
 
-Slack and GitHub also tell an app what it has done itself. An agent that answered such an *echo* would answer for ever.
+Slack and GitHub also notify an app of its own actions. An agent that answered such an *echo* would loop forever.
 
 The sources are the packages `standardwebhooks`, `stripe`, `slack-sdk`, `slack-bolt` and `@octokit/webhooks-methods`.
 """
@@ -27,9 +27,9 @@ from ..errors import Denied, InvalidPayload
 from ..governance.effects.webhook import signatures
 from ..orchestration.event_filters import NEVER_DELIVERED, SLACK_REVISIONS
 
-TOLERANCE_S = 300  # That of the vendors' packages.
-REMEMBERED_S = 7 * 86_400  # The broker knows the id of an event for at least so long.
-# An app wants to know that it has joined or left a channel, though Slack names it as the event's user.
+TOLERANCE_S = 300  # The allowed clock difference, the same as in the vendors' packages.
+REMEMBERED_S = 7 * 86_400  # The broker remembers an event's id for at least this long.
+# These events are never echoes: an app wants to know that it joined or left a channel, although it is the event's user.
 SLACK_MEMBERSHIP = ("member_joined_channel", "member_left_channel")
 
 
@@ -43,7 +43,7 @@ class SignatureRefused(Denied):
 def verified_event(
     kind: str, secret: str, headers: Mapping[str, str], body: bytes, now: float
 ) -> dict[str, Any]:
-    """The `id`, `type` and `data` of an event. Raises `SignatureRefused` and `InvalidPayload`."""
+    """Verify a webhook and return its event's `id`, `type` and `data`. Raises `SignatureRefused` or `InvalidPayload`."""
     id = _verify(kind, secret, headers, body, now)
     data = _data(body)
     named = data if isinstance(data, dict) else {}
@@ -52,7 +52,7 @@ def verified_event(
         id = named.get("id", "")
     elif kind == "slack" and isinstance(inner := named.get("event"), dict):
         id, type = named.get("event_id", ""), inner.get("type")
-        # The time of an edit or a deletion need not differ from that of its post.
+        # An edit or deletion may have the same timestamp as its post, so it keeps its `event_id`.
         if (
             type in ("message", "app_mention")
             and inner.get("ts")
@@ -60,12 +60,12 @@ def verified_event(
         ):
             id = f"{inner.get('channel')}/{inner['ts']}"
     if kind == "slack":
-        named.pop("token", None)  # Its former shared secret.
+        named.pop("token", None)  # Drop Slack's legacy shared secret.
     return {"id": str(id or hashlib.sha256(body).hexdigest()), "type": str(type or ""), "data": data}
 
 
 def is_news(kind: str, headers: Mapping[str, str], event: Mapping[str, Any]) -> bool:
-    """Whether a verified event may start work: it is neither the sender's test of the URL, nor an echo."""
+    """Return whether a verified event should start work, that is, it is neither a test of the URL nor an echo."""
     data = _mapping(event["data"])
     if kind == "slack":
         return "ssl_check" not in data and not _is_slack_echo(data)
@@ -75,7 +75,7 @@ def is_news(kind: str, headers: Mapping[str, str], event: Mapping[str, Any]) -> 
 
 
 def shows_answer(kind: str, event: Mapping[str, Any]) -> bool:
-    """Whether the sender shows the answer's body to a person. Slack does, for commands and forms: only an empty one is silent."""
+    """Return whether the sender shows our response body to a person, as Slack does for commands and forms unless it is empty."""
     return kind == "slack" and "event" not in _mapping(event["data"])
 
 
@@ -84,15 +84,15 @@ def _is_slack_echo(data: Mapping[str, Any]) -> bool:
     if event.get("type") in SLACK_MEMBERSHIP:
         return False
     if event.get("type") == "app_mention" and _edited_after_s(event) > REMEMBERED_S:
-        return True  # The edit repeats a mention whose id may be forgotten.
-    # The event of an edit or a deletion has the post, and so its author, inside.
+        return True  # The edit repeats a mention whose id the broker may have forgotten.
+    # An edit or deletion event contains the post, and with it the author.
     after, before = _mapping(event.get("message")), _mapping(event.get("previous_message"))
     post = after or before or event
     if event.get("subtype") == "message_replied" or (
         after and before and _written(after) == _written(before)
     ):
-        return True  # Slack has counted a reply, or added the preview of a link.
-    bots = [one.get("user_id") for one in _mappings(data.get("authorizations")) if one.get("is_bot")]
+        return True  # Slack only updated the reply count, or added a link preview.
+    bots = [auth.get("user_id") for auth in _mappings(data.get("authorizations")) if auth.get("is_bot")]
     if post.get("user") and post["user"] in bots:
         return True
     app = post.get("app_id") or _mapping(post.get("bot_profile")).get("app_id")
@@ -107,13 +107,13 @@ def _edited_after_s(post: Mapping[str, Any]) -> float:
 
 
 def _written(post: Mapping[str, Any]) -> list[Any]:
-    """The parts of a Slack post that are its author's."""
-    attachments = [one for one in _mappings(post.get("attachments")) if "from_url" not in one]
+    """Return the parts of a Slack post that its author wrote, without link previews."""
+    attachments = [item for item in _mappings(post.get("attachments")) if "from_url" not in item]
     return [post.get("text"), post.get("blocks"), post.get("files"), attachments]
 
 
 def _is_github_echo(headers: Mapping[str, str], data: Mapping[str, Any]) -> bool:
-    """Only the webhook of a GitHub App says whose it is, and only comments and issues name the app that wrote them."""
+    """Return whether our own GitHub App caused the event. This is detectable only for an app's comments and issues."""
     if headers.get("x-github-hook-installation-target-type") != "integration":
         return False
     app = _mapping(_mapping(data.get("comment") or data.get("issue")).get("performed_via_github_app"))
@@ -126,30 +126,30 @@ def _mapping(value: Any) -> Mapping[str, Any]:
 
 
 def _mappings(value: Any) -> list[Mapping[str, Any]]:
-    return [_mapping(one) for one in value] if isinstance(value, list) else []
+    return [_mapping(item) for item in value] if isinstance(value, list) else []
 
 
 def _verify(kind: str, secret: str, headers: Mapping[str, str], body: bytes, now: float) -> str:
-    """Returns the id, where a signed header has one."""
+    """Check the signature, or raise `SignatureRefused`. Return the event id if a signed header contains it, else ""."""
 
     def digest(before: str) -> str:
         return hmac.digest(secret.encode(), before.encode() + body, "sha256").hex()
 
     id = ""
     if kind == "github":
-        given, wanted = [headers.get("x-hub-signature-256", "")], [f"sha256={digest('')}"]
+        received, wanted = [headers.get("x-hub-signature-256", "")], [f"sha256={digest('')}"]
     elif kind == "slack":
         at = _recent(headers.get("x-slack-request-timestamp", ""), now)
-        given, wanted = [headers.get("x-slack-signature", "")], ["v0=" + digest(f"v0:{at}:")]
+        received, wanted = [headers.get("x-slack-signature", "")], ["v0=" + digest(f"v0:{at}:")]
     elif kind == "stripe":
-        given = headers.get("stripe-signature", "").split(",")
-        at = _recent(next((one[2:] for one in given if one.startswith("t=")), ""), now)
+        received = headers.get("stripe-signature", "").split(",")
+        at = _recent(next((part[2:] for part in received if part.startswith("t=")), ""), now)
         wanted = ["v1=" + digest(f"{at}.")]
     else:
         prefix = "webhook" if "webhook-id" in headers else "svix"
         id, stamp, signed = (headers.get(f"{prefix}-{name}", "") for name in ("id", "timestamp", "signature"))
-        given, wanted = signed.split(), signatures(secret, id, _recent(stamp, now), body).split()
-    if not any(hmac.compare_digest(one.encode(), own.encode()) for one in given for own in wanted):
+        received, wanted = signed.split(), signatures(secret, id, _recent(stamp, now), body).split()
+    if not any(hmac.compare_digest(sig.encode(), valid.encode()) for sig in received for valid in wanted):
         raise SignatureRefused(f"the request has no valid signature of the kind {kind}")
     return id
 
@@ -161,7 +161,7 @@ def _recent(stamp: str, now: float) -> int:
 
 
 def _data(body: bytes) -> Any:
-    """By the content, since `Content-Type` is not signed. GitHub and Slack also send forms."""
+    """Parse the body as JSON or, for GitHub and Slack, as a form. `Content-Type` is ignored, since it is not signed."""
     with suppress(ValueError, RecursionError):
         if not re.match(rb"\w+=", body):
             return msgspec.json.decode(body.removeprefix(b"\xef\xbb\xbf"))

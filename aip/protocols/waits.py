@@ -1,6 +1,6 @@
-"""Messages that wait for an approval or a time, in words for the client of a protocol. Pure.
+"""Explains to a protocol's client why a message waits for an approval or a time. Does no I/O.
 
-`message` is a map, as `aip.messaging.views` shows a message.
+`message` is always a dict from `aip.messaging.views`.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from ..runtime.waits import how_to_resolve
 
 Json = Mapping[str, Any]
 
-SLEEP_WAITED_S_MAX = 30.0  # A request waits out a shorter sleep. Many clients give up after a minute.
+SLEEP_WAITED_S_MAX = 30.0  # The longest sleep that a request waits out. Many clients time out after a minute.
 
 
 def reason_of(message: Json) -> str:
-    """Why a message waits, and what ends that; "" if it is neither held nor scheduled."""
+    """Explain why a message waits and what will end the wait. Return "" unless it is held or scheduled."""
     if message["state"] == "scheduled":
         return f"The work sleeps until {_moment(message['due_at'])}, and then continues by itself."
     if message["state"] != "held":
         return ""
-    return "\n\n".join(_reason(message, one) for one in message.get("waits") or [message["approval"]])
+    return "\n\n".join(_reason(message, wait) for wait in message.get("waits") or [message["approval"]])
 
 
 def _reason(message: Json, asked: Json) -> str:
     if asked.get("kind") == "question":
-        return "\n".join(f"The agent asks: {one.get('text', '')}" for one in asked["questions"])
+        return "\n".join(f"The agent asks: {question.get('text', '')}" for question in asked["questions"])
     if asked.get("kind") == "restored":
         return f"{asked['question']}\nThe work continues if an operator releases it."
     if asked.get("kind") == "doubt":
@@ -40,7 +40,7 @@ def _reason(message: Json, asked: Json) -> str:
 
 
 def sleeps_long(message: Json) -> bool:
-    """Whether a request that waits for the outcome should return the message as it is."""
+    """Return whether a message sleeps so long that a blocking request should return it unfinished."""
     return bool(
         message["state"] == "scheduled" and message["due_at"] - message["changed_at"] > SLEEP_WAITED_S_MAX
     )

@@ -2,5 +2,5 @@
 
 import os
 
-# AIP traces the calls. The SDK reads this when it is imported.
+# AIP traces the calls itself, so turn off the SDK's tracing. The SDK reads this variable on import.
 os.environ.setdefault("OTEL_INSTRUMENTATION_A2A_SDK_ENABLED", "false")

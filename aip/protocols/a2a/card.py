@@ -1,7 +1,7 @@
-"""Agent cards of A2A 1.0: what a client reads before it sends an agent its first message. Pure.
+"""Builds A2A 1.0 agent cards, which a client reads before it sends an agent its first message. Does no I/O.
 
-A card is made of a type's manifest: each capability is a skill, whose id a client may name in its message's metadata. It has no
-empty members, so that its canonical JSON is the same for every reader (A2A 1.0, 8.4.1).
+A card is built from an agent type's manifest: each capability is a skill, whose id a client may put in its message's metadata.
+A card has no empty members, so that every reader computes the same canonical JSON (A2A 1.0, 8.4.1).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ...models.input.model_tools import DOC_CHARS_MAX, cut
 PATH, VERSION, LEGACY = "/a2a", "1.0", "0.3"
 WELL_KNOWN = "/.well-known/agent-card.json"
 BINDINGS = ("JSONRPC", "HTTP+JSON")  # The first one is preferred.
-SCOPE = "a2a"  # Of keys that are limited to scopes.
+SCOPE = "a2a"  # The scope that a scoped API key needs for A2A.
 TEXT, JSON = "text/plain", "application/json"
 
 Json = dict[str, Any]
@@ -25,10 +25,10 @@ FILES = ("application/pdf", "image/*", "application/octet-stream")
 
 
 def agent_card(name: str, manifest: Mapping[str, Any], url: str, *, version: str = "1") -> Json:
-    """The card of a type of agents at the gateway `url`."""
+    """Build the card for an agent type served by the gateway at `url`."""
     place = f"{url}{PATH}/{name}"
-    skills = [_skill(name, skill, said) for skill, said in sorted(manifest["capabilities"].items())]
-    inputs = (one.get("input", {}).get("properties", {}) for one in manifest["capabilities"].values())
+    skills = [_skill(name, skill, spec) for skill, spec in sorted(manifest["capabilities"].items())]
+    inputs = (cap.get("input", {}).get("properties", {}) for cap in manifest["capabilities"].values())
     return {
         "name": name,
         "description": _text(manifest.get("doc"), name),
@@ -48,13 +48,13 @@ def agent_card(name: str, manifest: Mapping[str, Any], url: str, *, version: str
 
 
 def sign_card(card: Mapping[str, Any], key: SigningKey, *readings: Mapping[str, Any]) -> Json:
-    """The card with the signature of a platform, whose `did:key` names the key.
+    """Return the card signed with the platform's key, which is identified by its `did:key`.
 
-    `readings` get a signature each: they are what is left of the card for clients that drop members before they verify.
+    Each of the `readings` gets a signature too. A reading is the card as seen by a client that drops members before verifying.
     """
     unsigned = {name: value for name, value in card.items() if name != "signatures"}
     method = method_of(did_of(key.public_key()))
-    return {**unsigned, "signatures": [sign_jws(one, key, method) for one in (unsigned, *readings)]}
+    return {**unsigned, "signatures": [sign_jws(form, key, method) for form in (unsigned, *readings)]}
 
 
 def _skill(agent: str, name: str, said: Mapping[str, Any]) -> Json:

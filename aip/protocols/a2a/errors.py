@@ -1,7 +1,7 @@
-"""Errors in the forms of A2A 1.0 (9.5, 11.6). Pure.
+"""Converts AIP's errors to the error formats of A2A 1.0 (9.5, 11.6). Does no I/O.
 
-Errors that the protocol has a name for are raised as the SDK's. All others, such as a refusal by policy or a quota, keep AIP's
-code, as the reason of an `ErrorInfo` of the domain `aip`:
+Errors that the protocol defines are raised as the SDK's exceptions. All others, such as a refusal by policy or quota, keep
+AIP's code as the reason of an `ErrorInfo` in the domain `aip`:
 
     JSON-RPC      an error of JSON-RPC, whose `data` has the `ErrorInfo`
     HTTP+JSON     the status of the same error in `/v1`, and a `google.rpc.Status` with the `ErrorInfo`
@@ -23,10 +23,10 @@ from ...errors import AIPError, ErrorRecord, InvalidPayload, NotFound, UserError
 from ...messaging.content import UnfitContent
 
 INVALID_REQUEST, INTERNAL = -32_600, -32_603  # JSON-RPC 2.0, section 5.1.
-CONTENT_TYPE = {415: -32_005}  # A2A 1.0, 5.4: of a body, as of a part.
+CONTENT_TYPE = {415: -32_005}  # A2A 1.0, 5.4: the code for an unsupported content type of a body or part.
 ERROR_INFO = "type.googleapis.com/google.rpc.ErrorInfo"
 DOMAIN = "aip"
-STATUSES = {  # The name of the code that each HTTP status stands for (google.rpc.Code).
+STATUSES = {  # The `google.rpc.Code` name for each HTTP status.
     400: "INVALID_ARGUMENT",
     401: "UNAUTHENTICATED",
     403: "PERMISSION_DENIED",
@@ -46,7 +46,7 @@ Json = dict[str, Any]
 
 
 def named(error: AIPError, *, about_task: bool = False) -> A2AError | None:
-    """The protocol's own error for this one, if it has one. `about_task`: the request names a task."""
+    """Return the A2A error that corresponds to `error`, if any. `about_task` says that the request names a task."""
     if isinstance(error, NotFound) and about_task:
         return TaskNotFoundError()
     if isinstance(error, UnfitContent):
@@ -61,11 +61,11 @@ def internal(error: AIPError) -> A2AError:
 
 
 def rpc_error(error: BaseException, status: int, id: str | int | None = None) -> Json:
-    """An error of JSON-RPC. `status`: that of the same error in `/v1`."""
+    """Build a JSON-RPC error response. `status` is the HTTP status that the same error has in `/v1`."""
     record = to_record(error)
     code = CONTENT_TYPE.get(status, INVALID_REQUEST if status < 500 else INTERNAL)
-    said = {"code": code, "message": record.message, "data": [_info(record)]}
-    return {"jsonrpc": "2.0", "id": id, "error": said}
+    body = {"code": code, "message": record.message, "data": [_info(record)]}
+    return {"jsonrpc": "2.0", "id": id, "error": body}
 
 
 def http_error(error: BaseException, status: int) -> Json:
@@ -80,8 +80,8 @@ def _info(record: ErrorRecord) -> Json:
 
 
 def _data(record: ErrorRecord) -> dict[str, str]:
-    """The details beside the message, for programs and people. Values of an `ErrorInfo` are texts."""
-    said = {"code": record.code, "hint": record.hint, "retryable": str(record.retryable).lower()}
+    """Return the error's code, hint and retry advice as `ErrorInfo` metadata, whose values must be strings."""
+    fields = {"code": record.code, "hint": record.hint, "retryable": str(record.retryable).lower()}
     if (retry_after_s := record.details.get("retry_after_s")) is not None:
-        said["retryAfter"] = str(retry_after_s)
-    return {name: value for name, value in said.items() if value}
+        fields["retryAfter"] = str(retry_after_s)
+    return {name: value for name, value in fields.items() if value}

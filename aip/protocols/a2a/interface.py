@@ -1,11 +1,11 @@
-"""The interface of an outside agent: which one of its card is used, and how requests and answers are written there. Pure.
+"""Chooses an interface from an external agent's card, and encodes requests and decodes answers for it. Does no I/O.
 
                   JSON-RPC                                HTTP+JSON
     URL           the card's, as it stands                the card's, and the path of the method
     tenant        in the parameters                       before the path of the method
     0.3           the SDK's models of that version        the SDK's protobuf of that version, below `/v1`; no tenant in either
 
-The SDK's transports are not used, because they open connections themselves: those of AIP go to checked addresses only.
+The SDK's transports are not used, because they open their own connections, and AIP connects only to checked addresses.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ PATHS = {SEND: ("POST", "/message:send"), GET: ("GET", "/tasks/{id}"), CANCEL: (
 
 
 class Unreadable(ValueError):
-    """JSON that is not what the protocol has in its place."""
+    """The JSON does not have the structure that the protocol requires."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class Interface:
     tenant: str = ""
 
     def send(self, message: Message) -> Request:
-        """The request that sends a message, and does not wait for its task."""
+        """Build the request that sends a message without waiting for its task."""
         request = SendMessageRequest(message=message)
         request.configuration.return_immediately = True
         if self.version == VERSION:
@@ -92,7 +92,7 @@ class Interface:
         return Request(verb, url, params if verb == "POST" else None)
 
     def read_sent(self, result: Any) -> Task | Message:
-        """The answer to `send`. Raises `Unreadable`."""
+        """Parse the result of `send`. Raise `Unreadable` if it is malformed."""
         with _reading():
             if self.version == LEGACY and self.binding == JSONRPC:
                 if "messageId" not in result:  # Older servers leave `kind` out.
@@ -105,12 +105,12 @@ class Interface:
                 if old.HasField("task"):
                     return conversions.to_core_task(FromProto.task(old.task))
             elif kind := (answer := _parsed(result, SendMessageResponse())).WhichOneof("payload"):
-                found: Task | Message = getattr(answer, kind)
-                return found
-        raise Unreadable("it has neither a task nor a message")
+                payload: Task | Message = getattr(answer, kind)
+                return payload
+        raise Unreadable("the result has neither a task nor a message")
 
     def read_task(self, result: Any) -> Task:
-        """The answer to `get`. Raises `Unreadable`."""
+        """Parse the result of `get`. Raise `Unreadable` if it is malformed."""
         with _reading():
             if self.version == VERSION:
                 task: Task = _parsed(result, Task())
@@ -123,23 +123,23 @@ class Interface:
 
 
 def read_card(card: dict[str, Any]) -> AgentCard:
-    """A card of either version. Raises `Unreadable`."""
+    """Parse an agent card of version 1.0 or 0.3. Raise `Unreadable` if it is malformed."""
     with _reading():
         return parse_agent_card(card)
 
 
 def interfaces_of(card: AgentCard) -> list[Interface]:
-    """The interfaces that AIP can use: those of 1.0 first, and otherwise in the card's order."""
+    """Return the card's interfaces that AIP supports: version 1.0 first, and otherwise in the card's order."""
     return [
-        Interface(one.url, one.protocol_binding, version, one.tenant)
+        Interface(entry.url, entry.protocol_binding, version, entry.tenant)
         for version in (VERSION, LEGACY)
-        for one in card.supported_interfaces
-        if one.protocol_binding in BINDINGS and _version_of(one) == version
+        for entry in card.supported_interfaces
+        if entry.protocol_binding in BINDINGS and _version_of(entry) == version
     ]
 
 
 def _version_of(interface: AgentInterface) -> str:
-    """The version to speak there; empty if there is none. An interface that names none is of 1.0, as for the SDK."""
+    """Return the version to use with an interface, or "" if unsupported. A missing version means 1.0, as in the SDK."""
     if is_legacy_version(interface.protocol_version):
         return LEGACY
     return VERSION if interface.protocol_version.partition(".")[0] in ("1", "") else ""
@@ -155,7 +155,7 @@ def _parsed(result: Any, into: Any) -> Any:
 
 @contextmanager
 def _reading() -> Iterator[None]:
-    """The SDK's translation raises whatever a wrong value happens to cause."""
+    """Convert the many exceptions that the SDK raises for malformed values to `Unreadable`."""
     try:
         yield
     except (
@@ -167,6 +167,6 @@ def _reading() -> Iterator[None]:
         ValueError,
         OverflowError,
         RecursionError,
-        SystemError,  # Of protobuf's extension, for a name with half of a surrogate pair.
+        SystemError,  # Protobuf's C extension raises this for a name with a lone surrogate.
     ) as error:
         raise Unreadable(str(error)) from None

@@ -1,6 +1,6 @@
-"""A2A 0.3, which most published agents speak. Pure.
+"""Support for A2A 0.3, which most published agents use. Does no I/O.
 
-AIP works with the objects of 1.0, and the SDK translates them (`a2a.compat.v0_3`). This module has what its translation lacks.
+AIP works with 1.0 objects, and the SDK translates them (`a2a.compat.v0_3`). This module fills the gaps in that translation.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ P = TypeVar("P", bound=Proto)
 
 
 def card_for_both(card: Mapping[str, Any]) -> dict[str, Any]:
-    """A card of 1.0 with the members that clients of 0.3 read."""
+    """Return a 1.0 card extended with the members that 0.3 clients read."""
     return agent_card_to_dict(ParseDict(dict(card), AgentCard()))
 
 
 def with_files(value: P) -> P:
-    """Turn texts and data that have a file name into files, in place: in 0.3 only a file has a name."""
+    """Convert text and data parts that have a file name to file parts, in place, since in 0.3 only files have names."""
     for part in _parts_in(value):
         if part.filename and part.HasField("text"):
             part.raw, part.media_type = part.text.encode(), part.media_type or TEXT
@@ -56,5 +56,5 @@ def task_json(task: Task) -> dict[str, Any]:
 
 
 def json_of(model: BaseModel) -> dict[str, Any]:
-    """An object of 0.3 as JSON-RPC has it."""
+    """Serialize an A2A 0.3 object for JSON-RPC."""
     return model.model_dump(mode="json", by_alias=True, exclude_none=True)

@@ -1,4 +1,4 @@
-"""Parts of A2A messages and artifacts, and the parts of AIP's messages and answers (docs/guides/tools.md). Pure.
+"""Converts between A2A's message and artifact parts and AIP's parts (docs/guides/tools.md). Does no I/O.
 
     AIP                                              A2A
     {"type": "text", "text"}                         text
@@ -9,13 +9,13 @@
     {"type": "link", "uri", "name", "mime"}          url
     any other answer: a text, bytes, a value         text, raw, data
 
-A text or data has `name` and `mime` where its part has a file name or a media type, and each part may have `metadata`. Members
-that AIP's forms do not know are sent as metadata. Whole numbers stay whole (`integers.py`). Data that nests deeper than
-`LEVELS_MAX` is its JSON as a text: protobuf would refuse it, and with it the whole task.
+Text and data get `name` and `mime` if the A2A part has a file name or media type, and any part may have `metadata`. Members
+that AIP's formats do not define are sent as metadata. Integers stay integers (`integers.py`). Data nested deeper than
+`LEVELS_MAX` is sent as JSON text, because protobuf would refuse it, and the whole task with it.
 
-**Chunks.** A server stores an artifact that was streamed as one part for each chunk, and a task does not say that it was. So
-neighbouring texts of one artifact, with the same file name and media type, are read as one text, unless the artifact's metadata
-has `UNCHUNKED`. Artifacts are never joined, nor are the parts of a message.
+**Chunks.** A server stores a streamed artifact as one part per chunk, and the task does not say that it was streamed. So
+adjacent texts of one artifact with the same file name and media type are joined, unless the artifact's metadata has
+`UNCHUNKED`. Separate artifacts are never joined, nor are the parts of a message.
 """
 
 from __future__ import annotations
@@ -38,15 +38,16 @@ from .integers import protected, restored
 
 OCTETS = "application/octet-stream"
 MEDIA = ("image", "audio")
-LEVELS_MAX = 24  # Each takes three of protobuf's 100 levels, and a task and its events some more.
-ANSWER = "answer"  # The id and the name of the artifact of AIP's own tasks.
+LEVELS_MAX = 24  # Each level of nesting uses three of protobuf's 100; the task and its events use a few more.
+ANSWER = "answer"  # The id and name of the artifact that holds the answer of an AIP task.
 UNCHUNKED = "aip.unchunked"
-MEMBERS = ("type", "text", "data", "uri", "name", "mime", "metadata")  # Of AIP's forms.
+# The members that AIP's part formats define.
+MEMBERS = ("type", "text", "data", "uri", "name", "mime", "metadata")
 V = TypeVar("V", Value, Struct)
 
 
 def read_part(part: Part) -> dict[str, Any]:
-    """A part of a message as agents get it. Raises `InvalidPayload` for an empty one."""
+    """Convert an A2A part to the format that agents receive. Raise `InvalidPayload` if it is empty."""
     return _content(part) | ({"metadata": value_of(part.metadata)} if part.metadata.fields else {})
 
 
@@ -61,10 +62,10 @@ def _content(part: Part) -> dict[str, Any]:
             return {"type": "link", "uri": part.url, "name": name, "mime": mime}
         case "raw":
             kind = mime.partition("/")[0]
-            said = {"mime": mime or OCTETS, "data": base64.b64encode(part.raw).decode()}
+            fields = {"mime": mime or OCTETS, "data": base64.b64encode(part.raw).decode()}
             if kind in MEDIA and not name:
-                return {"type": kind, **said}
-            return {"type": "blob", "uri": name, **said} | ({"name": name} if "/" in name else {})
+                return {"type": kind, **fields}
+            return {"type": "blob", "uri": name, **fields} | ({"name": name} if "/" in name else {})
     raise InvalidPayload("a part has no content", hint="it has one of: text, raw, url, data")
 
 
@@ -73,7 +74,7 @@ def _described(name: str, mime: str, usual: str) -> dict[str, str]:
 
 
 def value_of(value: Value | Struct) -> Any:
-    """A value of protobuf as plain JSON. Raises `InvalidPayload` for numbers that JSON does not have."""
+    """Convert a protobuf value to plain JSON. Raise `InvalidPayload` for NaN and infinite numbers."""
     try:
         return restored(MessageToDict(value))
     except ValueError:
@@ -81,29 +82,29 @@ def value_of(value: Value | Struct) -> Any:
 
 
 def read_message_answer(parts: Sequence[Part]) -> Any:
-    """The value of an answer that is a message: one text, one value, or else a list of parts."""
+    """Convert an answer that is a message to a single text, a single value, or otherwise a list of parts."""
     return _plain([read_part(part) for part in parts if part.WhichOneof("content")])
 
 
 def read_artifacts(artifacts: Sequence[Artifact]) -> Any:
-    """The value of a task's artifacts: one text, one value, or else a list of parts, with the names of their artifacts."""
-    found: list[dict[str, Any]] = []
+    """Convert a task's artifacts to a single text, a single value, or otherwise a list of parts with their artifact names."""
+    result: list[dict[str, Any]] = []
     for artifact in artifacts:
         parts = [read_part(part) for part in artifact.parts if part.WhichOneof("content")]
         is_named = artifact.name and (artifact.name != ANSWER or len(artifacts) > 1)
         name = {"artifact": artifact.name} if is_named else {}
-        found += [part | name for part in (parts if UNCHUNKED in artifact.metadata else _joined(parts))]
-    return _plain(found)
+        result += [part | name for part in (parts if UNCHUNKED in artifact.metadata else _joined(parts))]
+    return _plain(result)
 
 
 def _joined(parts: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The parts of an artifact, with its chunks as one text. Empty chunks, with which servers begin and end, are left out."""
-    found: list[dict[str, Any]] = []
+    """Join the text chunks among an artifact's parts. Drop the empty chunks with which servers begin and end a stream."""
+    joined: list[dict[str, Any]] = []
     filled = [part for part in parts if part.get("text") != "" or "name" in part] or parts
     for (kind, *_), group in groupby(filled, lambda part: (part["type"], part.get("name"), part.get("mime"))):
         same = list(group)
-        found += [{**same[0], "text": "".join(part["text"] for part in same)}] if kind == "text" else same
-    return found
+        joined += [{**same[0], "text": "".join(part["text"] for part in same)}] if kind == "text" else same
+    return joined
 
 
 def _plain(parts: list[dict[str, Any]]) -> Any:
@@ -114,15 +115,15 @@ def _plain(parts: list[dict[str, Any]]) -> Any:
 
 
 def parts_of(answer: Any) -> list[Part]:
-    """An agent's answer, or a part of it, as parts; none for None."""
+    """Convert an agent's answer, or a piece of it, to A2A parts. None yields no parts."""
     if answer is None:
         return []
     if is_message(answer):
         answer = answer["parts"]
     if isinstance(answer, Sequence) and not isinstance(answer, str | bytes) and answer:
-        found = [_known(part) for part in answer]
-        if all(found):
-            return [part for part in found if part is not None]
+        parts = [_known(part) for part in answer]
+        if all(parts):
+            return [part for part in parts if part is not None]
     return [_known(answer) or _other(answer)]
 
 
@@ -143,9 +144,9 @@ def _data(value: Any) -> Part:
 
 
 def fitted(plain: Any, into: V) -> V | None:
-    """Plain JSON as a value of protobuf; None if it nests deeper than `LEVELS_MAX`."""
+    """Convert plain JSON to a protobuf value. Return None if it nests deeper than `LEVELS_MAX`."""
     tagged = protected(plain)
-    if _nests_deeper(tagged, LEVELS_MAX):  # The limit of `ParseDict` does not count lists in protobuf 5.
+    if _nests_deeper(tagged, LEVELS_MAX):  # In protobuf 5, `ParseDict`'s own limit ignores lists.
         return None
     try:
         return ParseDict(tagged, into)
@@ -161,33 +162,33 @@ def _nests_deeper(plain: Any, levels: int) -> bool:
 
 
 def _known(part: Any) -> Part | None:
-    """A part in one of AIP's forms; None for any other value."""
+    """Convert a part in one of AIP's formats to an A2A part. Return None for any other value."""
     match part:
         case {"type": "text", "text": str(text)}:
-            made = Part(text=text)
+            result = Part(text=text)
         case {"type": "data", "data": data}:
-            made = _data(data)
+            result = _data(data)
         case {"type": "image" | "audio" | "blob", "data": str() | bytes() as data}:
             if (raw := _bytes(data)) is None:
                 return None
-            made = Part(raw=raw, media_type=OCTETS, filename=_filename(part))
+            result = Part(raw=raw, media_type=OCTETS, filename=_filename(part))
         case {"type": "resource", "uri": str(), "text": str(text)}:
-            made = Part(text=text, filename=_filename(part))
+            result = Part(text=text, filename=_filename(part))
         case {"type": "link", "uri": str(uri)}:
-            made = Part(url=uri)
+            result = Part(url=uri)
         case _:
             return None
-    made.filename = _text(part, "name") or made.filename
-    made.media_type = _text(part, "mime") or made.media_type
+    result.filename = _text(part, "name") or result.filename
+    result.media_type = _text(part, "mime") or result.media_type
     if (more := _metadata(part)) and (metadata := fitted(as_json(more), Struct())) is not None:
-        made.metadata.CopyFrom(metadata)
-    return made
+        result.metadata.CopyFrom(metadata)
+    return result
 
 
 def _metadata(part: Mapping[str, Any]) -> dict[str, Any]:
     others = {name: value for name, value in part.items() if name not in MEMBERS}
-    given = part.get("metadata") or {}
-    return others | (dict(given) if isinstance(given, Mapping) else {"metadata": given})
+    metadata = part.get("metadata") or {}
+    return others | (dict(metadata) if isinstance(metadata, Mapping) else {"metadata": metadata})
 
 
 def _bytes(data: str | bytes) -> bytes | None:

@@ -1,7 +1,7 @@
-"""Push notifications of A2A 1.0 (4.3): webhooks of the broker, whose requests have the protocol's form. Pure.
+"""A2A 1.0 push notifications (4.3), implemented as broker webhooks with the protocol's request format. Does no I/O.
 
-A change of a task's state is a `statusUpdate`. The last one is the whole task, with its answer. A client of 0.3 gets the
-whole task each time, in the form of that version.
+Each change of a task's state is sent as a `statusUpdate`. The final notification is the complete task with its answer. A 0.3
+client gets the complete task every time, in the 0.3 format.
 """
 
 from __future__ import annotations
@@ -21,42 +21,42 @@ from .legacy import task_json
 from .tasks import ENDED, status_of, task_of
 
 FORM = "a2a"  # The name of `notification` in `aip.actors.broker.webhooks.FORMS`.
-CHARS_MAX = 4_000  # Of an id, a token or credentials: they are stored, and become headers.
+CHARS_MAX = 4_000  # The longest id, token or credentials. These are stored and sent as headers.
 
 Json = Mapping[str, Any]
 
 
 def webhook_of(config: TaskPushNotificationConfig, version: str = VERSION) -> WebhookView:
-    """The webhook that a client wants. Raises `InvalidPayload`."""
-    said = {
+    """Convert a client's push notification config to a webhook. Raise `InvalidPayload` if a field is invalid."""
+    fields = {
         "token": config.token,
         "scheme": config.authentication.scheme,
         "credentials": config.authentication.credentials,
     }
-    for name, text in {"id": config.id, **said}.items():
+    for name, text in {"id": config.id, **fields}.items():
         if len(text) > CHARS_MAX or not text.isprintable():
             raise InvalidPayload(
-                f"{name} of a push notification config is no text of up to {CHARS_MAX} characters"
+                f"{name} of a push notification config must be printable text of up to {CHARS_MAX} characters"
             )
-    return {"url": config.url, "webhook": config.id, "form": FORM, "config": {**said, "version": version}}
+    return {"url": config.url, "webhook": config.id, "form": FORM, "config": {**fields, "version": version}}
 
 
 def push_config(task: str, webhook: Json) -> TaskPushNotificationConfig:
-    said = webhook["config"]
-    has_scheme = bool(said["scheme"])
+    config = webhook["config"]
+    has_scheme = bool(config["scheme"])
     return TaskPushNotificationConfig(
         task_id=task,
         id=webhook["webhook"],
         url=webhook["url"],
-        token=said["token"],
-        authentication=AuthenticationInfo(scheme=said["scheme"], credentials=said["credentials"])
+        token=config["token"],
+        authentication=AuthenticationInfo(scheme=config["scheme"], credentials=config["credentials"])
         if has_scheme
         else None,
     )
 
 
 def notification(message: Json, id: str, now: float, config: Json) -> tuple[dict[str, str], bytes]:
-    """The headers and the body of a request (`aip.messaging.webhooks.Form`)."""
+    """Return the headers and body of a notification request (`aip.messaging.webhooks.Form`)."""
     is_legacy = config.get("version") == LEGACY
     headers = {"Content-Type": "application/json" if is_legacy else "application/a2a+json"}
     if config["token"]:

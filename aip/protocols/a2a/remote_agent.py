@@ -1,4 +1,4 @@
-"""`RemoteAgent`: an outside agent that speaks A2A 1.0 or 0.3, as an agent of a plan.
+"""`RemoteAgent`: makes an external A2A 1.0 or 0.3 agent available as an agent of a plan.
 
     agents:
       historian: {use: "a2a://agents.example.com/a2a/historian", config: {headers: {Authorization: "Bearer secret:KEY"}}}
@@ -9,11 +9,11 @@ A call passes guard, policy and budget like any other (`tool_calls: 1`), and bec
     all other arguments          its data
     the capability               `metadata.capability`, which AIP understands; others may ignore it
 
-The answer is the task's artifacts (`parts.py`). What the agent asks is a question to the caller. A call that is cancelled cancels
-the task.
+The answer is the task's artifacts (`parts.py`). If the external agent asks for input, the caller gets a question. Cancelling
+the call cancels the task.
 
-The card is read below the plan's address, else at the root of its host. The one at the root may be of another agent of that host,
-so only its interfaces at or below the plan's address count.
+The card is fetched from below the plan's address, or else from the root of its host. The root card may describe another agent
+on that host, so only its interfaces at or below the plan's address are used.
 
 The outside agent is not trusted. Requests go to the address that the plan names and nowhere else, whatever its card says, and
 only to public addresses unless the plan writes the address itself (`aip/governance/effects/destination.py`).
@@ -54,13 +54,14 @@ from .parts import parts_of, read_artifacts, read_message_answer
 
 CARD_BYTES_MAX = 64 * 2**10
 RESULT_BYTES_MAX = 2**20
-TIMEOUT_S = 300.0  # An agent thinks; a tool answers within seconds.
+TIMEOUT_S = 300.0  # The default timeout is long, since an agent takes much longer than a tool.
 BODY_S_MAX = 600.0  # The most that `WebConfig` allows for one answer; a call may take longer.
 POLL = Backoff(initial_s=0.05, factor=1.5, max_s=5.0)
-LOST_MAX = 5  # Polls in a row without an answer. One lost answer is no reason to begin a long task anew.
-TEXT_CHARS_MAX = 2_000  # Of an outside agent's text in an error or a question.
-ASKING_MAX = 256  # Calls that wait for a person; the oldest are sent again when their answer comes.
-KEY_CHARS_MAX = 200  # Of the id of a message.
+LOST_MAX = 5  # The most consecutive failed polls. A single lost answer should not restart a long task.
+TEXT_CHARS_MAX = 2_000  # The most characters of an external agent's text quoted in an error or question.
+# The most calls that may wait for a person. An evicted call is sent again when its answer arrives.
+ASKING_MAX = 256
+KEY_CHARS_MAX = 200  # The longest message id.
 T = TypeVar("T")
 _encode = msgspec.json.Encoder().encode
 STATES = {state: name for name, state in TaskState.items()}
@@ -100,7 +101,7 @@ class RemoteAgent(Agent):
 
     async def on_start(self, ctx: Context) -> None:
         self._vault = Vault(secret.resolve, time.time)
-        # The tasks that wait for an answer of a person, by the call that comes again: their ids, and the questions before.
+        # For each call that waits for a person: the id of its remote task, and the questions already answered.
         self._asking: dict[str, tuple[str, list[str]]] = ctx.restored or {}
         self._cancelling: set[asyncio.Task[None]] = set()
         private = named_range(Url.of(self.config.url).host)
@@ -117,12 +118,12 @@ class RemoteAgent(Agent):
         self._skills = {capability_name(id): id for id in self._card_skills}
 
     def describe(self) -> dict[str, Any]:
-        """The answer to `aip.describe`."""
-        known = {
+        """Return the answer to `aip.describe`."""
+        skills = {
             name: {"doc": self._card_skills[id], "input": {}, "output": {}}
             for name, id in self._skills.items()
         }
-        return {"protocol": f"A2A {self._interface.version}", "doc": self._doc, "capabilities": known}
+        return {"protocol": f"A2A {self._interface.version}", "doc": self._doc, "capabilities": skills}
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         timeout_s = min(self.config.timeout_s, ctx.remaining_s)
@@ -136,32 +137,32 @@ class RemoteAgent(Agent):
         key = f"{digest(capability, arguments)}-{ctx.idempotency_key}"[:KEY_CHARS_MAX]
         id, answered = self._asking.get(key, ("", []))
         if id:
-            found: Task | Message = await self._get(id)
+            reply: Task | Message = await self._get(id)
             self._asking.pop(key, None)
         else:
             await ctx.spend(tool_calls=1)
             metadata = {"capability": self._skills.get(capability, capability)}
-            found = await self._send(_parts(arguments), key, metadata=metadata)
-        if isinstance(found, Message):
-            return read_message_answer(found.parts)
-        for text in answered:  # A turn that begins again asks the same in the same order.
+            reply = await self._send(_parts(arguments), key, metadata=metadata)
+        if isinstance(reply, Message):
+            return read_message_answer(reply.parts)
+        for text in answered:  # A restarted turn must repeat its questions in the same order.
             await ctx.question(text, WholeMessage)
         try:
-            return await self._follow(found, answered, ctx)
+            return await self._follow(reply, answered, ctx)
         except InputNeeded:
             while len(self._asking) >= ASKING_MAX:
                 self._leave(self._asking.pop(next(iter(self._asking)))[0])
-            self._asking[key] = found.id, answered
+            self._asking[key] = reply.id, answered
             await ctx.checkpoint(self._asking)
             raise
         except (asyncio.CancelledError, InputDeclined):
-            self._leave(found.id)
+            self._leave(reply.id)
             raise
 
     async def _follow(self, task: Task, answered: list[str], ctx: Context) -> Any:
-        """The answer of a task, when it has one. Questions are added to `answered`."""
+        """Poll a task until it ends, and return its answer. Append each answered question to `answered`."""
         polls = lost = 0
-        asked_s = 0.0  # The pause that the outside agent asked for.
+        asked_s = 0.0  # The delay that the external agent requested.
         while True:
             status, text = task.status, _text(task)
             if status.state in AT_WORK:
@@ -180,10 +181,10 @@ class RemoteAgent(Agent):
                 answer = await ctx.question(question, WholeMessage)
                 answered.append(question)
                 parts = parts_of(answer.parts)
-                found = await self._send(parts, str(uuid.uuid4()), task.id, task.context_id)
-                if isinstance(found, Message):
-                    return read_message_answer(found.parts)
-                task, polls = found, 0
+                reply = await self._send(parts, str(uuid.uuid4()), task.id, task.context_id)
+                if isinstance(reply, Message):
+                    return read_message_answer(reply.parts)
+                task, polls = reply, 0
             elif status.state == TaskState.TASK_STATE_COMPLETED:
                 if any(artifact.parts for artifact in task.artifacts):
                     return read_artifacts(task.artifacts)
@@ -206,13 +207,13 @@ class RemoteAgent(Agent):
         return RemoteAgentRefused(message, hint=hint, agent=self.config.name)
 
     def _leave(self, id: str) -> None:
-        """Cancel a task that nobody waits for any more, if the outside agent can."""
+        """Try in the background to cancel a remote task whose result is no longer needed."""
 
         async def cancel() -> None:
-            with contextlib.suppress(AIPError):  # It has ended, or does not cancel.
+            with contextlib.suppress(AIPError):  # The task may have ended, or may not be cancellable.
                 await self._request(self._interface.cancel(id))
 
-        # In a context of its own: the turn's would keep this agent alive.
+        # Use a fresh context, since the turn's context would keep this agent alive.
         task = asyncio.get_running_loop().create_task(cancel(), context=contextvars.Context())
         self._cancelling.add(task)
         task.add_done_callback(self._cancelling.discard)
@@ -240,7 +241,7 @@ class RemoteAgent(Agent):
         return RemoteAgentFailed(f"{self.config.name} {what}", agent=self.config.name)
 
     async def _request(self, request: Request) -> Any:
-        """The result of a request, in JSON. Raises `RemoteAgentFailed`, `RemoteAgentRefused`."""
+        """Send a request and return its JSON result. Raise `RemoteAgentFailed` or `RemoteAgentRefused` on failure."""
         answer = await self._exchange(self._client, request, self._interface.version)
         return answer.get("result") if self._interface.binding == JSONRPC else answer
 
@@ -257,22 +258,22 @@ class RemoteAgent(Agent):
             raise self._failed(f"gave no answer: {clean(error, 300)}") from None
         if not answer["complete"]:
             raise RemoteAgentFailed(f"{self.config.name}: {answer['problem']}")
-        found = _object_in(answer["body"])
-        if answer["status"] >= 300 or (found or {}).get("error") is not None:
-            raise self._refused(found or {}, answer["status"], answer["headers"], url)
-        if found is None:
+        parsed = _object_in(answer["body"])
+        if answer["status"] >= 300 or (parsed or {}).get("error") is not None:
+            raise self._refused(parsed or {}, answer["status"], answer["headers"], url)
+        if parsed is None:
             raise self._failed(f"gave no answer in JSON (HTTP {answer['status']} from {url.shown})")
-        return found
+        return parsed
 
     def _refused(
         self, body: Mapping[str, Any], status: int, headers: Mapping[str, str], url: Url
     ) -> AIPError:
-        # HTTP+JSON of 0.3 has the message at the top.
-        said = body["error"] if isinstance(body.get("error"), dict) else body
-        text = clean(said.get("message") or "no reason given", TEXT_CHARS_MAX)
+        # In A2A 0.3, HTTP+JSON puts the error message at the top level.
+        error = body["error"] if isinstance(body.get("error"), dict) else body
+        text = clean(error.get("message") or "no reason given", TEXT_CHARS_MAX)
         where = f" (HTTP {status} from {url.shown})" if status >= 300 else ""
         message = f"{self.config.name} refuses: {text}{where}"
-        if is_later(status) or said.get("code") == -32_603:
+        if is_later(status) or error.get("code") == -32_603:
             pause_s = retry_after_s(headers.get("retry-after"), time.time())
             pause: dict[str, Any] = {"retry_after_s": round(pause_s, 3)} if pause_s else {}
             return RemoteAgentFailed(message, agent=self.config.name, **pause)
@@ -284,14 +285,14 @@ class RemoteAgent(Agent):
     # The card -------------------------------------------------------------------------------------------------------
 
     async def _discover(self, client: WebClient) -> tuple[AgentCard, Interface]:
-        """The agent's card, and the interface to use."""
+        """Fetch the agent's card, and return it with the interface to use."""
 
         async def card_at(place: str) -> AgentCard:
             request = Request("GET", f"{place}{WELL_KNOWN}")
             return self._read(read_card, await self._exchange(client, request, VERSION))
 
-        own = Url.of(self.config.url)
-        path, root = own.path.rstrip("/"), f"{own.scheme}://{own.authority}"
+        target = Url.of(self.config.url)
+        path, root = target.path.rstrip("/"), f"{target.scheme}://{target.authority}"
         try:
             card = await card_at(f"{root}{path}")
         except RemoteAgentRefused as refusal:
@@ -301,25 +302,23 @@ class RemoteAgent(Agent):
                 card = await card_at(root)
             except RemoteAgentRefused:
                 raise refusal from None
-            usable = self._usable(card, own)
-            if not (below := [one for one in usable if _is_below(one, path)]):
+            usable = self._usable(card, target)
+            if not (below := [i for i in usable if _is_below(i, path)]):
                 other = f"the card at the host's root is of the agent at {clean(usable[0].url, 200)}"
                 refusal.hint = refusal.hint or f"{other}: name that address if you mean it"
                 raise
             return card, below[0]
-        return card, self._usable(card, own)[0]
+        return card, self._usable(card, target)[0]
 
     def _usable(self, card: AgentCard, own: Url) -> list[Interface]:
-        """The interfaces at the plan's host, the best one first. Raises `Denied` for a card that leads elsewhere."""
+        """Return the supported interfaces on the plan's host, best first. Raise `Denied` if all point to other hosts."""
         if not (fitting := interfaces_of(card)):
-            named = ", ".join(
-                f"{one.protocol_binding} {one.protocol_version}" for one in card.supported_interfaces
-            )
+            named = ", ".join(f"{i.protocol_binding} {i.protocol_version}" for i in card.supported_interfaces)
             raise RemoteAgentRefused(
                 f"{self.config.name} has no interface that AIP speaks: its card names {clean(named, 200) or 'none'}",
                 hint=f"AIP speaks A2A {VERSION} and {LEGACY}, by {' and '.join(BINDINGS)}",
             )
-        if usable := [one for one in fitting if _has_origin(one.url, own)]:
+        if usable := [i for i in fitting if _has_origin(i.url, own)]:
             return usable
         raise Denied(
             f"the card of {self.config.name} leads to another host: {clean(fitting[0].url, 200)}",
@@ -341,14 +340,14 @@ def _is_below(interface: Interface, path: str) -> bool:
 
 def _object_in(body: str) -> dict[str, Any] | None:
     try:
-        found = json.loads(body)
+        parsed = json.loads(body)
     except (ValueError, RecursionError):
         return None
-    return found if isinstance(found, dict) else None
+    return parsed if isinstance(parsed, dict) else None
 
 
 def _parts(arguments: Mapping[str, Any]) -> list[Part]:
-    """The arguments of a call as parts: `text`, and the others as data."""
+    """Convert a call's arguments to parts: `text` becomes a text part, and the other arguments one data part."""
     text, rest = arguments.get("text"), dict(arguments)
     parts = parts_of(rest.pop("text")) if isinstance(text, str) else []
     return [*parts, *parts_of({"type": "data", "data": rest})] if rest or not parts else parts

@@ -1,13 +1,13 @@
-"""AIP's agents for clients of A2A: the operations of the protocol on the messages of the broker.
+"""Serves AIP's agents to A2A clients, by mapping the protocol's operations onto the broker's messages.
 
-The SDK speaks both bindings, and translates 0.3; this is its `RequestHandler`. A task is a message that AIP has promised to
-deliver, and nothing is stored beside it. `Recipient` is the way to the broker, for one client and one type of agents.
+The SDK handles both bindings and translates 0.3; this module is its `RequestHandler`. A task is a durable message, and nothing
+else is stored for it. `Recipient` is the interface to the broker, for one client and one agent type.
 
-**Conversations.** The context of a message and its sender make the key of the agent, so each conversation has an agent of its
-own, whose checkpoint is its memory. A message without a context begins a new conversation.
+**Conversations.** The agent's key is derived from a message's context and its sender, so each conversation has its own agent,
+whose checkpoint is its memory. A message without a context begins a new conversation.
 
-**Further messages.** A message that names a task answers the agent's question. Where the agent has not asked, it is refused: a
-new message in the same context is done after the others.
+**Further messages.** A message that names a task answers the agent's question, and is refused if the agent has not asked one. A
+new message in the same context is handled after the earlier ones.
 """
 
 from __future__ import annotations
@@ -71,10 +71,10 @@ from .tasks import (
     task_of,
 )
 
-CONTEXT_CHARS_MAX = 200  # A UUID has 36. It is stored with each message.
+CONTEXT_CHARS_MAX = 200  # The longest context id, which is stored with each message. A UUID has 36.
 PAGE_DEFAULT, PAGE_MAX = 50, 100  # A2A 1.0, 3.1.4.
 SETTLED = (*ENDED, "asking")
-CAPABILITY = "capability"  # In a message's or a request's metadata.
+CAPABILITY = "capability"  # The metadata key with which a message or request selects a capability.
 
 Json = Mapping[str, Any]
 Event = Task | Message | TaskStatusUpdateEvent | TaskArtifactUpdateEvent
@@ -82,17 +82,17 @@ E = TypeVar("E", bound=Event)
 
 
 class Recipient(Protocol):
-    """A type of agents for one client. Messages are maps, as `aip.messaging.views` shows them; errors are `AIPError`s."""
+    """One client's access to an agent type. Messages are the dicts of `aip.messaging.views`; errors are `AIPError`s."""
 
     async def send(
         self, message: Json, capability: str, *, wait: bool, webhook: WebhookView | None = None
     ) -> Json:
-        """A new message; with `wait` when it has ended or asks, or after a while."""
+        """Send a new message. With `wait`, return once it has ended or asks a question, or after a timeout."""
 
     async def answer(self, id: str, answers: Json, said: Sequence[Json], *, wait: bool) -> Json: ...
 
     async def settled(self, id: str) -> Json:
-        """A message when it has ended or asks, or after a while."""
+        """Return a message once it has ended or asks a question, or after a timeout."""
 
     async def show(self, id: str) -> Json: ...
 
@@ -106,7 +106,7 @@ class Recipient(Protocol):
         before: tuple[float, str] | None,
         limit: int,
     ) -> Json:
-        """A page of the client's messages, as the broker's `sent`."""
+        """Return a page of the client's messages, like the broker's `sent`."""
 
     async def watch(self, id: str) -> Json: ...
 
@@ -122,7 +122,10 @@ class Recipient(Protocol):
 
 
 class Call:
-    """One request, in the state of its SDK's context. `refusal`: the error that ended it, if the protocol has no name for it."""
+    """The state of one request, kept in the SDK's call context.
+
+    `refusal` is the error that ended the request, if A2A does not define that error.
+    """
 
     def __init__(
         self,
@@ -132,16 +135,16 @@ class Call:
         stream: Callable[[], AbstractContextManager[None]] = nullcontext,
         version: str = VERSION,
     ) -> None:
-        """`stream` counts one while it lasts."""
+        """`stream` returns a context manager that counts a stream while it is open."""
         self.recipient = recipient
         self.clock = clock
         self.stream = stream
-        self.until = clock() + wait_s  # How long a client may wait for a task to end.
+        self.until = clock() + wait_s  # The time until which the client may wait for a task to end.
         self.version = version
         self.refusal: AIPError | None = None
 
     def shown(self, event: E) -> E:
-        """An answer as the client's version can carry it."""
+        """Adapt an event to the client's protocol version."""
         return with_files(event) if self.version == LEGACY else event
 
 
@@ -151,7 +154,7 @@ def _call(context: ServerCallContext) -> Call:
 
 
 class Tasks(RequestHandler):
-    """The messages of each client as tasks."""
+    """The A2A request handler, which presents each client's messages as tasks."""
 
     @validate_request_params
     async def on_message_send(self, params: SendMessageRequest, context: ServerCallContext) -> Task | Message:
@@ -201,12 +204,12 @@ class Tasks(RequestHandler):
         call = _call(context)
         size = params.page_size if params.HasField("page_size") else PAGE_DEFAULT
         if not 1 <= size <= PAGE_MAX:
-            raise InvalidParamsError(f"page_size is {size}; it is 1 to {PAGE_MAX}")
+            raise InvalidParamsError(f"page_size is {size}; it must be 1 to {PAGE_MAX}")
         if params.HasField("history_length") and params.history_length < 0:
             raise InvalidParamsError("history_length is negative")
         states = [name for name, state in STATES.items() if state == params.status]
         with translated(call):
-            found = await call.recipient.sent(
+            page = await call.recipient.sent(
                 conversation=params.context_id,
                 states=states,
                 since=params.status_timestamp_after.ToNanoseconds() / 1e9,
@@ -214,12 +217,14 @@ class Tasks(RequestHandler):
                 limit=size,
             )
         history = params.history_length if params.HasField("history_length") else 0
-        shown = found["messages"]
+        messages = page["messages"]
         return ListTasksResponse(
-            tasks=[task_of(one, history, artifacts=params.include_artifacts) for one in shown],
-            next_page_token=f"{shown[-1]['changed_at']!r} {shown[-1]['message']}" if found["more"] else "",
+            tasks=[task_of(msg, history, artifacts=params.include_artifacts) for msg in messages],
+            next_page_token=f"{messages[-1]['changed_at']!r} {messages[-1]['message']}"
+            if page["more"]
+            else "",
             page_size=size,
-            total_size=found["total"],
+            total_size=page["total"],
         )
 
     @validate_request_params
@@ -231,7 +236,7 @@ class Tasks(RequestHandler):
                 raise TaskNotCancelableError(f"The task has ended: it is {message['state']}")
             try:
                 return call.shown(task_of(await call.recipient.cancel(params.id)))
-            except UsageError as error:  # It has just ended.
+            except UsageError as error:  # The task has ended since the check above.
                 raise TaskNotCancelableError(error.message) from None
 
     async def on_get_extended_agent_card(
@@ -241,7 +246,7 @@ class Tasks(RequestHandler):
         with translated(call):
             card: AgentCard = ParseDict(dict(await call.recipient.card()), AgentCard())
             if call.version == LEGACY:
-                card.ClearField("signatures")  # They would not hold for the translated card.
+                card.ClearField("signatures")  # The signatures do not match the translated card.
             return card
 
     @validate_request_params
@@ -261,10 +266,10 @@ class Tasks(RequestHandler):
     ) -> TaskPushNotificationConfig:
         call = _call(context)
         with translated(call, about_task=True):
-            found = [one for one in await _configs(call, params.task_id) if one.id == params.id]
-            if not found:
+            configs = [c for c in await _configs(call, params.task_id) if c.id == params.id]
+            if not configs:
                 raise TaskNotFoundError("The task has no such configuration")
-            return found[0]
+            return configs[0]
 
     @validate_request_params
     async def on_list_task_push_notification_configs(
@@ -280,41 +285,44 @@ class Tasks(RequestHandler):
     ) -> None:
         call = _call(context)
         with translated(call, about_task=True):
-            if any(one.id == params.id for one in await _configs(call, params.task_id)):
+            if any(config.id == params.id for config in await _configs(call, params.task_id)):
                 await call.recipient.remove_webhook(params.task_id, params.id)
 
 
 def _is_answer(message: Json) -> bool:
-    """Whether a blocking request returns this task. A stream stays open while an approval is decided elsewhere."""
+    """Return whether a blocking request should return this task. Unlike a stream, it does not wait for an approval."""
     return message["state"] in (*SETTLED, "held") or sleeps_long(message)
 
 
 async def _configs(call: Call, id: str) -> list[TaskPushNotificationConfig]:
-    """Webhooks that were added by other ways than A2A have another form, and are left out."""
-    return [push_config(id, one) for one in await call.recipient.webhooks(id) if one["form"] == FORM]
+    """Return a task's push notification configs, leaving out webhooks that were not added through A2A."""
+    return [push_config(id, hook) for hook in await call.recipient.webhooks(id) if hook["form"] == FORM]
 
 
 @contextmanager
 def translated(call: Call, *, about_task: bool = False) -> Iterator[None]:
-    """Raises AIP's errors as the protocol's. One that it has no name for is kept in the call, for the answer; a stream that has
-    begun ends with an internal error that says the same."""
+    """Translate AIP's errors to A2A's.
+
+    An error that A2A does not define is stored in `call.refusal` for the response; a stream that has already begun ends with an
+    internal error that has the same text.
+    """
     try:
         yield
     except AIPError as error:
-        if (known := named(error, about_task=about_task)) is not None:
-            raise known from error
+        if (a2a_error := named(error, about_task=about_task)) is not None:
+            raise a2a_error from error
         call.refusal = error
         raise internal(error) from error
     except A2AError:
         raise
-    except Exception as error:  # The SDK would tell the client its text.
+    except Exception as error:  # The SDK would reveal the exception's text to the client.
         logging.getLogger(__name__).exception("an A2A request failed")
         call.refusal = AIPError("internal error: see the gateway's log")
         raise internal(call.refusal) from error
 
 
 async def _accept(params: SendMessageRequest, call: Call, *, wait: bool) -> Json:
-    """The message that a request begins or goes on with."""
+    """Send the request as a new message or as an answer to an existing task, and return that task's message."""
     message, chosen, recipient = params.message, params.configuration, call.recipient
     has_webhook = chosen.HasField("task_push_notification_config")
     webhook = webhook_of(chosen.task_push_notification_config, call.version) if has_webhook else None
@@ -322,34 +330,34 @@ async def _accept(params: SendMessageRequest, call: Call, *, wait: bool) -> Json
         return await _go_on(message, recipient, webhook, wait=wait)
     if len(message.context_id) > CONTEXT_CHARS_MAX:
         raise InvalidParamsError(f"a contextId has {CONTEXT_CHARS_MAX} characters at most")
-    given = read_message(message, message.context_id or str(uuid.uuid4()))
-    named_by = {**value_of(params.metadata), **given["metadata"]}
+    incoming = read_message(message, message.context_id or str(uuid.uuid4()))
+    named_by = {**value_of(params.metadata), **incoming["metadata"]}
     capability = named_by.get(CAPABILITY, "")
     if not isinstance(capability, str):
-        raise InvalidPayload(f"metadata.{CAPABILITY} is no text", hint="it is the id of a skill")
-    return await recipient.send(given, capability, wait=wait, webhook=webhook)
+        raise InvalidPayload(f"metadata.{CAPABILITY} is not a string", hint="it is the id of a skill")
+    return await recipient.send(incoming, capability, wait=wait, webhook=webhook)
 
 
 async def _go_on(message: Message, recipient: Recipient, webhook: WebhookView | None, *, wait: bool) -> Json:
-    known = await recipient.show(message.task_id)
-    if message.context_id not in ("", known["conversation"]):
+    task = await recipient.show(message.task_id)
+    if message.context_id not in ("", task["conversation"]):
         raise InvalidParamsError("The task belongs to another context")
-    if known["state"] != "asking" and not questions_in(known):
+    if task["state"] != "asking" and not questions_in(task):
         raise UnsupportedOperationError(
-            f"The task is {known['state']} and waits for no message: send one without a taskId"
+            f"The task is {task['state']} and waits for no message: send one without a taskId"
         )
-    given = read_message(message, known["conversation"])
-    answers = answers_in(questions_in(known), given)
+    reply = read_message(message, task["conversation"])
+    answers = answers_in(questions_in(task), reply)
     if webhook is not None:
-        await recipient.add_webhook(known["message"], webhook)
-    return await recipient.answer(known["message"], answers, [question_of(known), given], wait=wait)
+        await recipient.add_webhook(task["message"], webhook)
+    return await recipient.answer(task["message"], answers, [question_of(task), reply], wait=wait)
 
 
 # Streams ------------------------------------------------------------------------------------------------------------------
 
 
 async def _events(recipient: Recipient, id: str, *, ends_with_question: bool = False) -> AsyncIterator[Event]:
-    """The task, and what happens to it until it has ended, or asks."""
+    """Yield the task, then its updates until it ends or, with `ends_with_question`, asks a question."""
     message = await recipient.watch(id)
     task = task_of(message)
     has_parts = bool(message["parts"])
@@ -357,28 +365,28 @@ async def _events(recipient: Recipient, id: str, *, ends_with_question: bool = F
         task.artifacts.extend(filter(None, [artifact(*message["parts"])]))
     yield task
     ends = SETTLED if ends_with_question else ENDED
-    number, told = message["number"], message
-    while told["state"] not in ends:
+    number, latest = message["number"], message
+    while latest["state"] not in ends:
         for update in await recipient.updates(id, number):
             number = update["number"]
             if update["message"] is None and not update["text"]:
-                if (made := artifact(update["part"])) is not None:
-                    yield _artifact_event(told, made, append=has_parts)
+                if (chunk := artifact(update["part"])) is not None:
+                    yield _artifact_event(latest, chunk, append=has_parts)
                     has_parts = True
             elif update["message"] is None:
-                yield _status_event(told, progress_of(told, update["text"]))
+                yield _status_event(latest, progress_of(latest, update["text"]))
             elif (update["message"]["state"], update["message"]["changed_at"]) != (
-                told["state"],
-                told["changed_at"],
+                latest["state"],
+                latest["changed_at"],
             ):
-                told = update["message"]
-                # The parts are the answer: only its end is missing.
-                if has_parts and told["state"] == "done":
-                    yield _artifact_event(told, artifact(""), append=True, last_chunk=True)
-                elif (made := artifact_of(told)) is not None:
-                    yield _artifact_event(told, made, last_chunk=True)
-                has_parts = False  # Another attempt begins its answer anew.
-                yield _status_event(told, status_of(told))
+                latest = update["message"]
+                # The answer has already been streamed, so only the final chunk is missing.
+                if has_parts and latest["state"] == "done":
+                    yield _artifact_event(latest, artifact(""), append=True, last_chunk=True)
+                elif (chunk := artifact_of(latest)) is not None:
+                    yield _artifact_event(latest, chunk, last_chunk=True)
+                has_parts = False  # A retry starts its answer from the beginning.
+                yield _status_event(latest, status_of(latest))
 
 
 def _status_event(message: Json, status: Any) -> TaskStatusUpdateEvent:
@@ -400,7 +408,7 @@ def _artifact_event(
 
 
 def _position(token: str) -> tuple[float, str] | None:
-    """Time and id of the last task of the page before."""
+    """Parse a page token into the time and id of the previous page's last task."""
     at, _, id = token.partition(" ")
     try:
         return (float(at), id) if token else None

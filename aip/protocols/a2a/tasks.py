@@ -1,4 +1,4 @@
-"""Messages of the broker as tasks of A2A. Pure: `message` is a map, as `aip.messaging.views` shows a message.
+"""Converts the broker's messages to A2A tasks. Does no I/O. `message` is always a dict from `aip.messaging.views`.
 
     message                             task
     accepted                            SUBMITTED
@@ -11,7 +11,8 @@
     refused                             REJECTED, with the reason
     cancelled                           CANCELED
 
-The id is the same. What the model has not got of the files is the status's message of a completed task, and its `LEFT_OUT_KEY`.
+A task has the same id as its message. If parts of the files did not reach the model, a completed task says so in its status
+message, and under that message's `LEFT_OUT_KEY`.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ STATES = {
     "cancelled": TaskState.TASK_STATE_CANCELED,
 }
 ENDED = ("done", "failed", "expired", "refused", "cancelled")
-LEFT_OUT_KEY = "aip.left_out"  # In a message's metadata.
+LEFT_OUT_KEY = "aip.left_out"  # The metadata key that lists the content that did not reach the model.
 
 Json = Mapping[str, Any]
 
@@ -53,15 +54,15 @@ Json = Mapping[str, Any]
 
 
 def task_of(message: Json, history: int | None = None, *, artifacts: bool = True) -> Task:
-    """The task that a message is, with its latest `history` messages; all for None."""
-    said = message["said"]
-    first = 0 if history is None else max(0, len(said) - history)
+    """Convert a message to a task with the last `history` entries of its conversation, or all of them for None."""
+    entries = message["said"]
+    first = 0 if history is None else max(0, len(entries) - history)
     return Task(
         id=message["message"],
         context_id=message["conversation"],
         status=status_of(message),
         artifacts=[artifact for artifact in [artifact_of(message)] if artifact] if artifacts else [],
-        history=[_said(message, one, first + place) for place, one in enumerate(said[first:])],
+        history=[_said(message, entry, first + place) for place, entry in enumerate(entries[first:])],
     )
 
 
@@ -80,7 +81,7 @@ def _status_message(message: Json) -> Message | None:
     if message["state"] == "done" and is_message(message["answer"]):
         return reply_of(message)
     if gaps := message.get("left_out"):
-        return _with_left_out(_agents(message, "\n".join(LEFT_OUT + one for one in gaps)), message)
+        return _with_left_out(_agents(message, "\n".join(LEFT_OUT + gap for gap in gaps)), message)
     if message["state"] in ENDED and error:
         text = f"{error['message']}\n{error['hint']}" if error["hint"] else error["message"]
         return _agents(message, text)
@@ -88,7 +89,7 @@ def _status_message(message: Json) -> Message | None:
 
 
 def progress_of(message: Json, text: str) -> TaskStatus:
-    """The status of a task whose agent says something of its progress."""
+    """Return the task's status with the agent's progress text as its message."""
     status = status_of(message)
     status.message.CopyFrom(_agents(message, text))
     return status
@@ -99,7 +100,7 @@ def _agents(message: Json, text: str) -> Message:
 
 
 def reply_of(message: Json) -> Message:
-    """An answer that is a message itself."""
+    """Convert an answer that is itself a message to an A2A message."""
     return _with_left_out(
         _said(message, {**message["answer"], "role": "agent"}, len(message["said"])), message
     )
@@ -112,23 +113,25 @@ def _with_left_out(said: Message, message: Json) -> Message:
 
 
 def artifact_of(message: Json) -> Artifact | None:
-    """The answer of a message that is done."""
+    """Return a finished message's answer as an artifact. Return None if it is unfinished, or the answer is a message."""
     if message["state"] != "done" or is_message(message["answer"]):
         return None
-    made = artifact(message["answer"])
-    if made is not None and any(a.HasField("text") and b.HasField("text") for a, b in pairwise(made.parts)):
-        made.metadata[UNCHUNKED] = True  # The broker has joined the chunks of a text already.
-    return made
+    result = artifact(message["answer"])
+    if result is not None and any(
+        a.HasField("text") and b.HasField("text") for a, b in pairwise(result.parts)
+    ):
+        result.metadata[UNCHUNKED] = True  # The broker has already joined the text chunks.
+    return result
 
 
 def artifact(*answers: Any) -> Artifact | None:
-    """An answer, or parts of one, as an artifact; None if there is nothing in it."""
+    """Convert an answer, or its streamed pieces, to an artifact. Return None if there is no content."""
     parts = [part for answer in answers for part in parts_of(answer)]
     return Artifact(artifact_id=ANSWER, name=ANSWER, parts=parts) if parts else None
 
 
 def _said(message: Json, said: Json, place: int) -> Message:
-    """A message of the conversation, by its place in it."""
+    """Convert the conversation entry at index `place` to an A2A message."""
     is_agents = said.get("role") == "agent"
     return Message(
         message_id=said.get("id") or f"{message['message']}.{place}",
@@ -144,7 +147,7 @@ def _said(message: Json, said: Json, place: int) -> Message:
 
 
 def read_message(message: Message, conversation: str) -> dict[str, Any]:
-    """A client's message as agents get it (`aip.Message`)."""
+    """Convert a client's message to the format that agents receive (`aip.Message`)."""
     return {
         "type": TYPE,
         "parts": [read_part(part) for part in message.parts],

@@ -40,14 +40,15 @@ RECEIPTS = {
     "expired": "expired",
 }
 
-KEY_CHARS_MAX = 1_000  # As at `/v1`.
-CONVERSATION_CHARS_MAX = 200  # A UUID has 36. It is stored with each message.
+KEY_CHARS_MAX = 1_000  # The longest idempotency key, the same as in the `/v1` API.
+# The longest conversation name, which is stored with each message. A UUID has 36.
+CONVERSATION_CHARS_MAX = 200
 
 Json = Mapping[str, Any]
 
 
 class Host(Protocol):
-    """The broker for one client, as `aip.gateway.messages.CallersMessages`."""
+    """One client's access to the broker. `aip.gateway.messages.CallersMessages` implements it."""
 
     async def send_all(self, drafts: Iterable[Draft | AIPError]) -> Sequence[str | AIPError]: ...
     async def conversation(self, name: str) -> Sequence[Json]: ...
@@ -64,11 +65,11 @@ class Send(RequestBody):
     message: StrictStr | dict[Any, Any]
     capability: Address = ""
     conversation: Annotated[str, Field(max_length=CONVERSATION_CHARS_MAX)] = ""
-    key: Annotated[str, Field(max_length=KEY_CHARS_MAX)] = ""  # For idempotency, instead of the header.
+    key: Annotated[str, Field(max_length=KEY_CHARS_MAX)] = ""  # An alternative to the idempotency header.
 
 
 class Packed(RequestBody):
-    msgpack: Base64Bytes  # A `Send` with values that JSON lacks.
+    msgpack: Base64Bytes  # A `Send` in MessagePack, for values that JSON cannot represent.
 
 
 def host_of(request: Request) -> Host:
@@ -81,8 +82,8 @@ def respond(value: Any, status: int = 200) -> Response:
 
 
 def invalid(found: Iterable[Any]) -> UsageError:
-    """The error for a body that pydantic has found these errors in."""
-    text = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in found)
+    """Convert pydantic's validation errors for a request body to one `UsageError`."""
+    text = "; ".join(f"{'.'.join(map(str, error['loc']))}: {error['msg']}" for error in found)
     return UsageError(f"invalid request: {text}", hint="see docs/guides/messages.md")
 
 
@@ -95,28 +96,30 @@ router = APIRouter(prefix="/messages")
 
 @router.post("")
 async def send(request: Request, body: Annotated[Any, Body()]) -> Response:
-    given = body if isinstance(body, list) else [body]
-    if not 0 < len(given) <= REQUESTS_MAX:
+    items = body if isinstance(body, list) else [body]
+    if not 0 < len(items) <= REQUESTS_MAX:
         raise UsageError(
-            f"invalid number of messages: {len(given)}", hint=f"send 1 to {REQUESTS_MAX} together"
+            f"invalid number of messages: {len(items)}", hint=f"send 1 to {REQUESTS_MAX} together"
         )
     key = request.headers.get("idempotency-key", "")
-    keys = (f"{key} {place}" if key and given is body else key for place in range(len(given)))
-    answers = await host_of(request).send_all([_read(one, its) for one, its in zip(given, keys, strict=True)])
-    if given is not body:
+    keys = (f"{key} {place}" if key and items is body else key for place in range(len(items)))
+    answers = await host_of(request).send_all([_read(item, k) for item, k in zip(items, keys, strict=True)])
+    if items is not body:
         if isinstance(answers[0], AIPError):
             raise answers[0]
         return respond(_accepted(answers[0]), 202)
     problem = request.app.state.problem
-    found = [
-        {"error": msgspec.Raw(bytes(problem(one).body))} if isinstance(one, AIPError) else _accepted(one)
-        for one in answers
+    results = [
+        {"error": msgspec.Raw(bytes(problem(answer).body))}
+        if isinstance(answer, AIPError)
+        else _accepted(answer)
+        for answer in answers
     ]
-    return Response(msgspec.json.encode(found), media_type="application/json")
+    return Response(msgspec.json.encode(results), media_type="application/json")
 
 
 def _read(given: Any, key: str) -> Draft | AIPError:
-    """A message, or what is wrong with it. `key`: for one without its own."""
+    """Parse one message to send, or return its error. `key` is the idempotency key to use if the message has none."""
     try:
         if isinstance(given, dict) and "msgpack" in given:
             given = decode(Packed.model_validate(given).msgpack)
@@ -134,7 +137,7 @@ def _accepted(id: str) -> Json:
 
 @router.get("")
 async def conversation(request: Request, conversation: Annotated[str, Query(min_length=1)]) -> Response:
-    return respond([with_receipt(one) for one in await host_of(request).conversation(conversation)])
+    return respond([with_receipt(msg) for msg in await host_of(request).conversation(conversation)])
 
 
 @router.post("/take")

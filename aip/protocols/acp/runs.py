@@ -1,4 +1,4 @@
-"""Messages of the broker as runs of ACP. Pure: `message` is a map, as `aip.messaging.views` shows a message.
+"""Converts the broker's messages to ACP runs. Does no I/O. `message` is always a dict from `aip.messaging.views`.
 
     message                             run
     accepted                            created; in-progress after a failed attempt or an answer
@@ -10,8 +10,8 @@
     failed, expired, refused            failed, with the error
     cancelled                           cancelled
 
-ACP's ids of runs are UUIDs. `run_id` writes the id of a message as one (version 7, RFC 9562: both begin with the time), and
-`message_id` reads it back.
+ACP's run ids are UUIDs. `run_id` encodes a message id as a version 7 UUID (RFC 9562; both begin with a timestamp), and
+`message_id` decodes it.
 
     part of ACP                                          part of AIP (docs/guides/tools.md)
     text without a name                                  text, with `mime` unless it is text/plain
@@ -68,15 +68,15 @@ def run_id(message: str) -> str:
 
 
 def message_id(run: str) -> str:
-    """Raises `NotFound` for a UUID that is no id of a message."""
+    """Decode a run id to a message id. Raise `NotFound` if the UUID does not encode one."""
     try:
         number = uuid.UUID(run).int
-        found = id_of_number("m", number >> 80 << ID_RANDOM_BITS | number & ((1 << ID_RANDOM_BITS) - 1))
+        message = id_of_number("m", number >> 80 << ID_RANDOM_BITS | number & ((1 << ID_RANDOM_BITS) - 1))
     except ValueError:
-        found = ""
-    if not found or run_id(found) != str(uuid.UUID(run)):
+        message = ""
+    if not message or run_id(message) != str(uuid.UUID(run)):
         raise NotFound(f"there is no run {run[:80]!r}")
-    return found
+    return message
 
 
 # Runs --------------------------------------------------------------------------------------------------------------------
@@ -86,13 +86,13 @@ def run_of(message: Json) -> dict[str, Any]:
     agent, status, error = base_type(message["recipient"]), status_of(message), message["error"]
     is_failed = status == "failed" and error is not None
     parts = [reason_of(message)] if message["state"] == "held" else question_of(message)["parts"]
-    asked = {"type": "message", "message": said_by(agent, parts)}
+    awaited = {"type": "message", "message": said_by(agent, parts)}
     return {
         "run_id": run_id(message["message"]),
         "agent_name": agent,
         "session_id": session_id(message["conversation"]),
         "status": status,
-        "await_request": asked if status == "awaiting" else None,
+        "await_request": awaited if status == "awaiting" else None,
         "output": output_of(message["answer"], agent) if status == "completed" else [],
         "error": error_of(error) if is_failed else None,
         "created_at": _moment(message["accepted_at"]),
@@ -106,7 +106,7 @@ def status_of(message: Json) -> str:
 
 
 def session_id(conversation: str) -> str | None:
-    """The session that a conversation is; None for one of another protocol, whose name is no UUID."""
+    """Return a conversation's session id, or None if its name is not a UUID because another protocol created it."""
     try:
         return str(uuid.UUID(conversation))
     except ValueError:
@@ -127,7 +127,7 @@ def _moment(at: float) -> str:
 
 
 def read_input(messages: Sequence[Json], conversation: str) -> dict[str, Any]:
-    """The input of a run as agents get it (`aip.Message`). Raises `InvalidPayload`."""
+    """Convert a run's input to the format that agents receive (`aip.Message`). Raise `InvalidPayload` if it is invalid."""
     parts = [part for message in messages for part in _joined(message["parts"])]
     if not parts:
         raise InvalidPayload("the run has no input", hint="send a message with a part")
@@ -135,19 +135,19 @@ def read_input(messages: Sequence[Json], conversation: str) -> dict[str, Any]:
 
 
 def _joined(parts: Sequence[Json]) -> Iterator[dict[str, Any]]:
-    """The parts of a message. Neighbouring texts of one media type are pieces of one, as clients of ACP send them."""
+    """Yield a message's parts, joining adjacent texts of the same media type, since ACP clients send text in pieces."""
     for (kind, _), group in groupby(map(read_part, parts), lambda part: (part["type"], part.get("mime"))):
         same = list(group)
         yield from [{**same[0], "text": "".join(part["text"] for part in same)}] if kind == "text" else same
 
 
 def read_part(part: Json) -> dict[str, Any]:
-    """Raises `InvalidPayload`."""
+    """Convert an ACP part to an AIP part. Raise `InvalidPayload` for invalid base64 or JSON."""
     name, mime = part.get("name") or "", part.get("content_type") or TEXT
     if part.get("content_url"):
         return {"type": "link", "uri": str(part["content_url"]), "name": name, "mime": mime}
     content = part.get("content") or ""
-    # A URI gives only its end back.
+    # Only the last segment of a URI becomes the name again, so keep a name that contains "/" separately.
     file = {"uri": name, "mime": mime} | ({"name": name} if "/" in name else {})
     if part.get("content_encoding") == "base64":
         try:
@@ -169,7 +169,7 @@ def read_part(part: Json) -> dict[str, Any]:
 
 
 def output_of(answer: Any, agent: str) -> list[dict[str, Any]]:
-    """An agent's answer as the output of a run."""
+    """Convert an agent's answer to the output of a run."""
     parts = parts_of(answer)
     return [said_by(agent, parts)] if parts else []
 
@@ -180,7 +180,7 @@ def said_by(agent: str, parts: Sequence[Any]) -> dict[str, Any]:
 
 
 def parts_of(answer: Any) -> list[Any]:
-    """The parts of an answer, or of a piece of it; none for None."""
+    """Split an answer, or a streamed piece of it, into parts. None yields no parts."""
     if answer is None:
         return []
     if is_message(answer):
@@ -188,7 +188,7 @@ def parts_of(answer: Any) -> list[Any]:
     if (
         isinstance(answer, list)
         and answer
-        and all(isinstance(one, Mapping) and _is_part(one) for one in answer)
+        and all(isinstance(item, Mapping) and _is_part(item) for item in answer)
     ):
         return answer
     return [answer]
@@ -208,7 +208,7 @@ def _is_part(value: Json) -> bool:
 
 
 def write_part(part: Any) -> dict[str, Any]:
-    """A part of an answer in one of AIP's forms, or any other value."""
+    """Convert an AIP part, or any other value in an answer, to an ACP part."""
     if isinstance(part, str):
         return {"content_type": TEXT, "content": part}
     if isinstance(part, bytes):
@@ -238,15 +238,15 @@ def _encoded(mime: str, data: str | bytes) -> dict[str, Any]:
 
 
 def manifest_of(name: str, manifest: Json) -> dict[str, Any]:
-    """A type of agents, as ACP describes one."""
-    known = [
-        {"name": one, "description": str(said.get("doc") or one)}
-        for one, said in sorted(manifest["capabilities"].items())
+    """Convert an agent type's manifest to an ACP agent manifest."""
+    capabilities = [
+        {"name": cap, "description": str(spec.get("doc") or cap)}
+        for cap, spec in sorted(manifest["capabilities"].items())
     ]
     return {
         "name": name,
         "description": str(manifest.get("doc") or name),
         "input_content_types": ["*/*"],
         "output_content_types": ["*/*"],
-        "metadata": {"framework": "AIP", "capabilities": known},
+        "metadata": {"framework": "AIP", "capabilities": capabilities},
     }

@@ -4,8 +4,9 @@
     async     a message that AIP has promised to deliver
     stream    the same, told to the client as it goes on. The run outlives a client that leaves
 
-`Host` is the way to the agents and messages of the client. A session is a conversation: its agent remembers it. The SDK's client
-(acp-sdk 1.0.3) differs from the document: it reads `/sessions/ID` and not `/session/ID`, and sends JSON without a type.
+`Host` is the interface to the client's agents and messages. A session is a conversation, which its agent remembers. The SDK's
+client (acp-sdk 1.0.3) deviates from the specification: it reads `/sessions/ID` instead of `/session/ID`, and sends JSON without
+a content type.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from .runs import (
     write_part,
 )
 
-PAGE_DEFAULT, PAGE_MAX = 10, 1_000  # The document's.
+PAGE_DEFAULT, PAGE_MAX = 10, 1_000  # The page sizes that the specification sets.
 SETTLED = (*ENDED, "awaiting")
 Mode = Literal["sync", "async", "stream"]
 
@@ -46,33 +47,33 @@ Problem = Callable[[BaseException], Response]
 
 
 class Host(Protocol):
-    """The agents and messages of one client. Messages are maps, as `aip.messaging.views` shows them; errors are `AIPError`s."""
+    """One client's access to agents and messages. Messages are the dicts of `aip.messaging.views`; errors are `AIPError`s."""
 
-    base_url: str  # Of this API.
+    base_url: str  # The base URL of this API.
 
     async def agents(self) -> Mapping[str, Json]:
-        """The manifests of the types of agents, by name."""
+        """Return the manifests of the agent types, by name."""
 
     async def call(self, agent: str, message: Json) -> Json:
-        """Have a message answered while the client waits: as a message that has ended, or one that waits."""
+        """Call an agent while the client waits. Return the message once it has ended or has to wait."""
 
     async def send(self, agent: str, message: Json) -> Json: ...
     async def show(self, id: str) -> Json: ...
     async def settled(self, id: str) -> Json:
-        """A message when it has ended or asks, or after a while."""
+        """Return a message once it has ended or asks a question, or after a timeout."""
 
     async def answer(self, id: str, answers: Json, said: Sequence[Json]) -> Json: ...
     async def cancel(self, id: str) -> Json: ...
     async def conversation(self, name: str) -> Sequence[Json]:
-        """The client's messages of a conversation, the oldest first."""
+        """Return the client's messages in a conversation, oldest first."""
 
     async def watch(self, id: str) -> Json: ...
     async def updates(self, id: str, after: int) -> Sequence[Json]: ...
     def stream(self) -> AbstractContextManager[None]:
-        """Count a stream while it lasts."""
+        """Return a context manager that counts a stream while it is open."""
 
     async def while_connected(self, request: Request, work: Awaitable[Json]) -> Json:
-        """The result of `work`, which is cancelled when the client leaves."""
+        """Return the result of `work`, or cancel it if the client disconnects."""
 
 
 class Part(BaseModel):
@@ -135,16 +136,16 @@ async def agents(
     limit: Annotated[int, Query(ge=1, le=PAGE_MAX)] = PAGE_DEFAULT,
     offset: Annotated[int, Query(ge=0)] = 0,
 ) -> Response:
-    found = sorted((await host_of(request).agents()).items())[offset : offset + limit]
-    return respond({"agents": [manifest_of(name, manifest) for name, manifest in found]})
+    page = sorted((await host_of(request).agents()).items())[offset : offset + limit]
+    return respond({"agents": [manifest_of(name, manifest) for name, manifest in page]})
 
 
 @router.get("/agents/{name}")
 async def agent(request: Request, name: str) -> Response:
-    found = await host_of(request).agents()
-    if name not in found:
+    manifests = await host_of(request).agents()
+    if name not in manifests:
         raise NotFound(f"there is no agent {name[:80]!r}")
-    return respond(manifest_of(name, found[name]))
+    return respond(manifest_of(name, manifests[name]))
 
 
 # Runs --------------------------------------------------------------------------------------------------------------------
@@ -155,16 +156,16 @@ async def create(request: Request, body: RunCreate) -> Response:
     host, session = host_of(request), body.session.id if body.session else body.session_id
     if body.session and body.session_id not in (None, session):
         raise UsageError("session_id is not the id of the session")
-    given = read_input([one.model_dump() for one in body.input], str(session or uuid.uuid4()))
+    incoming = read_input([msg.model_dump() for msg in body.input], str(session or uuid.uuid4()))
     if body.mode == "sync":
-        message = await host.while_connected(request, host.call(body.agent_name, given))
+        message = await host.while_connected(request, host.call(body.agent_name, incoming))
     else:
-        message = await host.send(body.agent_name, given)
+        message = await host.send(body.agent_name, incoming)
     return await _follow(request, message, body.mode)
 
 
 async def _follow(request: Request, message: Json, mode: Mode) -> Response:
-    """The response to a client that has begun a run or gone on with one."""
+    """Build the response for a client that has started or resumed a run, according to `mode`."""
     host, run = host_of(request), run_of(message)
     if mode == "stream":
         lines = _lines(host, message["message"], request.app.state.problem)
@@ -189,9 +190,9 @@ async def resume(request: Request, run: str, body: RunResume) -> Response:
         raise UsageError("the run awaits an approval, which no message can give", hint=reason_of(message))
     if message["state"] != "asking":
         raise UsageError(f"the run is {run_of(message)['status']}, and awaits nothing")
-    given = read_input([body.await_resume.message.model_dump()], message["conversation"])
-    answers = answers_in(questions_in(message), given)
-    return await _follow(request, await host.answer(id, answers, [question_of(message), given]), body.mode)
+    reply = read_input([body.await_resume.message.model_dump()], message["conversation"])
+    answers = answers_in(questions_in(message), reply)
+    return await _follow(request, await host.answer(id, answers, [question_of(message), reply]), body.mode)
 
 
 @router.post("/runs/{run}/cancel")
@@ -211,11 +212,11 @@ async def events(request: Request, run: str) -> Response:
 @router.get("/session/{session}")
 async def read_session(request: Request, session: uuid.UUID) -> Response:
     host = host_of(request)
-    if not (found := await host.conversation(str(session))):
+    if not (sent := await host.conversation(str(session))):
         raise NotFound(f"there is no session {session}")
     history = [
         f"{host.base_url}/runs/{run['run_id']}/{side}"
-        for run in map(run_of, found)
+        for run in map(run_of, sent)
         for side in ("input", "output")
         if side == "input" or run["output"]
     ]
@@ -224,11 +225,11 @@ async def read_session(request: Request, session: uuid.UUID) -> Response:
 
 @router.get("/runs/{run}/{side}")
 async def read_message(request: Request, run: str, side: Literal["input", "output"]) -> Response:
-    """The messages of a run, for the history of its session."""
+    """Return the input or output message of a run. A session's history links here."""
     message = await host_of(request).show(message_id(run))
     if side == "input":
-        said = message["said"][0]["parts"] if message["said"] else [message["arguments"]]
-        return respond({"role": "user", "parts": [write_part(part) for part in said]})
+        parts = message["said"][0]["parts"] if message["said"] else [message["arguments"]]
+        return respond({"role": "user", "parts": [write_part(part) for part in parts]})
     if not (output := run_of(message)["output"]):
         raise NotFound(f"run {run} has no output")
     return respond(output[0])
@@ -238,7 +239,7 @@ async def read_message(request: Request, run: str, side: Literal["input", "outpu
 
 
 def events_of(message: Json) -> list[dict[str, Any]]:
-    """The events that led to the present state of a message."""
+    """Reconstruct the events that led to a message's current state."""
     run = run_of(message)
     begun = [
         {"type": f"run.{status}", "run": {**run, "status": status, "output": []}}
@@ -271,12 +272,12 @@ async def _lines(host: Host, id: str, problem: Problem) -> AsyncIterator[bytes]:
 
 
 async def stream_events(host: Host, id: str) -> AsyncIterator[dict[str, Any] | None]:
-    """The events of a run until it has ended, or awaits something, and None after a while without one."""
+    """Yield a run's events until it ends or awaits input. Yield None after a quiet period, as a keep-alive."""
     message = await host.watch(id)
     run, number = run_of(message), message["number"]
     for event in events_of(message):
         yield event
-    # Whether a message has begun whose parts come one by one. The agent may have been faster than this watcher.
+    # True while an output message is being streamed part by part. The agent may have begun it before this watch.
     is_open = bool(message["parts"]) and run["status"] not in SETTLED
     if is_open:
         yield {"type": "message.created", "message": said_by(run["agent_name"], [])}
@@ -301,15 +302,15 @@ async def stream_events(host: Host, id: str) -> AsyncIterator[dict[str, Any] | N
                     for event in _output_events(run)[-1:] if is_open else _output_events(run):
                         yield event
                 yield {"type": f"run.{status}", "run": run}
-                is_open = False  # Another attempt begins its answer anew.
+                is_open = False  # A retry starts its answer from the beginning.
 
 
 def create_app(problem: Problem, prefix: str) -> FastAPI:
-    """`problem` makes the response to an error."""
+    """Create the ACP app. `problem` converts an error to a response."""
 
     async def refuse(request: Request, error: Exception) -> Response:
         if isinstance(error, RequestValidationError):
-            error = messages.invalid({**one, "loc": one["loc"][1:]} for one in error.errors())
+            error = messages.invalid({**e, "loc": e["loc"][1:]} for e in error.errors())
         elif isinstance(error, HTTPException):
             error = NotFound(
                 f"there is no {request.method} {request.scope['path']}", hint="see docs/advanced/acp-anp.md"
@@ -321,7 +322,7 @@ def create_app(problem: Problem, prefix: str) -> FastAPI:
     app = FastAPI(
         openapi_url=None,
         redirect_slashes=False,
-        strict_content_type=False,  # A body without a type is JSON.
+        strict_content_type=False,  # A body without a content type is parsed as JSON.
         exception_handlers=dict.fromkeys(
             (AIPError, RequestValidationError, HTTPException, Exception), refuse
         ),

@@ -1,11 +1,11 @@
-"""The documents by which ANP finds and describes agents. Pure.
+"""Builds the documents that ANP uses to discover and describe agents. Does no I/O.
 
     collection_page      the public agents of a host, in pages (ANP-08)
     agent_description    one agent with its interface: each capability is a method of JSON-RPC (ANP-07, OpenRPC 1.3.2)
     card_of              the description of a foreign agent as a card, under which the registry keeps it
 
-Each method has a description and a result, without which `anp` 1.0.7 reads no interface. Its arguments are named; schemas that
-they share with others are in `components`. Streaming capabilities are left out, since a call has one answer.
+Each method has a description and a result, because `anp` 1.0.7 cannot read an interface without them. Arguments are passed by
+name, and shared schemas are in `components`. Streaming capabilities are left out, since a call has only one answer.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ DESCRIPTION = "ad.json"
 VERSION = "1.0.0"  # `protocolVersion` of descriptions in ANP-07 1.2.
 OPENRPC = "1.3.2"
 PAGE_ITEMS = 100
-METHODS_MAX = 1_000  # Of a foreign interface.
+METHODS_MAX = 1_000  # The most methods accepted in an external agent's description.
 _CONTEXT = {
     "@vocab": "https://schema.org/",
     "did": "https://w3id.org/did#",
@@ -33,16 +33,16 @@ Json = dict[str, Any]
 
 
 def place_of(url: str, name: str) -> str:
-    """Where the methods of a type are called; without a name those of the registry."""
+    """Return the URL at which an agent type's methods are called, or the registry's URL if `name` is empty."""
     return f"{url}{PATH}/{name}" if name else f"{url}{PATH}"
 
 
 def collection_page(url: str, agents: Sequence[tuple[str, str]], page: int) -> Json:
-    """A page of agents, as (name, place). Raises `InvalidPayload`."""
+    """Return one page of the `agents`, given as (name, URL) pairs. Raise `InvalidPayload` if there is no such page."""
     last = max(1, -(-len(agents) // PAGE_ITEMS))
     if not 1 <= page <= last:
         raise InvalidPayload(f"there is no page {page}", hint=f"there are 1 to {last}")
-    found: Json = {
+    collection: Json = {
         "@context": _CONTEXT,
         "@type": "CollectionPage",
         "url": f"{url}{WELL_KNOWN}" + (f"?page={page}" if page > 1 else ""),
@@ -51,11 +51,11 @@ def collection_page(url: str, agents: Sequence[tuple[str, str]], page: int) -> J
             for name, place in agents[(page - 1) * PAGE_ITEMS : page * PAGE_ITEMS]
         ],
     }
-    return found if page == last else {**found, "next": f"{url}{WELL_KNOWN}?page={page + 1}"}
+    return collection if page == last else {**collection, "next": f"{url}{WELL_KNOWN}?page={page + 1}"}
 
 
 def agent_description(name: str, manifest: Mapping[str, Any], url: str, place: str, did: str) -> Json:
-    """The description of an agent at the gateway `url`, from its type's manifest."""
+    """Build the ANP description of an agent at the gateway `url` from its type's manifest."""
     about = _text(manifest.get("doc"), name)
     return {
         "protocolType": "ANP",
@@ -94,9 +94,9 @@ def openrpc(name: str, about: str, capabilities: Mapping[str, Any], place: str) 
         "servers": [{"name": name, "url": place}],
         "security": [{"didwba": []}],
         "methods": [
-            _method(method, said, shared)
-            for method, said in sorted(capabilities.items())
-            if said.get("kind") != "stream"
+            _method(method, spec, shared)
+            for method, spec in sorted(capabilities.items())
+            if spec.get("kind") != "stream"
         ],
         "components": {
             "securitySchemes": {"didwba": {"type": "http", "scheme": "bearer", "bearerFormat": "DID-WBA"}},
@@ -128,17 +128,17 @@ def _method(name: str, said: Mapping[str, Any], shared: Json) -> Json:
 
 
 def _hoisted(schema: Any, method: str, shared: Json) -> Any:
-    """A schema whose own definitions are in `shared`, under the name of the method, with references to them there."""
+    """Return the schema with its `$defs` moved to `shared`, prefixed with the method's name, and its references updated."""
     if isinstance(schema, list):
-        return [_hoisted(one, method, shared) for one in schema]
+        return [_hoisted(item, method, shared) for item in schema]
     if not isinstance(schema, Mapping):
         return schema
-    for name, one in schema.get("$defs", {}).items():
-        shared[f"{method}.{name}"] = _hoisted(one, method, shared)
-    found = {key: _hoisted(value, method, shared) for key, value in schema.items() if key != "$defs"}
-    if isinstance(reference := found.get("$ref"), str):
-        found["$ref"] = reference.replace("#/$defs/", f"#/components/schemas/{method}.")
-    return found
+    for name, definition in schema.get("$defs", {}).items():
+        shared[f"{method}.{name}"] = _hoisted(definition, method, shared)
+    result = {key: _hoisted(value, method, shared) for key, value in schema.items() if key != "$defs"}
+    if isinstance(reference := result.get("$ref"), str):
+        result["$ref"] = reference.replace("#/$defs/", f"#/components/schemas/{method}.")
+    return result
 
 
 def _text(doc: object, name: str) -> str:
@@ -146,22 +146,22 @@ def _text(doc: object, name: str) -> str:
 
 
 def card_of(description: Mapping[str, Any], did: str) -> Card:
-    """The card of a foreign agent that describes itself. Methods of embedded interfaces are its capabilities.
+    """Convert an external agent's description to a registry card. The methods of its embedded interfaces become capabilities.
 
-    Raises `InvalidPayload`.
+    Raises `InvalidPayload` if the description is invalid.
     """
     name, about = description.get("name"), description.get("description", "")
     if not isinstance(name, str) or not name or not isinstance(about, str):
-        raise InvalidPayload("an agent description has a name", hint="see ANP-07")
+        raise InvalidPayload("an agent description must have a name", hint="see ANP-07")
     if description.get("did", did) != did:
         raise InvalidPayload(f"the description is of {str(description['did'])[:200]}, and {did} sent it")
     url = description.get("url")
     interfaces = description.get("interfaces", [])
     methods = [
         method
-        for one in (interfaces if isinstance(interfaces, list) else [])
-        if isinstance(one, dict) and isinstance(one.get("content"), dict)
-        for method in one["content"].get("methods") or ()
+        for interface in (interfaces if isinstance(interfaces, list) else [])
+        if isinstance(interface, dict) and isinstance(interface.get("content"), dict)
+        for method in interface["content"].get("methods") or ()
         if isinstance(method, dict) and isinstance(method.get("name"), str)
     ]
     if len(methods) > METHODS_MAX:
@@ -171,6 +171,6 @@ def card_of(description: Mapping[str, Any], did: str) -> Card:
         address=name,
         description=about,
         owner=did,
-        capabilities={one["name"]: {"doc": str(one.get("description", ""))} for one in methods},
+        capabilities={m["name"]: {"doc": str(m.get("description", ""))} for m in methods},
         endpoints={"anp": url} if isinstance(url, str) else {},
     )

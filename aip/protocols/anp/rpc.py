@@ -1,4 +1,4 @@
-"""Calls by JSON-RPC 2.0: one request, answered while its client waits. Pure.
+"""Parses JSON-RPC 2.0 requests and builds their responses. Each request is answered while its client waits. Does no I/O.
 
 | error | code |
 |---|---|
@@ -32,17 +32,17 @@ Id = str | int | float | None
 
 
 class NotJson(UsageError):
-    """The body is no JSON."""
+    """The request body is not valid JSON."""
 
 
 class Request(msgspec.Struct, frozen=True):
     method: str
     params: dict[str, Any] | list[Any] = {}
-    id: Id | msgspec.UnsetType = msgspec.UNSET  # Without one the client wants no answer.
+    id: Id | msgspec.UnsetType = msgspec.UNSET  # A request without an id expects no response.
     jsonrpc: str = "2.0"
 
     def arguments(self, names: Sequence[str]) -> dict[str, Any]:
-        """The arguments by their names. `names`: those of the method, in order. Raises `InvalidPayload`."""
+        """Return the arguments by name, given the method's parameter `names` in order. Raise `InvalidPayload` for too many."""
         if isinstance(self.params, dict):
             return self.params
         if len(self.params) > len(names):
@@ -51,7 +51,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def read(body: bytes) -> Request:
-    """Raises `NotJson`, `UsageError`."""
+    """Parse a request. Raise `NotJson` for invalid JSON, or `UsageError` unless it is a single JSON-RPC 2.0 request."""
     try:
         plain = msgspec.json.decode(body)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -85,8 +85,8 @@ def failure(request: Request | None, error: BaseException) -> dict[str, Any]:
         "hint": record.hint,
         "details": record.details,
     }
-    told = {"code": _code(request, error), "message": record.message, "data": data}
-    return {"jsonrpc": "2.0", "id": id_of(request), "error": told}
+    body = {"code": _code(request, error), "message": record.message, "data": data}
+    return {"jsonrpc": "2.0", "id": id_of(request), "error": body}
 
 
 def _code(request: Request | None, error: BaseException) -> int:

@@ -1,14 +1,14 @@
-"""Runs of AG-UI 1.0 (github.com/ag-ui-protocol/ag-ui, docs/spec/1.0) as turns of conversations.
+"""Maps AG-UI 1.0 runs (github.com/ag-ui-protocol/ag-ui, docs/spec/1.0) onto conversation turns.
 
-A thread is a conversation, and a user's message is one turn until a run has read its end. After that, a new run that ends in the
-same message regenerates it. The ids of messages and interrupts name their conversation and turn.
+A thread is a conversation. A user's message maps to the same turn until a run has read that turn to its end. After that, a new
+run that ends with the same message regenerates the answer. Message and interrupt ids contain their conversation and turn.
 
-assistant-ui regenerates only the last step of an answer, so its run ends in a tool's result. So may one after a break that
-the gateway has not seen. The new turn therefore runs no tool: its model is told the results of the old one.
+assistant-ui regenerates only the last step of an answer, so its run ends with a tool result. So may a run that follows a
+disconnect which the gateway did not notice. The new turn therefore runs no tools: its model is given the old turn's results.
 
-A run reads its turns from their first event on, and sends what the client's `messages` lack (`ag_ui_messages.py`). So a run after
-a broken stream, a resume and a repeated resume are the same thing. A run reads on past a turn that waits in the background,
-and ends with that turn's interrupts.
+A run reads its turns from their first event, and sends whatever the client's `messages` lack (`ag_ui_messages.py`). So a run
+after a broken stream, a resume and a repeated resume are all handled alike. If a turn waits in the background, the run
+continues past it, and ends with that turn's interrupts.
 """
 
 from __future__ import annotations
@@ -45,8 +45,9 @@ from .host import (
 )
 
 VERSION = "1.0"
-LEFT_OUT_EVENT = "aip.left_out"  # The name of a custom event.
-ENTRIES_MAX = 100  # Of `resume` and of `context`.
+# The name of the custom event that lists content which did not reach the model.
+LEFT_OUT_EVENT = "aip.left_out"
+ENTRIES_MAX = 100  # The most entries in an input's `resume` or `context`.
 DECISION = {
     "type": "object",
     "properties": {
@@ -77,7 +78,8 @@ class _Part(_Wire, Part):
 class Message(_Wire):
     id: Id
     role: str
-    content: str | list[_Part] | dict[str, Any] | None = None  # An object is the content of an activity.
+    # Only an activity message has a dict as content.
+    content: str | list[_Part] | dict[str, Any] | None = None
     tool_calls: list[_Call] | None = None
 
     @property
@@ -106,59 +108,57 @@ class RunInput(_Wire):
 
 
 def read_input(body: bytes) -> RunInput:
-    """Raises `UsageError`."""
-    given = parsed(RunInput, body)
-    major = re.fullmatch(r"([0-9]{1,9})\.[0-9]+", given.protocol_version or "")
+    """Parse a run's input. Raise `UsageError` if it is invalid or has an unsupported protocol version."""
+    run_input = parsed(RunInput, body)
+    major = re.fullmatch(r"([0-9]{1,9})\.[0-9]+", run_input.protocol_version or "")
     if major and int(major[1]) > 1:
         raise UsageError(f"AG-UI {major[0][:20]} is not supported", hint=f"this gateway speaks {VERSION}")
-    return given
+    return run_input
 
 
 async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
-    """Pass on the input's answers and its new message. Returns the turns of which the run tells."""
-    said = [one for one in given.messages if one.role in ("user", "assistant", "tool")]
-    is_asking = bool(said) and said[-1].role == "user"
-    contents = [one.content for one in said if one.role == "user"]
+    """Submit the input's interrupt answers and its new message. Return the turns that the run should stream."""
+    dialog = [msg for msg in given.messages if msg.role in ("user", "assistant", "tool")]
+    is_asking = bool(dialog) and dialog[-1].role == "user"
+    contents = [msg.content for msg in dialog if msg.role == "user"]
     texts = iter(await texts_with_files(host, contents, is_asking))
-    said = [one.model_copy(update={"content": next(texts)}) if one.role == "user" else one for one in said]
-    named = [turn_named(one.interrupt_id) for one in given.resume or ()]
+    dialog = [m.model_copy(update={"content": next(texts)}) if m.role == "user" else m for m in dialog]
+    named = [turn_named(entry.interrupt_id) for entry in given.resume or ()]
     if not is_asking:
-        named += [turn_named(one.id) for one in said[-1:]]
+        named += [turn_named(msg.id) for msg in dialog[-1:]]
     place = next(filter(None, named), None)
     turns = list(await turns_from(host, agent, *place)) if place else []
-    shown = {name[1] for message in said if (name := turn_named(message.id))}
+    seen = {name[1] for message in dialog if (name := turn_named(message.id))}
     if place and given.resume and any(turn.get("overtaken") for turn in turns):
-        # The client has the answers of the turns in between.
+        # The client already has the answers of the turns in between.
         ids = {name[1] for name in named if name}
-        ids |= {turn["turn"] for turn in turns if turn["state"] in (*OPEN, "done")} - shown
+        ids |= {turn["turn"] for turn in turns if turn["state"] in (*OPEN, "done")} - seen
         turns = [turn for turn in await turns_by_answer(host, agent, place[0]) if turn["turn"] in ids]
     for turn in turns:
         await _resume(host, turn, given.resume or ())
-    asked = said[: max((at + 1 for at, one in enumerate(said) if one.role == "user"), default=0)]
-    *history, last = _history(asked) or [{}]
+    to_prompt = dialog[: max((at + 1 for at, m in enumerate(dialog) if m.role == "user"), default=0)]
+    *history, last = _history(to_prompt) or [{}]
     if place and not given.resume and last.get("role") == "user":
         is_own = not turns or turns[0]["prompt"] == last["content"]
-        turns = turns[:1] if is_own else turns  # The client has dropped the later ones.
-        if is_own and _lacks_only_the_answer(said, turns) and await host.takes_tool_choice(agent):
-            return [await _send(host, agent, given, asked, history, last["content"], "none")]
+        turns = turns[:1] if is_own else turns  # The client has dropped the later turns.
+        if is_own and _lacks_only_the_answer(dialog, turns) and await host.takes_tool_choice(agent):
+            return [await _send(host, agent, given, to_prompt, history, last["content"], "none")]
     if is_asking:
         if last.get("role") != "user":
             raise UsageError("the user's message is empty")
-        # An agent may ask before it has said anything. Then a resume has the turn's own message last.
-        passed = shown & {
-            turn["turn"] for turn in turns if turn.get("in_background") or turn.get("overtaken")
-        }
+        # An agent may ask a question before producing any output. The resume then still ends with that turn's own prompt.
+        passed = seen & {turn["turn"] for turn in turns if turn.get("in_background") or turn.get("overtaken")}
         if not any(turn["prompt"] == last["content"] and turn["turn"] not in passed for turn in turns):
-            turn = await _send(host, agent, given, said, history, last["content"])
-            turns = turns or await _awaited(host, agent, turn["conversation"], said)
-            turns = [one for one in turns if one["conversation"] == turn["conversation"]] + [turn]
+            turn = await _send(host, agent, given, dialog, history, last["content"])
+            turns = turns or await _awaited(host, agent, turn["conversation"], dialog)
+            turns = [t for t in turns if t["conversation"] == turn["conversation"]] + [turn]
     if not turns:
         raise UsageError("the run has no turn to continue", hint="end `messages` with a user's message")
     return turns
 
 
 async def _awaited(host: Host, agent: str, conversation: str, said: Sequence[Message]) -> list[Json]:
-    """Return the turns whose calls still await approval as far as the client knows. It has written on without a `resume`."""
+    """Return the turns that the client still shows as awaiting approval, when it sent a new message without a `resume`."""
     answered = {call for message in said if isinstance(call := getattr(message, "toolCallId", None), str)}
     ids = {
         name[1]
@@ -175,24 +175,24 @@ async def _awaited(host: Host, agent: str, conversation: str, said: Sequence[Mes
 
 
 def _lacks_only_the_answer(said: Sequence[Message], turns: Sequence[Json]) -> bool:
-    """Whether a client's messages end with all results of a turn that is done, or with a result of one that was replaced."""
-    held = {one.id for one in said}
+    """Return whether the client's messages end with all tool results of a finished turn, or with one of a replaced turn."""
+    held = {msg.id for msg in said}
     return said[-1].role == "tool" and all(
         turn["state"] == "done"
-        and all(result_id(turn, one["id"]) in held for one in turn["events"] if one["type"] == "tool_result")
+        and all(result_id(turn, e["id"]) in held for e in turn["events"] if e["type"] == "tool_result")
         for turn in turns
     )
 
 
 def _history(said: Sequence[Message]) -> list[dict[str, str]]:
-    """An answer that has steps of several turns is that of the last of them."""
-    kept, answering = [], None
-    for one in reversed(said):
-        named = turn_named(one.id)
-        answering = None if one.role == "user" else answering or named
+    """Convert the client's messages to a history. If an answer mixes steps of several turns, only the last turn's count."""
+    entries, answering = [], None
+    for msg in reversed(said):
+        named = turn_named(msg.id)
+        answering = None if msg.role == "user" else answering or named
         if not answering or named in (None, answering):
-            kept.append((one.role, without_note(one.text) if one.role == "assistant" else one.text))
-    return history_of(reversed(kept))
+            entries.append((msg.role, without_note(msg.text) if msg.role == "assistant" else msg.text))
+    return history_of(reversed(entries))
 
 
 async def _send(
@@ -205,9 +205,9 @@ async def _send(
     tool_choice: str = "",
 ) -> Json:
     thread = given.thread_id if _CONVERSATION.fullmatch(given.thread_id) else digest(given.thread_id)
-    place = next(filter(None, (turn_named(one.id) for one in reversed(said))), None)
-    context = [one.text for one in given.messages if one.role in INSTRUCTING]
-    context += [f"{one.description}: {one.value}" for one in given.context or ()]
+    place = next(filter(None, (turn_named(msg.id) for msg in reversed(said))), None)
+    context = [msg.text for msg in given.messages if msg.role in INSTRUCTING]
+    context += [f"{item.description}: {item.value}" for item in given.context or ()]
     options: dict[str, Any] = {
         "agent": agent,
         "conversation": place[0] if place else thread,
@@ -223,60 +223,62 @@ async def _send(
 
 
 async def _resume(host: Host, turn: Json, entries: Sequence[ResumeEntry]) -> None:
-    """Entries for interrupts that are no longer open change nothing. The broker checks the approver's role."""
+    """Apply the resume entries to a turn's open interrupts, ignoring the rest. The broker checks the approver's role."""
     conversation, answers = turn["conversation"], []
     by_id = {entry.interrupt_id: entry for entry in entries}
-    waits = {_interrupt_id(turn, one): one for one in turn["interrupts"]}
+    waits = {_interrupt_id(turn, wait): wait for wait in turn["interrupts"]}
     if turn["state"] == "scheduled" or (turn["state"] == "held" and not waits):
         waits[_interrupt_id(turn, None)] = {"mine": False, "kind": "sleep"}
-    for id, asked in waits.items():
+    for id, wait in waits.items():
         if (entry := by_id.get(id)) is None:
             continue
-        if entry.status == "cancelled" and not asked["mine"]:
+        if entry.status == "cancelled" and not wait["mine"]:
             await host.stop(conversation, turn["turn"])
             return
         if entry.status == "cancelled":
-            answers.append({"id": asked["id"], "approve": False})
-        elif asked["kind"] == "question":
-            answers.append({"id": asked["id"], "approve": True, "answer": entry.payload})
-        elif asked["kind"] == "approval" and entry.payload not in (None, {}):
-            answers.append({"id": asked["id"], **_decision(entry.payload)})
+            answers.append({"id": wait["id"], "approve": False})
+        elif wait["kind"] == "question":
+            answers.append({"id": wait["id"], "approve": True, "answer": entry.payload})
+        elif wait["kind"] == "approval" and entry.payload not in (None, {}):
+            answers.append({"id": wait["id"], **_decision(entry.payload)})
     if answers:
         await host.resume(conversation, answers)
 
 
 def _decision(payload: Any) -> Json:
-    found = payload if isinstance(payload, dict) else {"approved": payload}
-    if not isinstance(found.get("approved"), bool) or not isinstance(found.get("comment", ""), str):
-        raise UsageError("the payload is no decision", hint='send {"approved": true} or {"approved": false}')
-    edited = found.get("editedArgs") if found["approved"] else None
-    return {"approve": found["approved"], "comment": found.get("comment", ""), "arguments": edited}
+    fields = payload if isinstance(payload, dict) else {"approved": payload}
+    if not isinstance(fields.get("approved"), bool) or not isinstance(fields.get("comment", ""), str):
+        raise UsageError(
+            "the payload is not a decision", hint='send {"approved": true} or {"approved": false}'
+        )
+    edited = fields.get("editedArgs") if fields["approved"] else None
+    return {"approve": fields["approved"], "comment": fields.get("comment", ""), "arguments": edited}
 
 
 async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGenerator[Json, None]:
-    """The events of the run. Raises the error of its last turn."""
+    """Yield the AG-UI events of the run. Raise the error of its last turn if that turn failed."""
     ids = {"threadId": given.thread_id, "runId": given.run_id}
     yield {"type": "RUN_STARTED", **ids, "protocolVersion": VERSION}
-    messages = Messages([one.model_dump(by_alias=True, exclude_unset=True) for one in given.messages])
+    messages = Messages([m.model_dump(by_alias=True, exclude_unset=True) for m in given.messages])
     usages, interrupts = [], dict[str, Json]()
     for turn in turns:
         messages.begin(turn)
-        async with aclosing(host.events(turn["conversation"], turn["turn"])) as found:
-            async for event in found:
+        async with aclosing(host.events(turn["conversation"], turn["turn"])) as stream:
+            async for event in stream:
                 if note := event["type"] == "end" and note_of(event):
-                    for one in messages.take({"type": "text", "text": f"\n\n{note}"}):
-                        yield one
-                for one in messages.take(event):
-                    yield one
+                    for update in messages.take({"type": "text", "text": f"\n\n{note}"}):
+                        yield update
+                for update in messages.take(event):
+                    yield update
         if event.get("left_out"):
             yield {"type": "CUSTOM", "name": LEFT_OUT_EVENT, "value": event["left_out"]}
         if event["state"] not in OPEN:
             usages.append(event["usage"])
             continue
-        asked = [_interrupt(turn, one) for one in event["interrupts"] or [None]]
+        pending = [_interrupt(turn, wait) for wait in event["interrupts"] or [None]]
         if event["error"] and not event["interrupts"]:
-            asked = [{**asked[0], "message": f"{IN_DOUBT} Resume to see whether it has ended."}]
-        interrupts |= {interrupt["id"]: interrupt for interrupt in asked}
+            pending = [{**pending[0], "message": f"{IN_DOUBT} Resume to see whether it has ended."}]
+        interrupts |= {interrupt["id"]: interrupt for interrupt in pending}
         if not event.get("in_background"):
             break
     if event["state"] not in (*OPEN, "done", "cancelled"):
@@ -288,9 +290,9 @@ async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGen
         finished["outcome"] = {"type": "cancelled"}
     elif event["answer"] is not None:
         finished["result"] = event["answer"]
-    if any(one["tokens"] for one in usages):
+    if any(usage["tokens"] for usage in usages):
         names = {"inputTokens": "input_tokens", "outputTokens": "output_tokens", "totalTokens": "tokens"}
-        finished["usage"] = [{theirs: sum(one[ours] for one in usages) for theirs, ours in names.items()}]
+        finished["usage"] = [{theirs: sum(u[ours] for u in usages) for theirs, ours in names.items()}]
     yield finished
 
 
@@ -299,28 +301,34 @@ def run_error(error: AIPError) -> Json:
 
 
 def _interrupt_id(turn: Json, asked: Json | None) -> str:
-    """It names the turn that waits, which may be one before this one."""
+    """Return an interrupt's id. The id names the waiting turn, which may be earlier than `turn`."""
     return f"{place_of(turn)}/sleep" if asked is None else f"{turn['conversation']}/{asked['id']}"
 
 
 def _interrupt(turn: Json, asked: Json | None) -> Json:
-    found: dict[str, Any] = {"id": _interrupt_id(turn, asked)}
+    interrupt: dict[str, Any] = {"id": _interrupt_id(turn, asked)}
     if asked is None:
         words = "The work sleeps, and continues by itself. Resume to see whether it has ended."
-        return found | {"reason": "aip:waiting", "message": words}
+        return interrupt | {"reason": "aip:waiting", "message": words}
     if asked["kind"] == "question":
-        found |= {"reason": "input_required", "message": asked["question"]}
-        found |= {"responseSchema": asked["schema"]} if asked["schema"] else {}
+        interrupt |= {"reason": "input_required", "message": asked["question"]}
+        interrupt |= {"responseSchema": asked["schema"]} if asked["schema"] else {}
     else:
         details = {name: asked[name] for name in ("id", "approvers", "mine", "capability", "arguments")}
-        found |= {"reason": "aip:waiting", "message": approval_in_words(asked), "metadata": {"aip": details}}
+        interrupt |= {
+            "reason": "aip:waiting",
+            "message": approval_in_words(asked),
+            "metadata": {"aip": details},
+        }
         if asked["mine"]:
-            found |= {
+            interrupt |= {
                 "reason": "tool_call" if asked["tool_call"] else "confirmation",
                 "responseSchema": DECISION,
             }
     if asked["tool_call"]:
-        found["toolCallId"] = call_id(asked["id"].partition("/")[0], asked["tool_call"])
+        interrupt["toolCallId"] = call_id(asked["id"].partition("/")[0], asked["tool_call"])
     if asked["expires_at_s"]:
-        found["expiresAt"] = datetime.fromtimestamp(asked["expires_at_s"], UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    return found
+        interrupt["expiresAt"] = datetime.fromtimestamp(asked["expires_at_s"], UTC).strftime(
+            "%Y-%m-%dT%H:%M:%SZ"
+        )
+    return interrupt

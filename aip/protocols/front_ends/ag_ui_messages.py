@@ -1,8 +1,8 @@
-"""The events of turns as those events of AG-UI that bring a client's messages up to date. Pure.
+"""Converts turn events to the AG-UI events that bring a client's messages up to date. Does no I/O.
 
-Each step of a turn is one assistant's message, with its text and its tool calls; each result is a tool's message. Their ids are
-the same at each reading. Text, calls and results that the client has are left out. If it has something else under these ids, as
-after an attempt that was lost, a snapshot replaces the turn's messages.
+Each step of a turn is one assistant message, with its text and tool calls; each result is a tool message. Their ids are the
+same on every read. Text, calls and results that the client already has are not sent again. If the client has different content
+under these ids, for example after a lost attempt, a snapshot replaces the turn's messages.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ _NAMED = re.compile(r"([A-Za-z0-9_.:-]{1,128})/(m-[0-9a-z]{1,40})/.+")
 
 
 def place_of(turn: Json) -> str:
-    """The beginning of the ids of a turn's messages."""
+    """Return the common prefix of the ids of a turn's messages."""
     return f"{turn['conversation']}/{turn['turn']}"
 
 
 def turn_named(id: str) -> tuple[str, str] | None:
-    """The conversation and the turn in the id of a message or an interrupt."""
-    found = _NAMED.fullmatch(id)
-    return found and (found[1], found[2])
+    """Extract the conversation and turn from a message or interrupt id. Return None for any other id."""
+    match = _NAMED.fullmatch(id)
+    return match and (match[1], match[2])
 
 
 def call_id(turn: str, id: str) -> str:
-    """Models repeat their ids from one turn to the next."""
+    """Prefix a tool call id with its turn, since models reuse ids across turns."""
     return f"{turn}.{id}"
 
 
@@ -37,18 +37,18 @@ def result_id(turn: Json, call: str) -> str:
 
 
 class Messages:
-    """The client's messages, as they are after the events so far."""
+    """Mirrors the client's messages, as updated by the events sent so far."""
 
     def __init__(self, given: Sequence[dict[str, Any]]) -> None:
-        self._held = {one["id"]: one for one in given}
+        self._held = {msg["id"]: msg for msg in given}
         self._open = ""  # The id of the message whose text is being sent.
 
     def begin(self, turn: Json) -> None:
-        """Take this turn's events from now on."""
+        """Start processing the events of this turn."""
         self._turn, self._place = turn, f"{place_of(turn)}/"
-        self._read: dict[str, int] = {}  # The turn's messages so far, with the length of their texts.
+        self._read: dict[str, int] = {}  # The text length read so far, by the id of each message of the turn.
         self._step, self._has_calls, self._has_results = 1, False, False
-        self._has_caught_up = False  # The client has no more of this turn than was read.
+        self._has_caught_up = False  # True once the client has nothing of this turn beyond what was read.
 
     def take(self, event: Json) -> Iterator[Json]:
         match event["type"]:
@@ -75,11 +75,11 @@ class Messages:
     def _text(self, text: str) -> Iterator[Json]:
         id = self._assistant(self._has_calls)
         start = self._read[id]
-        known = self._text_of(id)[start : start + len(text)]
-        if not text.startswith(known):
-            known = ""
-        self._read[id] += len(known)
-        if delta := text[len(known) :]:
+        overlap = self._text_of(id)[start : start + len(text)]
+        if not text.startswith(overlap):
+            overlap = ""
+        self._read[id] += len(overlap)
+        if delta := text[len(overlap) :]:
             yield from self._drop_unread()
             self._read[id] += len(delta)
             if self._open != id:
@@ -93,7 +93,7 @@ class Messages:
         yield from self._close()
         id, call = self._assistant(self._has_results), call_id(self._turn["turn"], event["id"])
         function = {"name": event["name"], "arguments": as_text(event["arguments"])}
-        is_held = any((one["id"], one.get("function")) == (call, function) for one in self._calls_of(id))
+        is_held = any((c["id"], c.get("function")) == (call, function) for c in self._calls_of(id))
         if not is_held:
             yield from self._drop_unread()
         self._has_calls, self._read[call] = True, 0
@@ -114,11 +114,11 @@ class Messages:
         yield from self._close()
         id = result_id(self._turn, event["id"])
         self._has_calls = self._has_results = True
-        said = {"toolCallId": call_id(self._turn["turn"], event["id"]), "content": as_text(event["result"])}
-        if self._held.get(id, {}).get("content") != said["content"]:
+        fields = {"toolCallId": call_id(self._turn["turn"], event["id"]), "content": as_text(event["result"])}
+        if self._held.get(id, {}).get("content") != fields["content"]:
             yield from self._drop_unread()
-            self._held[id] = {"id": id, "role": "tool", **said}
-            yield {"type": "TOOL_CALL_RESULT", "messageId": id, "role": "tool", **said}
+            self._held[id] = {"id": id, "role": "tool", **fields}
+            yield {"type": "TOOL_CALL_RESULT", "messageId": id, "role": "tool", **fields}
         self._read[id] = 0
 
     def _close(self) -> Iterator[Json]:
@@ -127,15 +127,15 @@ class Messages:
             self._open = ""
 
     def _drop_unread(self) -> Iterator[Json]:
-        """Take from the client what it has of this turn beyond the events so far."""
+        """Remove from the client any content of this turn that goes beyond the events read so far."""
         if self._has_caught_up:
             return
         self._has_caught_up, kept = True, {}
-        for id, one in self._held.items():
-            if not id.startswith(self._place) or (id in self._read and one["role"] == "tool"):
-                kept[id] = one
+        for id, message in self._held.items():
+            if not id.startswith(self._place) or (id in self._read and message["role"] == "tool"):
+                kept[id] = message
             elif id in self._read:
-                kept[id] = dict(one)
+                kept[id] = dict(message)
                 if self._text_of(id):
                     kept[id]["content"] = self._text_of(id)[: self._read[id]]
                 if self._calls_of(id):
@@ -143,7 +143,7 @@ class Messages:
         if kept != self._held:
             self._held = kept
             yield from self._close()
-            yield {"type": "MESSAGES_SNAPSHOT", "messages": [dict(one) for one in kept.values()]}
+            yield {"type": "MESSAGES_SNAPSHOT", "messages": [dict(msg) for msg in kept.values()]}
 
     def _text_of(self, id: str) -> str:
         content = self._held.get(id, {}).get("content")

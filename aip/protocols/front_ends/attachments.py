@@ -1,10 +1,11 @@
-"""Pictures and files in the messages of OpenAI's API and AG-UI. Each is stored, and becomes a link in its message's text.
+"""Handles pictures and files in OpenAI API and AG-UI messages. Each is stored, and becomes a link in its message's text.
 
-Clients send all earlier attachments again. So a bad one fails only the message that is new, and is a note afterwards. A link that
-a user has typed is made plain text: the users of a front end share its key, and must not reach each other's files by digest.
+Clients resend all earlier attachments. So a bad attachment fails the request only while its message is new; later it is
+replaced by a placeholder. A file link typed by a user is turned into plain text: the users of a front end share its key, and
+must not reach each other's files by digest.
 
-Front ends show only the text of an answer, so a note at its end says what the model has not got of the files. Clients send that
-note back, and it is removed: it is no part of the turn, by whose text a conversation is found.
+Front ends show only the text of an answer, so a note at its end lists the file content that did not reach the model. Clients
+send that note back, and it is stripped, because a conversation is looked up by the original text of its turns.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ from ...errors import InvalidPayload, UsageError
 from ...file import FILES_MAX, SCHEME, File, from_base64, with_links
 from .host import Host, Json, Part, text_in
 
-ATTACHED_MAX = 200  # Of one request: the newest.
+ATTACHED_MAX = 200  # The most attachments processed per request, newest first.
 NOTE = "[Left out of the attachments: "
 
 _NOTE = re.compile(rf"(?:\n\n)?{re.escape(NOTE)}[^\[\]\n]*\]")
 _NO_MARKUP = str.maketrans(
     "[]<>", "()‹›"
-)  # A sentence may quote a file, and front ends draw Markdown and HTML.
+)  # The note may quote a file, and front ends render Markdown and HTML.
 
 
 def note_of(end: Json) -> str:
-    """The note for the event `end` of a turn, or "". An answer that is a value gets none: a program parses its text."""
+    """Return the note on omitted content for a turn's end event, or "". Non-text answers get none: programs parse them."""
     if not end.get("left_out") or not isinstance(end["answer"], str):
         return ""
     return f"{NOTE}{' '.join(' '.join(end['left_out']).translate(_NO_MARKUP).split())}]"
@@ -39,10 +40,10 @@ def without_note(text: str) -> str:
 
 
 async def texts_with_files(host: Host, contents: Sequence[Any], is_last_new: bool) -> list[str]:
-    """The text of each of a user's messages. Raises `UsageError`."""
+    """Return the text of each user message, with links to its uploaded files. Raise `UsageError` for a bad new attachment."""
     texts, left = list[str](), ATTACHED_MAX
     for content in reversed(contents):
-        parts = [one for one in content if one.type != "text"] if isinstance(content, list) else []
+        parts = [item for item in content if item.type != "text"] if isinstance(content, list) else []
         links = []
         for number, part in enumerate(parts):
             try:
@@ -60,15 +61,16 @@ async def texts_with_files(host: Host, contents: Sequence[Any], is_last_new: boo
 
 def _file_in(part: Part) -> File:
     named: Any = {}
-    match given := part.model_dump():
-        case {"file": {"file_data": str(data)}}:  # OpenAI's.
-            named = given["file"]
+    match fields := part.model_dump():
+        case {"file": {"file_data": str(data)}}:  # OpenAI's format.
+            named = fields["file"]
         case {"image_url": {"url": str(data)} | str(data)}:
             pass
-        case {"type": "image" | "document", "source": {"value": str(data)}}:  # AG-UI's.
-            named = given["metadata"] if isinstance(given.get("metadata"), dict) else {}
-        case {"type": "binary", "data": str(data)} | {"type": "binary", "url": str(data)}:  # Before its 1.0.
-            named = given
+        case {"type": "image" | "document", "source": {"value": str(data)}}:  # AG-UI's format.
+            named = fields["metadata"] if isinstance(fields.get("metadata"), dict) else {}
+        # AG-UI before 1.0.
+        case {"type": "binary", "data": str(data)} | {"type": "binary", "url": str(data)}:
+            named = fields
         case _:
             raise InvalidPayload(
                 f"content of the type {part.type[:50]!r} is not supported in this form",

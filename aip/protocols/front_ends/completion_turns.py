@@ -1,17 +1,18 @@
-"""Chat completions as turns of conversations.
+"""Maps chat completion requests onto conversation turns.
 
 **The conversation** is found by the history and `user` (`aip/messaging/chat_branches.py`).
 
-**Retries.** OpenAI's SDKs send no idempotency key, but they count their attempts. The first attempt makes a new turn under the
-request's digest, and a later one gets that turn. The same request with the count 0, or none, asks for another answer.
+**Retries.** OpenAI's SDKs send no idempotency key, but they number their attempts. The first attempt creates a new turn under
+the request's digest, and a retry gets that same turn. The same request with attempt number 0, or without one, asks for a new
+answer.
 
-**Regenerating** tells the model of the effects of earlier answers, also those of a first message, which begins a new
-conversation. If it repeats one, the answer ends with a note.
+**Regenerating** informs the model of the effects of earlier answers. This includes answers to a first message, where
+regenerating begins a new conversation. If the model repeats an effect, the answer ends with a note.
 
 **Waits.** The protocol cannot pause. If a turn waits for a person or sleeps, the answer says so and ends with a `Bookmark`. The
-client sends that back in its history, and the next answer begins where this one stopped. After a question, the user's next
-message is its answer and no turn. No message is ever an approval. While turns wait in the background, each answer ends with
-a bookmark for every turn whose outcome the client lacks.
+client sends the bookmark back in its history, and the next answer continues from there. After a question, the user's next
+message is the answer to it, not a new turn. A message never counts as an approval. While turns wait in the background, each
+answer ends with a bookmark for every turn whose outcome the client lacks.
 """
 
 from __future__ import annotations
@@ -59,13 +60,13 @@ _BOOKMARK = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Bookmark:
-    """A turn that waits, and how much of its text the client has."""
+    """A marker at the end of an answer that identifies a waiting turn, and how much of its text the client has."""
 
     conversation: str
     turn: str
     shown_chars: int
-    question: str = ""  # `_short` of the question that the answer has put.
-    is_alone: bool = False  # Else it also stands for all later turns.
+    question: str = ""  # The short id (`_short`) of the question that the answer asked.
+    is_alone: bool = False  # If false, the bookmark also covers all later turns.
 
     def __str__(self) -> str:
         ending = (self.question and f"/{self.question}") + ("/only" if self.is_alone else "")
@@ -86,13 +87,13 @@ class Bookmark:
 
 @dataclass(slots=True)
 class Reply:
-    """The answer to one request: the rest of the turns that have waited, then the request's own turn, which is the last."""
+    """The answer to one request: the remaining output of turns that waited, followed by the request's own turn."""
 
     host: Host
     turns: Sequence[Json]
-    marks: Sequence[Bookmark] = ()  # The previous answer has ended with these.
-    usages: list[Json] = field(default_factory=list)  # Of the turns that have ended.
-    left_out: list[str] = field(default_factory=list)  # Of their files.
+    marks: Sequence[Bookmark] = ()  # The bookmarks at the end of the previous answer.
+    usages: list[Json] = field(default_factory=list)  # The usage of each turn that has ended.
+    left_out: list[str] = field(default_factory=list)  # The file content that did not reach the model.
     has_failed: bool = False
     finish_reason: str = "stop"
 
@@ -102,7 +103,7 @@ class Reply:
         return "".join(pieces[last_start:] if len(self.turns) == 1 else pieces)
 
     async def pieces(self) -> AsyncGenerator[str, None]:
-        """The text as it comes. Raises the error of the request's own turn."""
+        """Yield the answer's text as it arrives. Raise the error of the request's own turn if that turn fails."""
         gap, has_text = "", False
         async with aclosing(self._pieces()) as pieces:
             async for piece in pieces:
@@ -116,7 +117,7 @@ class Reply:
                     gap, has_text = "", True
 
     async def _pieces(self) -> AsyncGenerator[str | None, None]:
-        """None stands between two paragraphs."""
+        """Yield pieces of text, with None marking a paragraph break."""
         shown_chars = {mark.turn: mark.shown_chars for mark in self.marks}
         unread, waiting = list(self.turns), list[Json]()
         while unread:
@@ -154,7 +155,8 @@ class Reply:
             if turn is self.turns[-1]:
                 self.has_failed = True
                 error = error_in(event)
-                error.message = f"{error.message} {note}".rstrip()  # A whole answer shows only the error.
+                # A non-streamed response shows only the error.
+                error.message = f"{error.message} {note}".rstrip()
                 raise error
             yield f"The earlier request has ended without an answer: {in_words(error_in(event))}"
             yield None
@@ -164,7 +166,7 @@ class Reply:
     def _last_paragraphs(
         self, ends: Sequence[Json], unread: Sequence[Json], shown_chars: Mapping[str, int]
     ) -> str:
-        """Say what the open turns wait for, and add their bookmarks. The last of them holds up the `unread` turns."""
+        """Describe what the open turns wait for, and add their bookmarks. The last open turn blocks the `unread` turns."""
         paragraphs = [turn["notice"] for turn in (*ends, *unread)[-1:] if "notice" in turn]
         questions = dict.fromkeys((turn["turn"] for turn in (*ends, *unread)), "")
         for end in ends:
@@ -182,20 +184,20 @@ class Reply:
 
 async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: float) -> Reply:
     """Send the request's turn, or find it again. `key` is the client's idempotency key, if any."""
-    users = [one for one in asked.messages if one.role == "user"]
+    users = [msg for msg in asked.messages if msg.role == "user"]
     for message, text in zip(
-        users, await texts_with_files(host, [one.content for one in users], True), strict=True
+        users, await texts_with_files(host, [msg.content for msg in users], True), strict=True
     ):
         message.content = text
     for message in asked.messages:
         if (
             message.role == "assistant"
-        ):  # The note is no part of the turn, by whose text a conversation is found.
+        ):  # Strip the notes, since a conversation is looked up by the original text of its turns.
             message.content = without_note(_REPEATED.sub("", text_in(message.content)))
-    *history, last = history_of((one.role, text_in(one.content)) for one in asked.messages)
+    *history, last = history_of((msg.role, text_in(msg.content)) for msg in asked.messages)
     text = last["content"]
     marks = Bookmark.all_ending(
-        next((one["content"] for one in history[::-1] if one["role"] == "assistant"), "")
+        next((msg["content"] for msg in history[::-1] if msg["role"] == "assistant"), "")
     )
     user = digest(named) if (named := asked.safety_identifier or asked.user) else ""
     tool_choice = "none" if "none" in (asked.tool_choice, asked.function_call) else ""
@@ -204,7 +206,7 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if asking := next((turn for turn in waited if turn["turn"] in questions), None):
         was_open = await _answer(host, asking, questions[asking["turn"]], text)
         if was_open or (history[-1]["role"] == "assistant" and asking["state"] in (*OPEN, "done")):
-            # The answered turn is the request's own, so the outcomes that have come meanwhile stand before it.
+            # The answered turn is this request's own turn, so outcomes that arrived in the meantime go before it.
             return Reply(
                 host,
                 sorted(waited, key=lambda turn: turn["state"] in OPEN) if marks[0].is_alone else waited,
@@ -222,21 +224,21 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
         "conversation": marks[0].conversation if waited else "",
     }
     if (asked.stream or user) and not (key or is_retry or waited):
-        options["run"] = digest(now_s)  # A person has sent it, and may have pressed "regenerate".
+        options["run"] = digest(now_s)  # A person sent this, and may have pressed "regenerate".
     try:
-        # A bookmark belongs to one chat, so the same request is the same turn: to regenerate is to look again.
+        # A bookmark belongs to one chat, so the same request maps to the same turn, and regenerating just checks it again.
         turn = await host.send(text, fresh=not (key or is_retry or waited), **options)
         is_old = is_retry and not waited and turn["at_s"] < now_s - RETRY_WITHIN_S
         if not key and (is_old or (waited and not is_retry and turn["state"] == "cancelled")):
             turn = await host.send(text, fresh=True, **options)
     except NotFound:
         raise unknown_model(asked.model) from None
-    ids = [one["turn"] for one in waited]
+    ids = [earlier["turn"] for earlier in waited]
     if turn["turn"] in ids:
         waited = waited[: ids.index(turn["turn"])]
     elif waited and turn["conversation"] != waited[0]["conversation"]:
-        waited = [] if waited[0]["state"] in OPEN else waited[:1]  # A fork does not wait behind it.
-    elif len(waited) > 1:  # It may have replaced some of them.
+        waited = [] if waited[0]["state"] in OPEN else waited[:1]  # A fork does not wait for it.
+    elif len(waited) > 1:  # The new turn may have replaced some of the waiting turns.
         waited = [
             other for other in await _marked(host, asked.model, marks, user) if other["turn"] != turn["turn"]
         ]
@@ -258,29 +260,29 @@ async def _marked(host: Host, agent: str, marks: Sequence[Bookmark], user: str) 
 
 
 def _without_answers(history: Sequence[dict[str, str]]) -> list[dict[str, str]]:
-    """The history as its turns have it: a question and its answer are a part of the agent's message."""
-    said: list[tuple[str, str]] = []
-    for before, one in zip([None, *history], history, strict=False):
+    """Return the history as the turns store it, with each question and its answer merged into the agent's message."""
+    entries: list[tuple[str, str]] = []
+    for before, msg in zip([None, *history], history, strict=False):
         marks = Bookmark.all_ending(before["content"]) if before and before["role"] == "assistant" else []
-        said.append(
-            ("assistant", f"> {one['content']}")
+        entries.append(
+            ("assistant", f"> {msg['content']}")
             if any(mark.question for mark in marks)
-            else (one["role"], one["content"])
+            else (msg["role"], msg["content"])
         )
-    return history_of(said)
+    return history_of(entries)
 
 
 async def _answer(host: Host, turn: Json, question: str, text: str) -> bool:
     """Answer a question, and return whether it was still open."""
-    for asked in turn["interrupts"]:
-        if asked["kind"] == "question" and _short(asked) == question:
-            given = text_message(text)
-            if (asked["schema"] or {}).get("type") in ("object", "array"):
+    for wait in turn["interrupts"]:
+        if wait["kind"] == "question" and _short(wait) == question:
+            reply = text_message(text)
+            if (wait["schema"] or {}).get("type") in ("object", "array"):
                 with suppress(ValueError, RecursionError):
                     if isinstance(data := json.loads(text), dict | list):
-                        given = {**given, "parts": [{"type": "data", "data": data}]}
-            answer = answers_in([{**asked, "name": ""}], given)[asked["id"]]
-            await host.resume(turn["conversation"], [{"id": asked["id"], "approve": True, "answer": answer}])
+                        reply = {**reply, "parts": [{"type": "data", "data": data}]}
+            answer = answers_in([{**wait, "name": ""}], reply)[wait["id"]]
+            await host.resume(turn["conversation"], [{"id": wait["id"], "approve": True, "answer": answer}])
             return True
     return False
 
@@ -290,18 +292,18 @@ def _short(question: Json) -> str:
 
 
 def _waiting(end: Json) -> tuple[str, str]:
-    """Return the words for what a turn waits for, and `_short` of the question that they put."""
-    asked, question = next(iter(end["interrupts"]), None), ""
-    if asked is None and end["error"]:
+    """Return a description of what a turn waits for, and the short id of the question that it asks, if any."""
+    first, question = next(iter(end["interrupts"]), None), ""
+    if first is None and end["error"]:
         words = f"{IN_DOUBT} Write again later for the outcome."
-    elif asked is None:
+    elif first is None:
         words = "This work waits, and continues by itself. Write again later for the outcome."
-    elif asked["kind"] == "question":
-        words, question = asked["question"], _short(asked)
-        if asked["schema"] and asked["schema"].get("type") != "string":
-            words += f"{BREAK}The answer has to fit this JSON Schema: {as_text(asked['schema'])}"
+    elif first["kind"] == "question":
+        words, question = first["question"], _short(first)
+        if first["schema"] and first["schema"].get("type") != "string":
+            words += f"{BREAK}The answer has to fit this JSON Schema: {as_text(first['schema'])}"
     else:
-        held = (_held(one) for one in end["interrupts"] if one["kind"] != "question")
+        held = (_held(wait) for wait in end["interrupts"] if wait["kind"] != "question")
         words = f"{BREAK.join(held)} Write again afterwards for the outcome."
     return words, question
 

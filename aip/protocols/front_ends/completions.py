@@ -1,7 +1,7 @@
-"""The wire format of OpenAI's chat completions and models, as the types of `openai` 3.76 have it. Pure.
+"""The wire format of OpenAI's chat completions and models endpoints, following the types of `openai` 3.76. Does no I/O.
 
-An agent has its own model, settings and tools. Front ends send `temperature`, `max_tokens`, `tools` and the like unasked, so
-these are ignored. A request that demands another form of answer is refused by the field's name.
+An agent has its own model, settings and tools. Front ends send `temperature`, `max_tokens`, `tools` and the like by default, so
+these are ignored. A request that demands another form of answer is refused, and the error names the field.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .host import INSTRUCTING, MESSAGES_MAX, Json, Part, in_words, parsed, text_
 
 ROLES = r"^(system|developer|user|assistant|tool|function)$"
 TYPES = {401: "authentication_error", 403: "permission_error", 424: "server_error", 429: "rate_limit_error"}
-# The codes on which clients act, for those of AIP.
+# Maps AIP's error codes to the OpenAI codes that clients act on.
 CODES = {
     "refused.key": "invalid_api_key",
     "refused.rate": "rate_limit_exceeded",
@@ -51,19 +51,19 @@ class Request(BaseModel):
 
     @property
     def context(self) -> str:
-        return "\n\n".join(text_in(one.content) for one in self.messages if one.role in INSTRUCTING).strip()
+        return "\n\n".join(text_in(msg.content) for msg in self.messages if msg.role in INSTRUCTING).strip()
 
 
 def read_request(body: bytes) -> Request:
-    """Raises `UsageError`."""
-    asked = parsed(Request, body)
+    """Parse a chat completion request. Raise `UsageError` if it is invalid or demands something unsupported."""
+    request = parsed(Request, body)
     demands = {
-        "n": asked.n not in (None, 1),
-        "logprobs": asked.logprobs,
-        "modalities": set(asked.modalities or ()) - {"text"},
-        "response_format": (asked.response_format or {}).get("type", "text") != "text",
-        "tool_choice": asked.tool_choice not in (None, "auto", "none"),
-        "function_call": asked.function_call not in (None, "auto", "none"),
+        "n": request.n not in (None, 1),
+        "logprobs": request.logprobs,
+        "modalities": set(request.modalities or ()) - {"text"},
+        "response_format": (request.response_format or {}).get("type", "text") != "text",
+        "tool_choice": request.tool_choice not in (None, "auto", "none"),
+        "function_call": request.function_call not in (None, "auto", "none"),
     }
     for name, is_demanded in demands.items():
         if is_demanded:
@@ -72,11 +72,11 @@ def read_request(body: bytes) -> Request:
                 hint="leave it out",
                 param=name,
             )
-    last = next((one for one in reversed(asked.messages) if one.role not in INSTRUCTING), None)
-    has_files = last and isinstance(last.content, list) and any(one.type != "text" for one in last.content)
+    last = next((msg for msg in reversed(request.messages) if msg.role not in INSTRUCTING), None)
+    has_files = last and isinstance(last.content, list) and any(p.type != "text" for p in last.content)
     if last is None or last.role != "user" or not (has_files or text_in(last.content).strip()):
         raise UsageError("the last message must be a user's, with a text", param="messages")
-    return asked
+    return request
 
 
 def model_of(agent: Json) -> Json:
@@ -123,7 +123,7 @@ def chunk(
 
 
 def _extra(left_out: Sequence[str]) -> Json:
-    """OpenAI's SDKs keep fields that they do not know."""
+    """Return AIP's extra response field. OpenAI's SDKs preserve unknown fields."""
     return {"aip_left_out": list(left_out)} if left_out else {}
 
 
@@ -133,11 +133,11 @@ def usage_chunk(turn: Json, model: str, usages: Sequence[Json]) -> Json:
 
 def _usage(usages: Sequence[Json]) -> Json:
     names = {"prompt_tokens": "input_tokens", "completion_tokens": "output_tokens", "total_tokens": "tokens"}
-    return {theirs: sum(one[ours] for one in usages) for theirs, ours in names.items()}
+    return {theirs: sum(usage[ours] for usage in usages) for theirs, ours in names.items()}
 
 
 def error_of(error: AIPError, status: int) -> tuple[int, Json]:
-    """The status and the body for an error that has this status in `/v1`. `aip_code` is AIP's own code."""
+    """Return OpenAI's status and body for an error whose status in `/v1` is `status`. `aip_code` holds AIP's own code."""
     param, code = error.details.get("param") or None, CODES.get(error.code, error.code)
     kind = TYPES.get(status, "server_error" if status >= 500 else "invalid_request_error")
     if code == "insufficient_quota":
@@ -146,5 +146,5 @@ def error_of(error: AIPError, status: int) -> tuple[int, Json]:
         status, kind = 400, "invalid_request_error"
     elif isinstance(error, NotFound) and param == "model":
         code = "model_not_found"
-    said = {"message": in_words(error), "type": kind, "param": param, "code": code, "aip_code": error.code}
-    return status, {"error": said}
+    body = {"message": in_words(error), "type": kind, "param": param, "code": code, "aip_code": error.code}
+    return status, {"error": body}

@@ -1,6 +1,6 @@
-"""The conversations of one client, and what both protocols do alike with its history and its turns.
+"""The interface to one client's conversations, and the helpers for history and turns that both protocols share.
 
-Conversations, turns, events and interrupts are the maps of docs/guides/chat.md.
+Conversations, turns, events and interrupts are the dicts described in docs/guides/chat.md.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from ...file import File
 Json = Mapping[str, Any]
 M = TypeVar("M", bound=BaseModel)
 
-MESSAGES_MAX = 10_000  # Of one request, which is read in the gateway's event loop.
-RECENT_TURNS = 50  # More than can wait in a conversation.
+MESSAGES_MAX = 10_000  # The most messages per request, since parsing blocks the gateway's event loop.
+RECENT_TURNS = 50  # The number of turns fetched; more than can be waiting in one conversation.
 INSTRUCTING = ("system", "developer")
 IN_DOUBT = "This waits until an operator has checked whether an action took place."
 OPEN = ("accepted", "working", "asking", "held", "scheduled")
 
 
 class Host(Protocol):
-    """The conversations of one client, as `aip.gateway.chat.CallersChat`."""
+    """One client's access to its conversations. `aip.gateway.chat.CallersChat` implements it."""
 
     async def agents(self) -> Sequence[Json]: ...
     async def takes_tool_choice(self, agent: str) -> bool: ...
@@ -57,14 +57,14 @@ class Host(Protocol):
 
 
 class Part(BaseModel, extra="allow"):
-    """A part of a message's content. `attachments.py` reads those that are no `text`."""
+    """A part of a message's content. `attachments.py` handles the non-text parts."""
 
     type: str
     text: str = ""
 
 
 def parsed(kind: type[M], body: bytes) -> M:
-    """Raises `UsageError`, with the first wrong field as `param`."""
+    """Parse a JSON body into `kind`. Raise `UsageError` with the first invalid field as `param`."""
     try:
         return kind.model_validate_json(body)
     except ValidationError as error:
@@ -83,7 +83,7 @@ def text_in(content: str | Sequence[Part] | None) -> str:
 
 
 def history_of(said: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
-    """The texts of user and assistant, without empty ones. The steps of one answer become one message."""
+    """Build a history from the non-empty user and assistant texts. The steps of one answer become one message."""
     runs: list[tuple[str, list[str]]] = []
     for role, text in said:
         if role in ("user", "assistant") and text.strip():
@@ -106,7 +106,7 @@ async def _recent(host: Host, agent: str, conversation: str, user: str) -> Json:
 
 
 async def turns_from(host: Host, agent: str, conversation: str, turn: str, user: str = "") -> Sequence[Json]:
-    """A recent turn of the client with this agent, and those after it; none if there is no such turn."""
+    """Return one of the client's recent turns with this agent and all later turns, or nothing if the turn is unknown."""
     turns = (await _recent(host, agent, conversation, user))["turns"]
     return list(dropwhile(lambda earlier: earlier["turn"] != turn, turns))
 
@@ -125,7 +125,7 @@ def as_text(value: Any) -> str:
 
 
 def error_in(end: Json) -> AIPError:
-    """The error of a turn that has ended without an answer."""
+    """Return the error of a turn that ended without an answer."""
     if end["error"] is None:
         return Cancelled("the turn was stopped")
     return from_record(ErrorRecord(**end["error"]))

@@ -1,4 +1,4 @@
-"""Bounds the HTTP answers of tool servers and of their authorization servers."""
+"""Limits the size of HTTP responses from tool servers and their authorization servers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class _Bounded(httpx2.AsyncByteStream):
 
 
 async def bound_response(response: httpx2.Response) -> None:
-    """Called before a body is read. A stream of events may go on for as long as it likes; anything else is bounded."""
+    """Limit a response's size before its body is read, and refuse compressed bodies. Event streams have no limit."""
     if response.headers.get("content-encoding", "identity") != "identity":
         await response.aclose()
         raise httpx2.DecodingError(

@@ -1,7 +1,7 @@
-"""Changes that MCP clients hear of: of the agents, and of single resources that they subscribe to.
+"""Notifies MCP clients of changes to the agents, and to the individual resources that they subscribe to.
 
-While a client listens, the platform's registry is asked once a second. Clients of 2026-07-28 listen by a request of their own,
-those of the older handshakes from their `initialized` on.
+While any client listens, the platform's registry is polled once a second. Clients of version 2026-07-28 listen with an explicit
+request; older clients listen from the moment they send `initialized`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ OF_AGENTS = (ToolsListChanged(), ResourcesListChanged(), PromptsListChanged())
 
 
 class Updated(Protocol):
-    """The revision of the agents, and pairs of a project and the URI of a resource that has changed, up to the update `last`."""
+    """A poll's result: the agents' revision, and the (project, URI) of each resource changed up to update number `last`."""
 
     @property
     def revision(self) -> int: ...
@@ -38,13 +38,13 @@ class Updated(Protocol):
 
 
 Look = Callable[[int], Awaitable[Updated]]
-"""Says what is new after an update; after a negative one no resource is."""
+"""Returns the changes after the given update number. For a negative number, it reports no resources."""
 
 
 class Changes:
-    """Tells listeners of changes: those of agents to all, that of a resource to those of its project.
+    """Notifies listeners of changes. Agent changes go to all listeners, and resource changes to those of the same project.
 
-    It looks for changes while it has listeners.
+    It polls only while it has listeners.
     """
 
     def __init__(self, look: Look, every_s: float = LOOK_EVERY_S) -> None:
@@ -68,40 +68,40 @@ class Changes:
         return unsubscribe
 
     async def _watch(self) -> None:
-        known: int | None = None
+        revision: int | None = None
         last = -1
         while True:
-            with contextlib.suppress(AIPError):  # The platform restarts: the next look will tell.
+            with contextlib.suppress(AIPError):  # The platform may be restarting; the next poll catches up.
                 updated = await self._look(last)
                 listeners = list(self._listeners.values())
-                if known is not None and updated.revision != known:
+                if revision is not None and updated.revision != revision:
                     for _, listener in listeners:
                         for event in OF_AGENTS:
                             listener(event)
-                known, last = updated.revision, updated.last
+                revision, last = updated.revision, updated.last
                 for project, uri in updated.changed:
-                    for own, listener in listeners:
-                        if own == project:
+                    for subscribed, listener in listeners:
+                        if subscribed == project:
                             listener(ResourceUpdated(uri))
             await asyncio.sleep(self._every_s)
 
 
 class ProjectChanges:
-    """The changes that clients of one project hear of: a `SubscriptionBus` of the SDK."""
+    """An SDK `SubscriptionBus` that delivers the changes visible to one project's clients."""
 
     def __init__(self, changes: Changes, project: str) -> None:
         self._changes = changes
         self._project = project
 
     async def publish(self, event: ServerEvent) -> None:
-        raise NotImplementedError  # Only `Changes` tells something.
+        raise NotImplementedError  # Events come only from `Changes`.
 
     def subscribe(self, listener: Callable[[ServerEvent], None]) -> Callable[[], None]:
         return self._changes.subscribe(self._project, listener)
 
 
 async def tell(client: ServerSession, event: ServerEvent) -> None:
-    """Tell a client of the older handshakes."""
+    """Send a change notification to a client of a protocol version before 2026-07-28."""
     match event:
         case ResourceUpdated(uri=uri):
             await client.send_resource_updated(uri)

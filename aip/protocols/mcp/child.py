@@ -1,9 +1,9 @@
-"""The process of an MCP server: started without a shell, in a process group of its own, and ended with all that it started.
+"""Starts an MCP server's process, without a shell and in its own process group, and later ends that entire group.
 
     in order            stdin closed, SIGTERM to the group, SIGKILL to the group, with a wait between
     if we are killed    the kernel ends it (`exit_with_parent.py`)
 
-A grandchild that left the group is beyond reach.
+A grandchild process that left the group cannot be ended.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ async def start_child(
     stderr: int | None,
     stdout: int = asyncio.subprocess.PIPE,
 ) -> asyncio.subprocess.Process:
-    """Start a program whose stdin is a pipe. `stdout` and `stderr` as for `subprocess`: None is our own stderr."""
+    """Start a program with a pipe as stdin. `stdout` and `stderr` work as in `subprocess`; None inherits our stderr."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-I",
@@ -52,7 +52,7 @@ async def start_child(
 
 
 async def end_child(process: asyncio.subprocess.Process, wait_s: float) -> None:
-    """Returns when the whole group has ended. `wait_s` is the time between two steps."""
+    """End the process group: close stdin, then send SIGTERM, then SIGKILL, waiting up to `wait_s` after each step."""
     assert process.stdin is not None
     process.stdin.close()
     for step in (None, signal.SIGTERM, signal.SIGKILL):
@@ -63,7 +63,7 @@ async def end_child(process: asyncio.subprocess.Process, wait_s: float) -> None:
 
 
 async def _has_ended(process: asyncio.subprocess.Process, wait_s: float) -> bool:
-    """Whether the whole group has ended, in `wait_s` at the latest. Polled: `wait()` also waits for its pipes."""
+    """Poll for up to `wait_s`, and return whether the group has ended. `wait()` is unsuitable: it also waits for the pipes."""
     deadline = asyncio.get_running_loop().time() + wait_s
     while process.returncode is None or signal_group(process.pid, 0):
         if asyncio.get_running_loop().time() >= deadline:
@@ -73,11 +73,12 @@ async def _has_ended(process: asyncio.subprocess.Process, wait_s: float) -> bool
 
 
 def signal_group(group: int, number: int) -> bool:
-    """Send a signal to a process group. Returns whether any of its processes may still end."""
+    """Send a signal to a process group. Return whether the group still has processes that we can signal."""
     try:
         os.killpg(group, number)
     except ProcessLookupError:
         return False
     except PermissionError:
-        return False  # Only programs that took other rights are left: beyond reach, and not ours to wait for.
+        # The remaining processes changed their privileges, so we can neither signal nor wait for them.
+        return False
     return True

@@ -1,4 +1,4 @@
-"""Completions of arguments that an MCP client's user types: the choices in the schema of the agent's capability. Pure."""
+"""Autocompletes an argument that an MCP client's user is typing, from the choices in the capability's schema. Does no I/O."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from mcp_types import Completion
 from ...base.formats.json_schema import resolved
 
 VALUES_MAX = 100  # The protocol's limit.
-LEVELS_MAX = 4  # Of alternatives in alternatives. Recursive types lead back to themselves.
+LEVELS_MAX = 4  # The deepest nesting of `anyOf` and `oneOf` to follow, since types can be recursive.
 
 
 def completion(takes: Mapping[str, Any], argument: str, typed: str) -> Completion:
-    """The values of an argument that begin with what was typed. `takes` is the schema of all arguments."""
+    """Return the argument's allowed values that begin with `typed`. `takes` is the schema of all arguments."""
     properties = takes.get("properties")
     schema = properties.get(argument) if isinstance(properties, Mapping) else None
-    found = [value for value in _choices(schema, takes) if value.lower().startswith(typed.lower())]
-    return Completion(values=found[:VALUES_MAX], total=len(found), has_more=len(found) > VALUES_MAX)
+    matches = [value for value in _choices(schema, takes) if value.lower().startswith(typed.lower())]
+    return Completion(values=matches[:VALUES_MAX], total=len(matches), has_more=len(matches) > VALUES_MAX)
 
 
 def _choices(schema: Any, root: Any, levels: int = LEVELS_MAX) -> list[str]:
-    found = resolved(schema, root)
-    if not levels or not isinstance(found, Mapping):
+    node = resolved(schema, root)
+    if not levels or not isinstance(node, Mapping):
         return []
-    if found.get("type") == "boolean":
+    if node.get("type") == "boolean":
         return ["true", "false"]
-    listed = found.get("enum") or ([found["const"]] if "const" in found else [])
-    branches = [*(found.get("anyOf") or ()), *(found.get("oneOf") or ())]
-    own = [str(one) for one in listed if one is not None]
-    return [*own, *(value for one in branches for value in _choices(one, root, levels - 1))]
+    listed = node.get("enum") or ([node["const"]] if "const" in node else [])
+    branches = [*(node.get("anyOf") or ()), *(node.get("oneOf") or ())]
+    direct = [str(value) for value in listed if value is not None]
+    return [*direct, *(value for branch in branches for value in _choices(branch, root, levels - 1))]

@@ -34,7 +34,7 @@ ToolName = Annotated[str, Field(min_length=1, max_length=NAME_CHARS_MAX)]
 class ServerConfig(BaseModel):
     """One external MCP server: a program that is started (`command`) or a URL that is called (`url`)."""
 
-    # A password that was pasted here by mistake must not be quoted by the complaint about it.
+    # Validation errors must not quote a password that was pasted here by mistake.
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
 
     name: str = Field("tools", max_length=100, description="What errors call it")
@@ -98,7 +98,7 @@ class ServerConfig(BaseModel):
     @field_validator("env", "headers")
     @classmethod
     def _whole_references(cls, values: dict[str, str]) -> dict[str, str]:
-        """A reference that is not recognised would reach the server as it is written, and fail there."""
+        """Refuse malformed secret references, which would otherwise be sent to the server literally."""
         for name, value in values.items():
             if _LIKE_A_REFERENCE.search(value) and not SECRET.match(value):
                 raise ValueError(f"{name}: write secret:NAME, or one word before it: Bearer secret:NAME")
@@ -117,8 +117,8 @@ class ServerConfig(BaseModel):
         if len(set(map(identity, approvals))) < len(approvals):
             raise ValueError("`approval` names one tool in two spellings")
         try:
-            for given in approvals.values():
-                if unknown := given.keys() - Approval.from_json(given).as_json().keys():
+            for approval in approvals.values():
+                if unknown := approval.keys() - Approval.from_json(approval).as_json().keys():
                     raise ValueError(f"an approval has no {min(unknown)!r}")
         except UsageError as error:
             raise ValueError(error.message) from None
@@ -142,7 +142,7 @@ class ServerConfig(BaseModel):
             raise ValueError("`login: personal` and `sessions_max` need `session: person` or `conversation`")
         allowed = {ALL, *map(normal_name, self.allow)}
         if ALL not in self.allow and (
-            idle := [one for one in self.effects if normal_name(one) not in allowed]
+            idle := [tool for tool in self.effects if normal_name(tool) not in allowed]
         ):
             raise ValueError(f"`effects` names {idle[0]}, which `allow` does not")
         return self
@@ -153,14 +153,14 @@ class ServerConfig(BaseModel):
         return self.session == "shared" if self.session else self.login != PERSONAL
 
     def has_effects(self, tool: str, own_name: Callable[[str], str] = str) -> bool:
-        """Whether a call of it is an effect. `own_name` has the server's name for a spelling."""
+        """Return whether calling the tool is an effect. `own_name` maps any spelling to the server's name for the tool."""
         return ALL in self.effects or tool in map(own_name, self.effects)
 
     def approval_of(self, tool: str) -> Approval | None:
-        """The approval that a call needs, whichever spelling of the tool its sender has chosen."""
-        named = (given for name, given in self.approval.items() if identity(name) == identity(tool))
-        found = next(named, self.approval.get(ALL))
-        return None if found is None else Approval.from_json(found)
+        """Return the approval that a call of the tool needs, however the caller spelled the tool's name."""
+        named = (spec for name, spec in self.approval.items() if identity(name) == identity(tool))
+        approval = next(named, self.approval.get(ALL))
+        return None if approval is None else Approval.from_json(approval)
 
     @property
     def argv(self) -> list[str]:
@@ -170,9 +170,10 @@ class ServerConfig(BaseModel):
 
     @property
     def working_folder(self) -> Path | None:
-        """Where the command runs; None: where this process does.
+        """The directory in which the command runs; None means this process's working directory.
 
-        The plan's own folder comes before its copy, which lacks what servers often need: `.git`, `node_modules`, `dist`.
+        The plan's own folder is preferred to its packed copy, which lacks what servers often need: `.git`, `node_modules`,
+        `dist`.
         """
         folder, cwd = self.folder, self.cwd and Path(os.path.expanduser(self.cwd))
         if folder is None:
@@ -193,15 +194,15 @@ class ServerConfig(BaseModel):
 def resolve_secrets(
     values: dict[str, str], resolve: Callable[[str], str]
 ) -> tuple[dict[str, str], list[str]]:
-    """`values` with every `secret:NAME` replaced, and the secrets that were put in.
+    """Return `values` with every `secret:NAME` resolved, and the list of the secrets that were inserted.
 
-    A word may stand before the reference: `Authorization: Bearer secret:NAME`.
+    One word may precede the reference: `Authorization: Bearer secret:NAME`.
     """
     plain: dict[str, str] = {}
     secrets: list[str] = []
     for name, value in values.items():
-        if found := SECRET.match(value):
-            secrets.append(resolve(found["reference"]))
-            value = (found["before"] or "") + secrets[-1]
+        if match := SECRET.match(value):
+            secrets.append(resolve(match["reference"]))
+            value = (match["before"] or "") + secrets[-1]
         plain[name] = value
     return plain, secrets

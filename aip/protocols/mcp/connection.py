@@ -1,7 +1,7 @@
 """A client connection to one MCP server: opened once, used by many calls, closed once.
 
-The SDK's session lives in task groups, which must be left by the task that entered them, while an agent is started, used and
-stopped by three different ones. So a connection has a task of its own that enters everything, waits, and leaves everything:
+The SDK's session lives in task groups, which must be exited by the task that entered them, but an agent is started, used and
+stopped by three different tasks. So each connection has its own task, which enters everything, waits, and exits everything:
 
     opening      transport, protocol version (2026-07-28, or the handshake of the older ones), all pages of the tools
     open         calls; the tools are listed again after a reported change and for an ask, at most once in `REFRESH_S`
@@ -51,18 +51,18 @@ from .untrusted import (
 if TYPE_CHECKING:
     from .login import LoginStorage
 
-REFRESH_S = 1.0  # A server that announces changes without end has its tools listed once a second, not more.
-LIST_S_MAX = 2.0  # An ask waits this long for a new list. A server may be busy with another's call.
-REASON_S = 0.5  # A caller whose call was lost waits this long for the reason.
-PAGES_MAX = 64  # A paginator that always has a next page ends here.
-# Between two attempts to listen for changes: a server that ends the stream at once must not spin us.
+REFRESH_S = 1.0  # The tools are listed at most this often, even if a server keeps announcing changes.
+LIST_S_MAX = 2.0  # How long an ask waits for a fresh tool list. The server may be busy with another call.
+REASON_S = 0.5  # How long a lost call waits to learn why the session ended.
+PAGES_MAX = 64  # The most pages of a tool list, in case pagination never ends.
+# The pause before listening for changes again, so that a server that closes the stream at once causes no busy loop.
 LISTEN_AGAIN_S = 5.0
-ROUNDS_MAX = 16  # How often one call may ask for input.
-ASK_AGAIN_S = 0.25  # Of a server that needs time, and no input.
-ALONE_WITHIN_S = 5.0  # How long a question waits until only one call is under way.
+ROUNDS_MAX = 16  # The most times that one call may request input.
+ASK_AGAIN_S = 0.25  # The pause before repeating a request when the server needs time but no input.
+ALONE_WITHIN_S = 5.0  # How long a server's question waits for all but one call to finish.
 ALONE_LOOK_S = 0.05
-REQUEST_S = 172_800.0  # Of a request. The turn that follows it has its own limit, a day at most.
-RESOURCE_NOT_FOUND = -32_002  # In versions before 2026-07-28, which has `INVALID_PARAMS` for it.
+REQUEST_S = 172_800.0  # The SDK's request timeout. The calling turn has a shorter one, a day at most.
+RESOURCE_NOT_FOUND = -32_002  # Used before version 2026-07-28, which reports `INVALID_PARAMS` instead.
 STRAY_HINT = "stdout is for messages of MCP alone: let the server print to stderr"
 START_HINT = (
     "raise `start_timeout`; install what is fetched at the first start (npx, uvx) before; "
@@ -84,12 +84,12 @@ class ToolServerLost(AgentLost):
 
 
 class ToolServerUnasked(ToolServerLost):
-    """The call certainly did not reach the tool: nothing happened. Crosses the wire as a `ToolServerLost`."""
+    """The call definitely did not reach the tool, so nothing happened. It is serialized as a `ToolServerLost`."""
 
 
 class Connection:
     def __init__(self, config: ServerConfig, resolve: Resolve, login: LoginStorage | None = None) -> None:
-        """`login`: a person's own. Raises the errors of `resolve` where a secret cannot be resolved."""
+        """`login` is a person's own login, if any. Errors from `resolve` propagate if a secret cannot be resolved."""
         self._config = config
         self._loop = asyncio.get_running_loop()
         self._transport, self.redaction = _transport(config, resolve, login)
@@ -99,10 +99,10 @@ class Connection:
         self._changed = asyncio.Event()
         self._listed = asyncio.Event()
         self._listed_s = 0.0
-        self._listing: object = None  # The catalogue was built from this.
+        self._listing: object = None  # The raw listing from which the catalogue was built.
         self._owner: asyncio.Task[None] | None = None
         self._calls = 0
-        self._open_calls: set[OpenCall] = set()  # Those that may get questions of the server.
+        self._open_calls: set[OpenCall] = set()  # The calls that may receive questions from the server.
         self.forgotten = False
         self.catalogue: Catalogue = build_catalogue(config.name, (), ("*",))
 
@@ -122,7 +122,7 @@ class Connection:
     # Opening and ending ---------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Raises `ToolServerUnusable`, or `ToolServerLost` where trying again can help."""
+        """Open the connection. Raise `ToolServerUnusable`, or `ToolServerLost` if a retry may help."""
         self._owner = asyncio.create_task(self._run(), name=f"tools.{self._config.name}")
         try:
             async with asyncio.timeout(self._config.start_timeout_s):
@@ -138,35 +138,36 @@ class Connection:
             raise
 
     async def close(self) -> None:
-        """Returns when the server has ended."""
+        """Close the connection, and wait until the server has ended."""
         self._closing.set()
         if self._owner is None:
             return
         if not self._opened.done() or self._opened.exception() is not None:
-            self._owner.cancel()  # It waits for the server, not for us.
+            self._owner.cancel()  # The task is waiting for the server, not for `_closing`.
         await asyncio.wait([self._owner])
 
     async def leave(self) -> None:
-        """Close now, or with the last call that is under way."""
+        """Close now, or as soon as the last call in progress ends."""
         self._forget()
         if not self._calls:
             await self.close()
 
     def abandon(self) -> None:
         """Close without waiting, from any thread."""
-        # The loop is closed: the process ends, and the server with it.
+        # If the loop is already closed, the process is exiting and the server ends with it.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._closing.set)
 
     async def _run(self) -> None:
-        """The task that owns the session."""
+        """Run the session from opening to closing. This is the body of the connection's own task."""
         config = self._config
         reason: BaseException | None = None
         try:
             async with Client(
                 self._transport,
                 mode=config.mode,
-                read_timeout_seconds=config.start_timeout_s,  # Of each request; `open` bounds their sum.
+                # This limits each request; `open` limits their total.
+                read_timeout_seconds=config.start_timeout_s,
                 message_handler=self._on_message,
                 client_info=types.Implementation(name="aip", version=VERSION),
                 elicitation_callback=lambda _, params: self._respond(types.ElicitRequest(params=params)),
@@ -175,7 +176,8 @@ class Connection:
             ) as client:
                 self._client = client
                 self.catalogue = await self._list_tools(client)
-                # A person may lack tools that `allow` names. Beside '*' a misspelt name would go unguarded.
+                # A person's login may lack tools that `allow` names. But with '*', a misspelt name would leave a tool
+                # unguarded.
                 if config.login != PERSONAL or ALL in config.allow:
                     self.catalogue.require("allow", config.allow)
                     self.catalogue.require("effects", config.effects)
@@ -197,10 +199,10 @@ class Connection:
         """Follow the server's changes until the connection is closed or lost."""
         async with anyio.create_task_group() as group:
             tools = client.server_capabilities.tools
-            tells = tools is not None and tools.list_changed
-            # A version that is set is not negotiated, so the server's capabilities are unknown then: `_follow` finds out.
+            notifies = tools is not None and tools.list_changed
+            # A pinned version is not negotiated, so the server's capabilities are unknown and `_follow` has to try.
             if client.protocol_version in MODERN_PROTOCOL_VERSIONS and (
-                tells or self._config.protocol != "auto"
+                notifies or self._config.protocol != "auto"
             ):
                 group.start_soon(self._follow, client)
             group.start_soon(self._refresh, client)
@@ -210,7 +212,7 @@ class Connection:
     # Tools ----------------------------------------------------------------------------------------------------------
 
     def doubt_list(self) -> None:
-        """Have the next ask list the tools again, however recent the last list is."""
+        """Make the next ask list the tools again, however recent the last list is."""
         self._listed_s = -math.inf
 
     async def list_again(self) -> None:
@@ -230,20 +232,20 @@ class Connection:
             cursor = page.next_cursor
             if cursor is None or len(records) > TOOLS_MAX:
                 break
-        whole = cursor is None and len(records) <= TOOLS_MAX
+        is_complete = cursor is None and len(records) <= TOOLS_MAX
         config = self._config
         unusable = self._transport.listings.unusable
         self._listed_s = self._loop.time()
         if (records, unusable) == self._listing:
             return self.catalogue
         self._listing = records, dict(unusable)
-        # A version that is set is not negotiated, so what the server supports is unknown then.
+        # A pinned version is not negotiated, so the server's capabilities are unknown.
         is_known = client.protocol_version not in MODERN_PROTOCOL_VERSIONS or config.protocol == "auto"
         return build_catalogue(
             config.name,
             records[:TOOLS_MAX],
             config.allow,
-            whole=whole,
+            whole=is_complete,
             unusable=unusable,
             others=readings(client.server_capabilities if is_known else None),
         )
@@ -256,7 +258,7 @@ class Connection:
             self._changed.set()
 
     async def _follow(self, client: Client) -> None:
-        """Listen for changes of the tools: since 2026-07-28 a server reports them only to clients that listen."""
+        """Listen for changes to the tool list. Since 2026-07-28, a server reports them only to clients that listen."""
         while True:
             try:
                 async with client.listen(tools_list_changed=True) as changes:
@@ -267,7 +269,7 @@ class Connection:
             except (MCPError, SubscriptionLost, TimeoutError) as error:
                 _log.info("%s: no news of its tools: %s", self._config.name, self._said(error))
                 if isinstance(error, MCPError) and error.code == types.METHOD_NOT_FOUND:
-                    return  # It does not report changes.
+                    return  # The server does not report changes.
             await asyncio.sleep(LISTEN_AGAIN_S)
             self._changed.set()  # Changes may have been missed meanwhile.
 
@@ -288,17 +290,18 @@ class Connection:
     # Calls ----------------------------------------------------------------------------------------------------------
 
     def open_call(self, tool: Tool, arguments: Mapping[str, Any]) -> OpenCall:
-        """Call a tool. `follow` has its result."""
+        """Create a call of a tool. Use `follow` to get its result."""
         return OpenCall(lambda call: self._call(tool, arguments, call))
 
     async def follow(
         self, call: OpenCall, tool: Tool, timeout_s: float, progress: ProgressFnT, respond: Respond
     ) -> types.Result:
-        """The server's answer, an error of the tool included. That of a listing has all pages.
+        """Wait for the server's result, which may be a tool error. The result of a listing includes all pages.
 
-        A caller that is cancelled, or a timeout, cancels the tool (`notifications/cancelled`). So does an error of `respond`,
-        which answers the server's questions meanwhile; it is raised. After `InputNeeded` the call can be followed again. Raises
-        `ToolServerLost`, `ToolServerUnasked`, `DeadlineExceeded`, `InvalidPayload`, `ToolFailed`.
+        Cancelling the caller, or a timeout, cancels the tool (`notifications/cancelled`). `respond` answers the server's
+        questions in the meantime; if it raises, the tool is cancelled too and the error propagates. After `InputNeeded` the
+        call can be followed again. Raises `ToolServerLost`, `ToolServerUnasked`, `DeadlineExceeded`, `InvalidPayload` or
+        `ToolFailed`.
         """
         strays = self._transport.strays
         try:
@@ -352,24 +355,27 @@ class Connection:
     async def _converse(
         self, tool: Tool, request: Any, kind: TypeAdapter[Any], answer: Any, call: OpenCall
     ) -> Any:
-        """Repeat a request with the answers that the server needs, as it is done since 2026-07-28."""
+        """Resend a request with the input that the server asks for, as the protocol requires since 2026-07-28."""
         for _ in range(ROUNDS_MAX):
             if not isinstance(answer, types.InputRequiredResult):
                 return answer
-            asked = answer.input_requests or {}
-            if not asked:  # The server is not ready.
+            questions = answer.input_requests or {}
+            if not questions:  # The server is not ready.
                 await asyncio.sleep(ASK_AGAIN_S)
-            given = dict(zip(asked, await asyncio.gather(*map(call.ask, asked.values())), strict=True))
+            answers = dict(
+                zip(questions, await asyncio.gather(*map(call.ask, questions.values())), strict=True)
+            )
             params = request.params.model_copy(
-                update={"input_responses": given or None, "request_state": answer.request_state}
+                update={"input_responses": answers or None, "request_state": answer.request_state}
             )
             answer = await self._send(request.model_copy(update={"params": params}), kind, call)
         raise self._failed(tool, f"asked for input {ROUNDS_MAX} times")
 
     async def _respond(self, request: types.InputRequest) -> Any:
-        """Answer a request of the server as it is sent before 2026-07-28: without the call that it belongs to.
+        """Answer a server's request under versions before 2026-07-28, where it does not identify the call that it belongs to.
 
-        It belongs to the one that is under way and has no open question. Of several, the others may end soon.
+        It is attributed to the only running call that has no open question. If there are several, wait briefly for the others
+        to end.
         """
         with anyio.move_on_after(ALONE_WITHIN_S):
             while len(self._may_ask()) > 1:  # noqa: ASYNC110 - rare, and each end would have to wake it
@@ -387,7 +393,8 @@ class Connection:
         if self._client is None or not self.alive:
             raise self._lost(kind=ToolServerUnasked)
         session = self._client.session
-        # Not the SDK's `call_tool`: it would run the server's output schema, patterns and all, over the server's answer.
+        # Avoid the SDK's `call_tool`, which would validate the result with the server's untrusted schema, including its
+        # patterns.
         send = partial(
             session.send_request, request_read_timeout_seconds=REQUEST_S, progress_callback=call.report
         )
@@ -396,41 +403,41 @@ class Connection:
         except MCPError as error:
             if error.code != types.HEADER_MISMATCH:
                 raise
-        # The tool's schema says which headers to send, and has changed.
+        # The tool's schema, which determines the headers, has changed. Fetch it again and retry.
         self.catalogue = await self._list_tools(self._client)
         return await send(request, answer)
 
     def _forget(self) -> None:
-        """Take no new calls, and end once none is under way."""
+        """Accept no new calls, and close once no call is in progress."""
         self.forgotten = True
         if not self._calls:
             self._closing.set()
 
     async def _translated(self, tool: Tool, error: MCPError) -> AIPError:
-        """An error of the protocol as one of ours."""
+        """Convert an MCP protocol error to an `AIPError`."""
         if isinstance(error.data, AIPError):
             return error.data
         if self._transport.login_needed is not None and not self._config.login:
             return self._transport.login_needed
-        said = self._said(error)
+        reason = self._said(error)
         match error.code:
             case types.CONNECTION_CLOSED:
-                if self._owner is not None:  # Where the session ended, its task knows why.
+                if self._owner is not None:  # If the session ended, its task reports the reason.
                     await asyncio.wait([self._owner], timeout=REASON_S)
-                return self._lost("" if self._transport.ended.is_set() else f"is gone: {said}")
+                return self._lost("" if self._transport.ended.is_set() else f"is gone: {reason}")
             case c if c == SESSION_UNKNOWN:
                 self._forget()
-                return self._lost(f"does not know this session: {said}", kind=ToolServerUnasked)
+                return self._lost(f"does not know this session: {reason}", kind=ToolServerUnasked)
             case c if c in (types.INVALID_PARAMS, RESOURCE_NOT_FOUND):
                 return InvalidPayload(
-                    f"{self._config.name}.{tool.name} does not take these arguments: {said}"
+                    f"{self._config.name}.{tool.name} does not take these arguments: {reason}"
                 )
             case c if c == OVERSIZED:
-                return InvalidPayload(f"{self._config.name}.{tool.name}: {said}", hint="ask it for less")
+                return InvalidPayload(f"{self._config.name}.{tool.name}: {reason}", hint="ask it for less")
             case types.INVALID_REQUEST if self._config.url is not None:
-                self._transport.lose(said)  # A server that was restarted no longer knows our session.
+                self._transport.lose(reason)  # A server that was restarted no longer knows our session.
                 return self._lost()
-        return self._failed(tool, said)
+        return self._failed(tool, reason)
 
     # Errors ---------------------------------------------------------------------------------------------------------
 
@@ -450,11 +457,11 @@ class Connection:
         stderr = self.redaction(clean(self._transport.stderr, 8 * ERROR_CHARS_MAX))[-ERROR_CHARS_MAX:]
         what = what or f"is gone: {self._transport.fault or 'it ended'}"
         last = stderr.splitlines()[-1] if stderr else ""
-        said = f"; it last said: {last}" if last else ""
+        detail = f"; it last said: {last}" if last else ""
         if hint or not last:  # Otherwise the last line of stderr is the better reason.
-            said += self._quoted(self._transport.stray())
+            detail += self._quoted(self._transport.stray())
         return kind(
-            f"tool server {self._config.name} {what}{said}",
+            f"tool server {self._config.name} {what}{detail}",
             hint=hint,
             server=self._config.name,
             stderr=stderr,
@@ -481,7 +488,7 @@ def _transport(
         redaction = Redaction(secrets)
         login = None
         if config.login:
-            from .login import LoginStorage, StoredLogin  # Most servers want none.
+            from .login import LoginStorage, StoredLogin  # Most servers need no login.
 
             login = StoredLogin(own or LoginStorage(config.url, config.login), redaction)
         return HttpTransport(config.url, headers, config.timeout_s, login), redaction
@@ -490,7 +497,7 @@ def _transport(
 
 
 def _first(error: BaseException) -> BaseException:
-    """The first error of a group, as task groups raise them; any other error itself."""
+    """Return the first exception inside nested exception groups, or the error itself if it is not a group."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error

@@ -1,8 +1,8 @@
 """Starts a tool server that ends with the cell that started it: `exit_with_parent.py PARENT PROGRAM ARGUMENTS…`.
 
-A cell that is ended with SIGKILL cannot stop its servers. A server that reads its stdin ends by itself then; one that does not
-would run for ever. Linux can end a process with its parent. This script asks for that, and then becomes the server: same process,
-same pid. On other systems it only becomes the server.
+A cell that is killed with SIGKILL cannot stop its servers. A server that reads its stdin then exits by itself, but any other
+would run forever. Linux can kill a process when its parent exits. This script requests that, and then execs the server, keeping
+the same pid. On other systems it only execs the server.
 """
 
 import ctypes
@@ -18,7 +18,7 @@ def main() -> None:
     if sys.platform == "linux":
         ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:
-            sys.exit("the cell ended while its tool server started")  # Before the call above.
+            sys.exit("the cell ended while its tool server started")  # It exited before `prctl` took effect.
     os.execvp(command[0], command)  # noqa: S606 - no shell, and the words are the plan's own
 
 

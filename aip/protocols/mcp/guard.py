@@ -1,8 +1,8 @@
-"""The conversation between a client and an outside MCP server, of which each call passes the platform first. Pure.
+"""A proxy between a client and an external MCP server that lets the platform check each call first. Does no I/O.
 
-Both sides speak JSON-RPC lines. A line is forwarded as it came: structured content, annotations, progress, sampling, elicitation,
-roots and what later versions of the protocol add reach the other side without a model of them here. Two SDK sessions, a server's
-and a client's, would start a second later, drop what they do not know, and negotiate a version of their own.
+Both sides exchange JSON-RPC lines, which are forwarded unchanged. So structured content, annotations, progress, sampling,
+elicitation, roots and future protocol features get through without being modelled here. Using two SDK sessions, as server and
+as client, would add a second to the start, drop unknown fields, and negotiate separate versions.
 
     the client sends                                        treatment
     a request in `UNGUARDED`: the session, and lists        forwarded at once
@@ -20,11 +20,11 @@ and a client's, would start a second later, drop what they do not know, and nego
                  the client cancels it          over         -                            `notifications/cancelled`
                  the server ends                over         the reason                   -
 
-The reason is a result with `isError` for a tool, since only results reach the model, and a JSON-RPC error for anything else. It
-names what refused the call, and what helps.
+For a tool, the reason is a result with `isError`, since only results reach the model; for anything else it is a JSON-RPC error.
+It says what refused the call, and gives a hint.
 
-A line of the client is written anew from the fields that were read here. So if a field stands in it twice, the server cannot read
-another method than the guard did.
+A client's line is re-encoded from the fields that were parsed here. So a duplicate field cannot make the server read a
+different method than the guard did.
 
 Sources: JSON-RPC 2.0; MCP specification 2025-11-25 and 2026-07-28, "Base protocol", "Tools", "Cancellation".
 """
@@ -44,7 +44,7 @@ from .lines import EDGE_BYTES, LongLine, answered_id, find_messages
 
 CALL_TOOL = "tools/call"
 CANCELLED = "notifications/cancelled"
-# These concern the session, or ask the server to describe itself. Everything else may do something, or return data.
+# These methods manage the session, or ask the server to describe itself. Any other method may act or return data.
 UNGUARDED = frozenset(
     {
         "initialize",
@@ -61,20 +61,21 @@ UNGUARDED = frozenset(
 )
 
 LISTEN = "subscriptions/listen"
-# Guarded, and not charged: clients send these by themselves, as a person types or a task goes on.
+# These methods are guarded but not charged, since clients send them automatically, as a person types or a task runs.
 FREE = frozenset({"completion/complete", "resources/subscribe", "tasks/get", "tasks/list", LISTEN})
 
-OPEN_MAX = 1_000  # Requests of the client without an answer. A client waits for some ten at most.
+OPEN_MAX = 1_000  # The most unanswered client requests. A normal client has about ten at most.
 NAME_CHARS_MAX = 128  # The specification's own bound for tool names.
-CLIENT_CHARS_MAX = 100  # Of the name that the client gives itself.
-SHOWN_CHARS_MAX = 200  # Of a line that is no message, in a report: enough to find the `print` that wrote it.
-STRAYS_SHOWN_MAX = 20  # A server that logs to stdout does so without end.
-RESERVED = "aip."  # Capabilities of the platform itself.
+CLIENT_CHARS_MAX = 100  # The longest name that a client may give itself.
+SHOWN_CHARS_MAX = 200  # How much of a non-message line is logged; enough to find the `print` that wrote it.
+STRAYS_SHOWN_MAX = 20  # The most such lines logged, since a server that logs to stdout never stops.
+RESERVED = "aip."  # The prefix of the platform's own capabilities.
 
 PARSE_ERROR, INVALID_REQUEST, INVALID_PARAMS = -32_700, -32_600, -32_602  # JSON-RPC's own.
 REFUSED = -32_097  # From the range that JSON-RPC leaves to implementations.
 
-_MODERN = "io.modelcontextprotocol/protocolVersion"  # In `_meta` of requests since 2026-07-28.
+# A `_meta` key that requests carry since version 2026-07-28.
+_MODERN = "io.modelcontextprotocol/protocolVersion"
 _CLIENT = "io.modelcontextprotocol/clientInfo"
 _ENVELOPE = frozenset({"jsonrpc", "id", "method", "params"})
 _PARAMS = frozenset({"name", "arguments", "uri"})
@@ -95,21 +96,21 @@ class Call:
 
     id: RequestId
     method: str
-    capability: str  # The tool's name; for other methods the method, with dots: `resources.read`.
+    capability: str  # The tool's name, or for other requests the method with dots: `resources.read`.
     line: bytes
-    number: int  # Of the conversation, from 1.
+    number: int  # The call's position in the conversation, starting at 1.
     is_modern: bool  # Whether its answer needs a `resultType`.
-    is_task: bool  # Whether its answer describes a task, and not what the tool returned.
+    is_task: bool  # Whether the answer describes a task instead of the tool's result.
     given: msgspec.Raw = field(repr=False)
     is_sent: bool = False
-    is_held: bool = False  # Its answer waits until rules remember it (`Conversation.release`).
-    answer: bytes = field(default=b"", repr=False)  # The server's line.
+    is_held: bool = False  # Hold the answer until it is recorded for the rules (`Conversation.release`).
+    answer: bytes = field(default=b"", repr=False)  # The server's raw answer line.
 
     def result(self) -> Any:
-        """The value of its answer, as a plan's MCP server gives it. Raises `AgentFailed`."""
+        """Return the call's result in the same form as a plan's MCP server does. Raise `AgentFailed` if it failed or has none."""
         try:
             answer = msgspec.json.decode(self.answer)["result"]
-            texts = [one["text"] for one in answer.get("content", ()) if one.get("type") == "text"]
+            texts = [part["text"] for part in answer.get("content", ()) if part.get("type") == "text"]
             value = answer.get("structuredContent") or "\n".join(texts)
             msgspec.msgpack.encode(value)
         except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
@@ -119,9 +120,10 @@ class Call:
         return value
 
     def arguments(self) -> Any:
-        """The arguments as plain values. What a message cannot hold (half a surrogate pair, a number of 70 bits) is their JSON.
+        """Return the arguments as plain values, or as JSON text if a message cannot hold them (a lone surrogate, a 70-bit
+        integer).
 
-        Raises `InvalidPayload`.
+        Raises `InvalidPayload` if they are nested too deeply.
         """
         try:
             plain = msgspec.json.decode(self.given)
@@ -135,7 +137,7 @@ class Call:
         return {} if plain is None else plain
 
 
-# Next steps, which the shell carries out in their order.
+# The actions that `Conversation` returns. Its caller performs them in order.
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +159,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Over:
-    """The call is over. `is_cancelled`: the client no longer waits for it."""
+    """The call has ended. `is_cancelled` means that the client no longer waits for it."""
 
     call: Call
     is_cancelled: bool = False
@@ -165,7 +167,7 @@ class Over:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A line for the person who reads the log of this program."""
+    """A line to write to this program's log."""
 
     text: str
 
@@ -173,8 +175,8 @@ class Report:
 Action = ToServer | ToClient | Ask | Over | Report
 
 
-class _Invalid(Exception):
-    """A message of the client that is not forwarded."""
+class _InvalidMessage(Exception):
+    """A client message is invalid, and is not forwarded."""
 
     def __init__(self, code: int, text: str, id: RequestId | None = None) -> None:
         super().__init__(text)
@@ -184,12 +186,12 @@ class _Invalid(Exception):
 
 class Conversation:
     def __init__(self) -> None:
-        self.client = ""  # As it names itself.
-        self._open: dict[RequestId, Call | None] = {}  # Requests of the client; None: it was not guarded.
-        # Calls that were stopped after the server had got them. The client has its answer, so the server's is dropped.
+        self.client = ""  # The name that the client gave itself.
+        self._open: dict[RequestId, Call | None] = {}  # The open requests; None if unguarded.
+        # The calls stopped after they reached the server. The client already has an answer, so the server's is dropped.
         self._stopped: dict[RequestId, None] = {}
         self._count = 0
-        self._strays = 0  # Lines of the server that were no message.
+        self._strays = 0  # The number of non-message lines from the server that were logged.
 
     # Client -> server -----------------------------------------------------------------------------------------------
 
@@ -197,21 +199,23 @@ class Conversation:
         try:
             if isinstance(line, LongLine):
                 id = answered_id(line.head, line.tail)
-                raise _Invalid(INVALID_REQUEST, f"a message of {line.size_bytes} bytes is too large", id)
+                raise _InvalidMessage(
+                    INVALID_REQUEST, f"a message of {line.size_bytes} bytes is too large", id
+                )
             if not line.strip():
                 return
-            if line.lstrip().startswith(b"["):  # A batch, which the version 2025-03-26 has.
+            if line.lstrip().startswith(b"["):  # A batch, as allowed by version 2025-03-26.
                 for item in _items_of(line):
                     yield from self._from_client(item)
             else:
                 yield from self._from_client(line)
-        except _Invalid as problem:
+        except _InvalidMessage as problem:
             yield ToClient(_error(problem.id, problem.code, str(problem)))
 
     def _from_client(self, line: bytes) -> Iterator[Action]:
         try:
             fields = _read_fields(line, PARSE_ERROR, "this is not a message of JSON-RPC")
-        except _Invalid as problem:
+        except _InvalidMessage as problem:
             problem.id = answered_id(line[:EDGE_BYTES], line[-EDGE_BYTES:])
             raise
         id = _read_id(fields)
@@ -224,11 +228,11 @@ class Conversation:
             yield from self._notification(method, fields, _encode(fields))
             return
         if id is None:
-            raise _Invalid(INVALID_REQUEST, "the id of a request is a text or a whole number")
+            raise _InvalidMessage(INVALID_REQUEST, "the id of a request must be a text or a whole number")
         if id in self._open:
-            raise _Invalid(INVALID_REQUEST, f"the request {id!r} has no answer yet: take another id")
+            raise _InvalidMessage(INVALID_REQUEST, f"the request {id!r} has no answer yet: take another id")
         if len(self._open) >= OPEN_MAX:
-            raise _Invalid(INVALID_REQUEST, f"{OPEN_MAX} requests wait for an answer, the limit", id)
+            raise _InvalidMessage(INVALID_REQUEST, f"{OPEN_MAX} requests wait for an answer, the limit", id)
         if method in UNGUARDED or (method == LISTEN and _is_for_lists(fields)):
             self._open[id] = None
             if method == "initialize":
@@ -241,15 +245,15 @@ class Conversation:
 
     def _notification(self, method: str, fields: Fields, message: bytes) -> Iterator[Action]:
         if not method.startswith("notifications/"):
-            # Some servers would do what it says, and only not answer.
+            # Some servers would execute such a request and merely not answer it, bypassing the guard.
             yield Report(f"the client sent {method} without an id: it was not passed on")
             return
         if method != CANCELLED:
             yield ToServer(message)
             return
-        given = _optional_fields(fields.get("params")).get("requestId", msgspec.Raw(b"null"))
+        raw_id = _optional_fields(fields.get("params")).get("requestId", msgspec.Raw(b"null"))
         try:
-            call = self._open.pop(_request_id.decode(given), None)
+            call = self._open.pop(_request_id.decode(raw_id), None)
         except ValueError:
             call = None
         if call is None or call.is_sent:
@@ -267,13 +271,15 @@ class Conversation:
             self.client = _client_name(meta[_CLIENT])
         if method != CALL_TOOL:
             capability = method.replace("/", ".")
-            given = msgspec.Raw(_encode({name: value for name, value in params.items() if name != "_meta"}))
+            arguments = msgspec.Raw(
+                _encode({name: value for name, value in params.items() if name != "_meta"})
+            )
         else:
             capability = _read_text(params.get("name", msgspec.Raw(b"null")), "name", id)
-            given = params.get("arguments", msgspec.Raw(b"{}"))
+            arguments = params.get("arguments", msgspec.Raw(b"{}"))
         if not 0 < len(capability) <= NAME_CHARS_MAX or capability.startswith(RESERVED):
-            shown, kind = capability[:NAME_CHARS_MAX], "a tool" if method == CALL_TOOL else "a method"
-            raise _Invalid(INVALID_PARAMS, f"{shown!r} cannot be the name of {kind} here", id)
+            name, kind = capability[:NAME_CHARS_MAX], "a tool" if method == CALL_TOOL else "a method"
+            raise _InvalidMessage(INVALID_PARAMS, f"{name!r} cannot be the name of {kind} here", id)
         self._count += 1
         return Call(
             id=id,
@@ -285,20 +291,20 @@ class Conversation:
             number=self._count,
             is_modern=_MODERN in meta,
             is_task="task" in params,
-            given=given,
+            given=arguments,
         )
 
     # The platform's decision ----------------------------------------------------------------------------------------
 
     def admit(self, call: Call) -> bytes | None:
-        """The line for the server; None where the call is over."""
+        """Mark a call as admitted, and return its line for the server. Return None if the call has already ended."""
         if self._open.get(call.id) is not call:
             return None
         call.is_sent = True
         return call.line
 
     def refuse(self, call: Call, error: AIPError) -> Iterator[Action]:
-        """Answer a call with the reason why it did not happen, or was stopped."""
+        """Answer a call with the reason why it was refused or stopped."""
         if self._open.get(call.id) is not call:
             return
         del self._open[call.id]
@@ -311,7 +317,7 @@ class Conversation:
         yield ToClient(_refusal(call, error, "stopped" if call.is_sent else "not called"))
 
     def release(self, call: Call, error: AIPError | None) -> Iterator[Action]:
-        """Pass on an answer that was held, unless an error has kept it from being remembered."""
+        """Forward a held answer to the client, or a refusal if `error` prevented the answer from being recorded."""
         if call.is_held and call.answer:
             yield ToClient(
                 call.answer
@@ -320,7 +326,7 @@ class Conversation:
             )
 
     def is_at_work(self, call: Call) -> bool:
-        """Whether the server has not answered a call that was stopped."""
+        """Return whether the server has yet to answer a call that was stopped."""
         return call.id in self._stopped
 
     # Server -> client -----------------------------------------------------------------------------------------------
@@ -333,7 +339,7 @@ class Conversation:
             return
         items: list[bytes] = []
         if line.lstrip().startswith(b"["):
-            with suppress(_Invalid):
+            with suppress(_InvalidMessage):
                 items = _items_of(line)
         for item in items or [line]:
             yield from self._from_server(item)
@@ -342,9 +348,9 @@ class Conversation:
         messages = find_messages(line, _read_message, lambda message: message.method and message.has_id)
         if not messages and self._strays < STRAYS_SHOWN_MAX:
             self._strays += 1
-            shown = line[: 4 * SHOWN_CHARS_MAX].decode(errors="replace").strip()[:SHOWN_CHARS_MAX]
+            excerpt = line[: 4 * SHOWN_CHARS_MAX].decode(errors="replace").strip()[:SHOWN_CHARS_MAX]
             yield Report(
-                f"the server printed a line that is not an MCP message, and belongs on stderr: {shown!r}"
+                f"the server printed a line that is not an MCP message, and belongs on stderr: {excerpt!r}"
             )
         for message in messages:
             if message.method or message.id is None:
@@ -374,7 +380,7 @@ class Conversation:
             yield Over(call)
 
     def server_ended(self, how: str) -> Iterator[Action]:
-        """Answer everything that the server still owes."""
+        """Answer all open requests with an error, because the server has exited."""
         error = NotFound(
             f"the server {how}", hint="start it again: reconnect it in the client; its log says why it ended"
         )
@@ -390,24 +396,24 @@ class Conversation:
 
 
 def _read_fields(data: bytes | msgspec.Raw, code: int, problem: str, id: RequestId | None = None) -> Fields:
-    """The fields of a JSON object, of which those that stand twice count once."""
+    """Parse a JSON object into its raw fields. A duplicate field is kept only once."""
     try:
         try:
             return _fields.decode(data)
         except msgspec.DecodeError:
-            # Python's reader takes what many programs write: NaN, half a surrogate pair.
-            found = json.loads(bytes(data))
-            if not isinstance(found, dict):
+            # Python's parser accepts NaN and lone surrogates, which many programs write.
+            parsed = json.loads(bytes(data))
+            if not isinstance(parsed, dict):
                 raise
-            return {name: msgspec.Raw(json.dumps(value).encode()) for name, value in found.items()}
+            return {name: msgspec.Raw(json.dumps(value).encode()) for name, value in parsed.items()}
     except RecursionError:
-        raise _Invalid(code, f"{problem}: it is nested too deep", id) from None
+        raise _InvalidMessage(code, f"{problem}: it is nested too deep", id) from None
     except ValueError:
-        raise _Invalid(code, problem, id) from None
+        raise _InvalidMessage(code, problem, id) from None
 
 
 def _optional_fields(data: msgspec.Raw | None) -> Fields:
-    """The fields of an object that need not be there."""
+    """Parse an optional JSON object into its raw fields. Return {} if it is missing or invalid."""
     try:
         return {} if data is None else _fields.decode(data)
     except (ValueError, RecursionError):
@@ -415,16 +421,16 @@ def _optional_fields(data: msgspec.Raw | None) -> Fields:
 
 
 def _is_for_lists(fields: Fields) -> bool:
-    """Whether a request to listen names no resource: all that it asks for are the switches of lists."""
+    """Return whether a listen request subscribes only to list changes, and names no resource."""
     wanted = _optional_fields(_optional_fields(fields.get("params")).get("notifications"))
-    return bool(wanted) and all(bytes(one) in (b"true", b"false", b"null", b"[]") for one in wanted.values())
+    return bool(wanted) and all(bytes(raw) in (b"true", b"false", b"null", b"[]") for raw in wanted.values())
 
 
 def _items_of(line: bytes) -> list[bytes]:
     try:
         return [bytes(item) for item in _items.decode(line)]
     except (ValueError, RecursionError):
-        raise _Invalid(PARSE_ERROR, "this is not a message of JSON-RPC") from None
+        raise _InvalidMessage(PARSE_ERROR, "this is not a message of JSON-RPC") from None
 
 
 def _read_id(fields: Fields) -> RequestId | None:
@@ -438,14 +444,14 @@ def _read_text(data: msgspec.Raw, name: str, id: RequestId | None) -> str:
     try:
         return _text.decode(data)
     except ValueError:
-        raise _Invalid(INVALID_REQUEST, f"`{name}` is not a text", id) from None
+        raise _InvalidMessage(INVALID_REQUEST, f"`{name}` is not a text", id) from None
 
 
 def _refuse_lookalikes(fields: Fields, known: frozenset[str], id: RequestId | None) -> None:
-    """Refuse `Method` beside or instead of `method`: readers that ignore case (Go's) would take the one for the other."""
+    """Refuse fields such as `Method`, which a case-insensitive parser (Go's) would read as `method`."""
     for name in fields:
         if name not in known and name.lower() in known:
-            raise _Invalid(INVALID_REQUEST, f"`{name}` is written `{name.lower()}`", id)
+            raise _InvalidMessage(INVALID_REQUEST, f"`{name}` must be written `{name.lower()}`", id)
 
 
 def _client_name(info: msgspec.Raw | None) -> str:
@@ -458,7 +464,7 @@ def _client_name(info: msgspec.Raw | None) -> str:
 
 
 class _Message(NamedTuple):
-    """A message of the server, as far as it is read."""
+    """A message from the server, with only the fields that the proxy needs."""
 
     line: bytes
     id: RequestId | None
@@ -469,7 +475,7 @@ class _Message(NamedTuple):
 def _read_message(line: bytes) -> _Message:
     try:
         fields = _read_fields(line, PARSE_ERROR, "no message")
-    except _Invalid as problem:
+    except _InvalidMessage as problem:
         raise ValueError(str(problem)) from None
     if not ("result" in fields or "method" in fields or "error" in fields):
         raise ValueError("no message")

@@ -1,7 +1,7 @@
-"""JSON-RPC lines, as MCP's stdio transport exchanges them: split, bounded and found beside other text. Pure, without the SDK.
+"""Splits MCP's stdio stream into size-limited JSON-RPC lines, and finds messages among other text. Uses no I/O and no SDK.
 
-A line above the limit is skipped while it comes, and only its two ends are kept: every JSON-RPC library writes the id at one of
-them, so the call that it answers can still be told.
+A line over the limit is discarded as it arrives, and only its two ends are kept. Every JSON-RPC library writes the id near one
+end, so the call that the line answers can still be identified.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
 
-MESSAGE_BYTES_MAX = 16 * 2**20  # Beyond the frame limit of the platform nothing could pass on.
-LINE_MESSAGES_MAX = 16  # Looked for in a line that is not one message: each may cost reading the whole line.
-EDGE_BYTES = 256  # Of a line that is skipped: enough to find the call that it answers.
+MESSAGE_BYTES_MAX = 16 * 2**20  # The platform's frame limit; a larger message could not be passed on.
+LINE_MESSAGES_MAX = 16  # The most messages to search for in a malformed line; each search may read all of it.
+EDGE_BYTES = 256  # The bytes kept from each end of a discarded line; enough to find its id.
 
 _ID = rb'"id"\s*:\s*(\d{1,15}|"[^"\\]{0,128}")\s*'
 _VERSION = rb'"jsonrpc"\s*:\s*"2\.0"\s*'
@@ -26,7 +26,7 @@ _JSON = json.JSONDecoder()
 
 
 class LongLine(NamedTuple):
-    """A line above the limit: its first and last bytes, and its size."""
+    """A line that exceeded the limit, reduced to its first and last bytes and its size."""
 
     head: bytes
     tail: bytes
@@ -34,25 +34,25 @@ class LongLine(NamedTuple):
 
 
 class LineSplitter:
-    """Splits a stream of bytes into lines, without their ends."""
+    """Splits a byte stream into lines, without their newlines."""
 
     def __init__(self, size_bytes_max: int = MESSAGE_BYTES_MAX) -> None:
         self._size_bytes_max = size_bytes_max
-        self._parts: list[bytes] = []  # Of the line that has no end yet.
+        self._parts: list[bytes] = []  # The pieces of the unfinished line.
         self._size_bytes = 0
 
     def feed(self, data: bytes) -> list[bytes | LongLine]:
-        """The lines that these bytes complete."""
+        """Add bytes, and return the lines that they complete."""
         *ends, rest = data.split(b"\n")
-        found = []
+        lines = []
         for end in ends:
             self._add(end)
-            found.append(self.rest())
+            lines.append(self.rest())
         self._add(rest)
-        return found
+        return lines
 
     def rest(self) -> bytes | LongLine:
-        """The line so far, which is over; empty where none has begun."""
+        """End the current line and return it. The result is empty if no line has begun."""
         parts, size_bytes = self._parts, self._size_bytes
         self._parts, self._size_bytes = [], 0
         if size_bytes > self._size_bytes_max:
@@ -70,33 +70,33 @@ class LineSplitter:
             return
         self._parts.append(part)
         if self._size_bytes > self._size_bytes_max:
-            whole = b"".join(self._parts)
-            self._parts = [whole[:EDGE_BYTES], whole[-EDGE_BYTES:]]
+            line = b"".join(self._parts)
+            self._parts = [line[:EDGE_BYTES], line[-EDGE_BYTES:]]
 
 
 def answered_id(head: bytes, tail: bytes) -> int | str | None:
-    """The id of an answer, from its first and last bytes; None where those have none.
+    """Extract a message's id from its first and last bytes. Return None if they contain no id.
 
-    A server that lies about it harms only calls to itself.
+    A server that fakes the id harms only the calls made to it.
     """
-    found = _ID_FIRST.search(head) or _ID_LAST.search(tail)
-    if found is None:
+    match = _ID_FIRST.search(head) or _ID_LAST.search(tail)
+    if match is None:
         return None
-    return found[1][1:-1].decode(errors="replace") if found[1].startswith(b'"') else int(found[1])
+    return match[1][1:-1].decode(errors="replace") if match[1].startswith(b'"') else int(match[1])
 
 
 def find_messages(line: bytes, read: Callable[[bytes], T], is_request: Callable[[T], bool]) -> list[T]:
-    """The messages of a line; none where it is other text. `read` raises `ValueError` for what is no message.
+    """Return the JSON-RPC messages in a line, if any. `read` must raise `ValueError` for anything that is not a message.
 
-    Text that programs print without a line end stands before their next message: a byte order mark, escape sequences,
-    "searching... ". Two threads that print at once put two messages on one line. A request beside other text is left out: most
-    often it is one of ours, in a log.
+    Text that a program prints without a newline ends up before its next message: a byte order mark, escape sequences,
+    "searching... ". Two threads that print at once put two messages on one line. A request found among other text is ignored,
+    since it is usually one of our own requests echoed in a log.
     """
     try:
         return [read(line)]
     except (ValueError, RecursionError):
         pass
-    found: list[T] = []
+    messages: list[T] = []
     end = 0
     for _ in range(LINE_MESSAGES_MAX):
         begin = _MESSAGE_BEGINS.search(line, end)
@@ -105,11 +105,11 @@ def find_messages(line: bytes, read: Callable[[bytes], T], is_request: Callable[
         end = begin.end()
         try:
             text = line[begin.start() :].decode(errors="surrogateescape")
-            whole = text[: _JSON.raw_decode(text)[1]].encode(errors="surrogateescape")
-            message = read(whole)
+            raw = text[: _JSON.raw_decode(text)[1]].encode(errors="surrogateescape")
+            message = read(raw)
         except (ValueError, RecursionError):
             continue
-        end = begin.start() + len(whole)
+        end = begin.start() + len(raw)
         if not is_request(message):
-            found.append(message)
-    return found
+            messages.append(message)
+    return messages

@@ -18,7 +18,7 @@ from .open_call import OpenCall
 if TYPE_CHECKING:
     from .login import LoginStorage
 
-RESTARTS_MAX = 5  # Within RESTART_WINDOW_S; a server that dies more often is broken, not unlucky.
+RESTARTS_MAX = 5  # The most restarts within `RESTART_WINDOW_S`; a server that dies more often is broken.
 RESTART_WINDOW_S = 60.0
 BACKOFF = Backoff(initial_s=0.2, factor=2.0, max_s=10.0, jitter=0.0)
 
@@ -27,14 +27,14 @@ class ToolServerDown(AgentFailed):
     """The MCP server died more than five times in a minute, and is not started until that minute has passed."""
 
     code = "tool.server_down"
-    retryable = False  # Several starts have just failed; no retry is that patient.
+    retryable = False  # Several starts have just failed, and no retry would wait long enough.
 
 
 class RestartBackoff:
-    """How often, and how soon, a server that died is started again. Pure.
+    """Decides how often, and how soon, a server that died is restarted. Does no I/O.
 
-    The first restart is at once, as a single crash deserves; each further one within the window waits twice as long as the one
-    before. After `RESTARTS_MAX` within the window the server is given up until the window has moved on.
+    The first restart is immediate; each further restart within the window waits twice as long as the previous one. After
+    `RESTARTS_MAX` restarts within the window, there are no more until older failures have left the window.
     """
 
     __slots__ = ("_failures",)
@@ -43,11 +43,11 @@ class RestartBackoff:
         self._failures: deque[float] = deque(maxlen=RESTARTS_MAX + 1)
 
     def failed(self, now_s: float) -> None:
-        """The server died, or could not be started."""
+        """Record that the server died or could not be started."""
         self._failures.append(now_s)
 
     def recent(self, now_s: float) -> int:
-        """Failures within the window."""
+        """Return the number of failures within the window."""
         while self._failures and self._failures[0] <= now_s - RESTART_WINDOW_S:
             self._failures.popleft()
         return len(self._failures)
@@ -56,13 +56,13 @@ class RestartBackoff:
         return self.recent(now_s) > RESTARTS_MAX
 
     def due_s(self, now_s: float) -> float:
-        """The moment from which the server may be started again."""
+        """Return the earliest time at which the server may be restarted."""
         pause_s = BACKOFF.plain_s(self.recent(now_s) - 1)
         return max(now_s, self._failures[-1] + pause_s) if pause_s else now_s
 
 
 class Link:
-    """A link that is no longer referenced closes its connection."""
+    """A self-reopening connection to an MCP server. It closes the connection when it is garbage collected."""
 
     def __init__(self, config: ServerConfig, login: LoginStorage | None = None) -> None:
         self.config = config
@@ -72,7 +72,7 @@ class Link:
         self._reopening = False
         self.connection: Connection | None = None
         self.calls = 0
-        # Calls whose turns have ended with a question, by the message that comes again and the call that it makes.
+        # The calls whose turns ended with a question, keyed by the message that will be redelivered and the call that it makes.
         self.asking: dict[tuple[str, str], OpenCall] = {}
 
     @property
@@ -80,18 +80,19 @@ class Link:
         return any(call.is_asking and call.can_be_followed for call in self.asking.values())
 
     async def connected(self) -> Connection:
-        """The open connection; a new one where the server has died. One caller starts it, the others wait for that."""
+        """Return the open connection, reconnecting if the server has died. One caller connects while the others wait."""
         async with self._starting:
             if self.connection is None:
                 self.connection = await self._connect()
                 return self.connection
             if self.connection.alive:
                 is_busy = self.calls or self.asking
-                if is_busy or all(resolve(one) == old for one, old in self._of_env.items()):
+                if is_busy or all(resolve(ref) == old for ref, old in self._of_env.items()):
                     return self.connection
-                await self.connection.close()  # It is idle, and `.env` has another secret for it.
+                # The connection is idle, and one of its secrets in `.env` has changed.
+                await self.connection.close()
             elif self.connection.forgotten and not self._reopening:
-                self._reopening = True  # The server runs, so the first attempt need not wait.
+                self._reopening = True  # The server is still running, so reconnect without a delay.
                 await self.connection.leave()
             else:
                 await self._wait_to_restart()
@@ -108,16 +109,16 @@ class Link:
         return connection if connection.alive else await self.connected()
 
     async def connected_again(self) -> Connection:
-        """`connected` for a call that did not reach the tool. Its errors say so, too."""
+        """Like `connected`, for retrying a call that did not reach the tool. A lost server raises `ToolServerUnasked`."""
         try:
             return await self.connected()
         except ToolServerLost as lost:
             raise ToolServerUnasked(lost.message, hint=lost.hint, **lost.details) from None
 
     async def _wait_to_restart(self) -> None:
-        """Count a death, and wait until the server may be started again. Raises `ToolServerDown` where it is given up."""
+        """Count a failure and wait until the server may be restarted. Raise `ToolServerDown` if it has failed too often."""
         clock = asyncio.get_running_loop().time
-        if not self._backoff.given_up(clock()):  # Else frequent calls would keep it given up for good.
+        if not self._backoff.given_up(clock()):  # Otherwise frequent calls would keep it down forever.
             self._backoff.failed(clock())
         if self._backoff.given_up(clock()):
             raise ToolServerDown(
@@ -130,9 +131,9 @@ class Link:
 
     async def _connect(self) -> Connection:
         used: dict[str, str] = {}
-        connection = Connection(self.config, lambda one: used.setdefault(one, resolve(one)), self._login)
-        self._of_env: dict[str, str] = {one: value for one, value in used.items() if in_env_files(one)}
-        # In a context of its own: the session's tasks and timers keep it, and the turn's would keep this agent alive.
+        connection = Connection(self.config, lambda ref: used.setdefault(ref, resolve(ref)), self._login)
+        self._of_env: dict[str, str] = {ref: value for ref, value in used.items() if in_env_files(ref)}
+        # Use a fresh context: the session's tasks and timers retain theirs, and the turn's context would keep this agent alive.
         await asyncio.create_task(connection.open(), context=contextvars.Context())
         self._abandon = weakref.finalize(self, connection.abandon)
         return connection

@@ -1,15 +1,15 @@
-"""Lists of what agents offer to an MCP client: the capabilities of each kind, their names, and pages. Pure.
+"""Names and paginates the capabilities that agents offer to an MCP client as tools, resources and prompts. Does no I/O.
 
 A capability is a tool, unless its agent marks it as a resource or a prompt (`aip.agent.capability`). Streaming capabilities are
 left out, since each kind has one answer.
 
-Tools and prompts have the name of the capability; where several agents have the same one, each agent's name comes before it, so
-that a name never comes to mean another agent:
+Tools and prompts are named after their capability. If several agents have the same capability, each name is prefixed with its
+agent, so that a name never switches to a different agent:
 
     greeter.greet                      greet
     greeter.greet, butler.greet        greeter_greet, butler_greet
 
-The names do not depend on the order of the agents. Long ones are shortened, since clients put the server's name before them.
+The names do not depend on the order of the agents. Long names are shortened, since clients prefix them with the server's name.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from ...models.input.model_tools import NAME_CHARS_MAX, free_name
 from .schemas import Output
 from .untrusted import clean
 
-PAGE_BYTES_MAX = 512 * 1024  # Of a page. Many clients read the first one only, so most lists have one.
-KEY = "any"  # The agent of a type that is called where the client names none.
+PAGE_BYTES_MAX = 512 * 1024  # Pages are large, because many clients read only the first page.
+KEY = "any"  # The agent key used when the client names only a type.
 
 Manifest = Mapping[str, Any]
-"""What `aip.agent.manifest` says of an agent class."""
+"""An agent class's manifest, as returned by `aip.agent.manifest`."""
 
 Kind = Literal["tool", "resource", "prompt"]
 Item = TypeVar("Item", bound=BaseModel)
@@ -41,50 +41,54 @@ Item = TypeVar("Item", bound=BaseModel)
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """What a client's request means. `wraps`: the answer is the `result` of a tool's structured content; None: it has none."""
+    """The agent call that a client's request maps to.
+
+    `wraps` says whether the answer goes under `result` in the tool's structured content; None means that the tool has no
+    structured content.
+    """
 
     agent: str
     capability: str
     arguments: Mapping[str, Any]
     wraps: bool | None = None
     output: Output | None = field(default=None, compare=False)
-    key: str = ""  # Of an earlier call whose outcome is wanted (`waiting_calls`).
+    key: str = ""  # The key of an earlier call whose outcome is wanted (`waiting_calls`).
 
 
 def kind_of(said: Mapping[str, Any]) -> Kind:
-    """What a capability is offered as, by its description."""
+    """Return whether a capability is offered as a resource, a prompt or a tool, given its manifest entry."""
     return "resource" if said.get("resource") else "prompt" if said.get("prompt") else "tool"
 
 
 def offered(manifests: Mapping[str, Manifest], kind: Kind) -> list[tuple[str, str]]:
-    """The agents' capabilities of a kind, as (agent, capability)."""
+    """Return the agents' capabilities of one kind, as (agent, capability) pairs."""
     return [
         (name, capability)
         for name, manifest in sorted(manifests.items())
-        for capability, said in sorted(manifest["capabilities"].items())
-        if said.get("kind") != "stream" and not said.get("named_only") and kind_of(said) == kind
+        for capability, spec in sorted(manifest["capabilities"].items())
+        if spec.get("kind") != "stream" and not spec.get("named_only") and kind_of(spec) == kind
     ]
 
 
 def named(found: Sequence[tuple[str, str]]) -> dict[str, tuple[str, str]]:
-    """The capabilities by the names that are listed, in the order of these."""
+    """Map each listed name, shortened where necessary, to its (agent, capability). The result is sorted by name."""
     names: dict[str, tuple[str, str]] = {}
-    # Short names first: a shortened one must not take their place.
-    for name, (agent, capability) in sorted(whole_names(found).items(), key=lambda one: len(one[0])):
-        # A model's name is cut without a digest, which kill orders could not tell from others.
+    # Assign short names first, so that a shortened name cannot take their place.
+    for name, (agent, capability) in sorted(whole_names(found).items(), key=lambda item: len(item[0])):
+        # Shorten from the uncut name: the name for models is cut without a digest, so kill orders could not identify it.
         uncut = (capability.replace(".", "_"), f"{agent}_{capability}".replace(".", "_"))
-        short = shortened(next((one for one in uncut if one[:NAME_CHARS_MAX] == name), name))
+        short = shortened(next((full for full in uncut if full[:NAME_CHARS_MAX] == name), name))
         names[name if short in names else short] = (agent, capability)
     return dict(sorted(names.items()))
 
 
 def whole_names(found: Sequence[tuple[str, str]]) -> dict[str, tuple[str, str]]:
-    """The capabilities by their names before these are shortened. Calls may use them too."""
-    plain = {one: free_name(None, one[1], ()) for one in found}
+    """Map each unshortened name to its (agent, capability). Calls may use these names too."""
+    plain = {pair: free_name(None, pair[1], ()) for pair in found}
     shared = {name for name, count in Counter(plain.values()).items() if count > 1}
-    taken = set(shared)  # From the outset, so that none of the agents gets it.
+    taken = set(shared)  # Reserve shared names from the start, so that no agent gets one.
     names: dict[str, tuple[str, str]] = {}
-    for agent, capability in sorted(found, key=lambda one: plain[one] in shared):
+    for agent, capability in sorted(found, key=lambda pair: plain[pair] in shared):
         name = free_name(agent, capability, taken)
         taken.add(name)
         names[name] = (agent, capability)
@@ -98,9 +102,11 @@ def address(agent: str) -> str:
 def page(
     items: Iterable[Item], key: Callable[[Item], str], cursor: str | None, size_bytes_max: int
 ) -> tuple[list[Item], str | None]:
-    """The items behind `cursor`, and the cursor of the next page. The items are sorted by `key`. Raises `InvalidPayload`.
+    """Return the page after `cursor` and the next cursor.
 
-    A cursor is the key of the last item, so a list that changes between two pages repeats nothing and leaves out nothing.
+    `items` must be sorted by `key`. A bad cursor raises `InvalidPayload`.
+
+    A cursor is the key of the page's last item, so nothing is repeated or skipped if the list changes between pages.
     """
     after = "" if cursor is None else _key_in(cursor)
     rest = [item for item in items if key(item) > after]

@@ -1,16 +1,18 @@
-"""Logins to outside MCP servers (OAuth 2.1): made by a person in a browser, used and renewed by the agents that call the server.
+"""OAuth 2.1 logins to external MCP servers.
+
+A person logs in with a browser; the agents that call the server use and renew the login.
 
     a person      `aip mcp login URL NAME` keeps the login as the secret NAME: the client's registration and its tokens
     a plan        `tools: {notes: {url: URL, login: "secret:NAME"}}`
     its agent     sends the token and renews it. If the server wants another login, or more rights, it fails with `LoginNeeded`,
                   whose hint is the command to type
 
-An agent never begins a login itself: it would register with any server that asks for one, and nobody would see the browser.
-Several agents may use one login. A token that another one has renewed is found in the secret. `personal_login.py`
-has a login for each person instead.
+An agent never starts a login itself: it would register with any server that asks, and nobody would see the browser. Several
+agents may share one login, and each finds tokens renewed by the others in the secret. `personal_login.py` provides a separate
+login per person instead.
 
-The SDK's `OAuthClientProvider` has the protocol: discovery (RFC 9728, RFC 8414), registration (RFC 7591) or a client's own
-document as its id, PKCE, the issuer of the answer (RFC 9207).
+The SDK's `OAuthClientProvider` implements the protocol: discovery (RFC 9728, RFC 8414), registration (RFC 7591) or a client
+metadata document as the client id, PKCE, and issuer validation (RFC 9207).
 """
 
 from __future__ import annotations
@@ -58,8 +60,8 @@ from .bounded import bound_response
 from .untrusted import ERROR_CHARS_MAX, Redaction, clean
 
 CLIENT_NAME = "AIP"
-TIMEOUT_S = 30.0  # Of each request. The time that a person takes is not limited.
-# Any request that needs a login. What the server answers after it does not matter.
+TIMEOUT_S = 30.0  # The timeout of each request. The person may take as long as they like.
+# An arbitrary request that needs a login, sent to trigger the OAuth flow. The server's final answer does not matter.
 _VERSION = "2026-07-28"
 _LISTING = {
     "jsonrpc": "2.0",
@@ -98,9 +100,9 @@ class LoginFailed(AIPError):
 
 
 class Login(BaseModel):
-    """The value of the secret."""
+    """An OAuth login, as stored in its secret."""
 
-    url: str = ""  # Of the MCP server. No other one gets the tokens.
+    url: str = ""  # The MCP server's URL. The tokens are never sent to another server.
     client: OAuthClientInformationFull | None = None
     tokens: OAuthToken | None = None
     server: OAuthMetadata | None = None  # The authorization server, which renews the tokens.
@@ -108,10 +110,10 @@ class Login(BaseModel):
 
 
 class LoginStorage:
-    """The login to a server in a secret: a `TokenStorage` of the SDK."""
+    """An SDK `TokenStorage` that keeps the login to one server in a secret."""
 
     def __init__(self, url: str, reference: str, home: Home | None = None) -> None:
-        """`reference`: such as secret:NOTES."""
+        """`reference` names the secret, such as secret:NOTES."""
         self.reference = reference
         self._url = url
         self._home = home
@@ -122,7 +124,7 @@ class LoginStorage:
         return file_of(self._name, self._home)
 
     def read(self) -> Login:
-        """The login; an empty one if there is none to this server. Raises `Corrupt` for another secret."""
+        """Return the stored login, or an empty one if it is missing or for another server. Raise `Corrupt` for a non-login."""
         try:
             login = Login.model_validate_json(in_file(self._name, self._home) or "{}")
             return login if login.url == self._url else Login(url=self._url)
@@ -137,7 +139,7 @@ class LoginStorage:
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
-        """One process at a time renews the tokens: many servers take each renewal once, and end the login at the second."""
+        """Lock the login across processes. Many servers accept a refresh token only once, and revoke the login on reuse."""
         with self.path.with_name(f".{self.path.name}.lock").open("w") as file:
             while not try_lock(file):  # noqa: ASYNC110 - a file lock wakes nobody
                 await asyncio.sleep(_LOCK_POLL_S)
@@ -156,8 +158,8 @@ class LoginStorage:
         self.change(client=client_info)
 
 
-class _Draft(LoginStorage):
-    """A login in memory, which replaces a stored one only when it is whole."""
+class _DraftLogin(LoginStorage):
+    """A login under construction, kept in memory so that it replaces the stored login only when complete."""
 
     def __init__(self, url: str) -> None:
         self._login = Login(url=url)
@@ -170,14 +172,15 @@ class _Draft(LoginStorage):
 
 
 class StoredLogin(httpx2.Auth):
-    """Sends requests with a stored login, which it reads each time, so that a revoked one ends at once."""
+    """Authenticates requests with a stored login. The login is reread for each request, so revocation is immediate."""
 
     def __init__(self, storage: LoginStorage, redaction: Redaction) -> None:
         self._storage = storage
         self._redaction = redaction
         self.without_tokens = Redaction()
         self.needed: AIPError | None = None  # The error of the last request, if it was refused.
-        self.refused: dict[str, AIPError] = {}  # By the ids of requests, which did not reach their tools.
+        # The errors of refused requests, by request id. These never reached a tool.
+        self.refused: dict[str, AIPError] = {}
 
     async def async_auth_flow(
         self, request: httpx2.Request
@@ -195,7 +198,7 @@ class StoredLogin(httpx2.Auth):
                 return
             error: AIPError = login_needed(response, self._storage.reference)
             try:
-                # Shielded: a cancelled call must not lose the only token that renews.
+                # Shield the renewal, so that a cancelled call cannot lose the only refresh token.
                 if (
                     again
                     and tokens
@@ -211,19 +214,19 @@ class StoredLogin(httpx2.Auth):
             return
 
     async def _renew(self, refused: OAuthToken) -> bool:
-        """Whether there are other tokens now: from another call's renewal, or from this one. Raises `LoginFailed`."""
+        """Renew the tokens unless another call already has, and return whether new ones exist. May raise `LoginFailed`."""
         async with self._storage.locked():
             login = self._storage.read()
             if login.tokens != refused or not refused.refresh_token:
                 return login.tokens not in (None, refused)
             if tokens := await new_tokens(login, "refresh_token", {"refresh_token": refused.refresh_token}):
-                # The answer may leave out what stays (RFC 6749, 6).
+                # The response may omit unchanged fields (RFC 6749, 6).
                 self._storage.change(tokens=refused.model_copy(update=tokens.model_dump(exclude_none=True)))
             return tokens is not None
 
 
 async def new_tokens(login: Login, grant: str, form: dict[str, str]) -> OAuthToken | None:
-    """Tokens for a grant; None if it is refused. Raises `LoginFailed` while the authorization server is down."""
+    """Exchange a grant for tokens, or return None if refused. Raise `LoginFailed` if the authorization server is down."""
     endpoint = str(login.server.token_endpoint) if login.server else urljoin(login.url, "/token")
     resource = _context(login).get_resource_url()  # RFC 8707.
     response = await post_form(login, endpoint, {"grant_type": grant, "resource": resource, **form})
@@ -231,7 +234,7 @@ async def new_tokens(login: Login, grant: str, form: dict[str, str]) -> OAuthTok
         raise LoginFailed(
             f"{endpoint} answers with the status {response.status_code}", hint="try again later"
         )
-    with contextlib.suppress(ValidationError):  # Its text would quote tokens.
+    with contextlib.suppress(ValidationError):  # The validation error would quote the tokens.
         return OAuthToken.model_validate_json(response.content)
     return None
 
@@ -245,14 +248,14 @@ async def post_form(login: Login, endpoint: str, form: dict[str, str]) -> httpx2
 
 
 def _context(login: Login) -> OAuthContext:
-    context = _provider(login.url, _Draft(login.url), "http://127.0.0.1/").context
+    context = _provider(login.url, _DraftLogin(login.url), "http://127.0.0.1/").context
     context.client_info, context.protected_resource_metadata = login.client, login.resource
     return context
 
 
 @asynccontextmanager
 async def _http(url: str, auth: httpx2.Auth | None = None) -> AsyncIterator[httpx2.AsyncClient]:
-    """A client that bounds answers, and whose errors are `LoginFailed`."""
+    """Yield an HTTP client that limits response sizes, and convert its errors to `LoginFailed`."""
     headers, hooks = {"Accept-Encoding": "identity"}, {"response": [bound_response]}
     try:
         async with httpx2.AsyncClient(
@@ -266,7 +269,7 @@ async def _http(url: str, auth: httpx2.Auth | None = None) -> AsyncIterator[http
 
 
 def is_refusal(response: httpx2.Response) -> bool:
-    """Whether the server wants a login, or one with more rights. Some answer 401 when they have forgotten a session."""
+    """Return whether the server demands a login or more rights. Some servers also answer 401 for a forgotten session."""
     if response.status_code == 403:
         return extract_field_from_www_auth(response, "error") == "insufficient_scope"
     return response.status_code == 401 and (
@@ -275,7 +278,7 @@ def is_refusal(response: httpx2.Response) -> bool:
 
 
 def login_needed(response: httpx2.Response, reference: str = "") -> LoginNeeded:
-    """The error for this refusal. `reference`: the plan's `login`."""
+    """Build the `LoginNeeded` error for a refusal. `reference` is the plan's `login` setting."""
     url = str(response.request.url)
     scope = extract_scope_from_www_auth(response) or "" if response.status_code == 403 else ""
     hint = f"aip mcp login {shlex.quote(url)} {reference.removeprefix(PREFIX) or 'NAME'}"
@@ -301,17 +304,17 @@ async def log_in(
 ) -> None:
     """Log in to the server at `url`, and keep the login in the secret `reference`.
 
-    `open_page` shows a person the page of the authorization server, which sends them on to `redirect_to`; `redirected` returns
-    with what they bring. `scope` is asked for beside what was granted before. A `client_id` is that of a client that the server
-    knows, or the URL of a document that describes one.
+    `open_page` shows the person the authorization server's page, which redirects to `redirect_to`; `redirected` waits for that
+    redirect and returns its result. `scope` is requested in addition to the scopes granted before. `client_id` is the id of a
+    registered client, or the URL of a client metadata document.
     """
     storage = LoginStorage(url, reference, home)
-    known = storage.read().client
-    if known is not None and (
-        redirect_to not in map(str, known.redirect_uris or ())
-        or not {*scope.split()} <= {*(known.scope or scope).split()}
+    client = storage.read().client
+    if client is not None and (
+        redirect_to not in map(str, client.redirect_uris or ())
+        or not {*scope.split()} <= {*(client.scope or scope).split()}
     ):
-        storage.change(client=None)  # It was registered for another port, or for less.
+        storage.change(client=None)  # The client was registered for another port or fewer scopes.
     provider = _provider(url, storage, redirect_to, client_id, client_secret)
     provider.context.redirect_handler, provider.context.callback_handler = open_page, redirected
     async with _http(url, _Beginning(provider, scope)) as http:
@@ -327,28 +330,28 @@ async def log_in(
 
 
 class _PageReached(BaseException):
-    """Leaves the SDK's flow, which would wait for the browser in this process, and logs each `Exception`."""
+    """Aborts the SDK's flow before it waits for the browser. It is a `BaseException` because the SDK logs every `Exception`."""
 
 
 async def consent_page(
     url: str, redirect_to: str, scope: str, client_id: str, client_secret: str
 ) -> tuple[str, Login]:
-    """The first half of `log_in`: the page for the person, and the login without tokens."""
+    """Run the first half of `log_in`. Return the URL of the consent page, and the login without tokens."""
 
     async def leave(page: str = "") -> Any:
         raise _PageReached(page)
 
     def check(address: object) -> None:
-        """The MCP server chooses these addresses."""
-        own, named = urlsplit(url), urlsplit(str(address))
-        is_beside = named.hostname == own.hostname or {named.hostname, own.hostname} <= {*_LOOPBACK}
-        if named.scheme != "https" and not (named.scheme == own.scheme and is_beside):
+        """Require https for an address that the MCP server chose, unless it is on the same host with the same scheme."""
+        base, named = urlsplit(url), urlsplit(str(address))
+        is_beside = named.hostname == base.hostname or {named.hostname, base.hostname} <= {*_LOOPBACK}
+        if named.scheme != "https" and not (named.scheme == base.scheme and is_beside):
             raise LoginFailed(f"{url} names {clean(address, 200)} for its login, which is not https")
 
     async def check_request(request: httpx2.Request) -> None:
         check(request.url)
 
-    provider = _provider(url, draft := _Draft(url), redirect_to, client_id, client_secret)
+    provider = _provider(url, draft := _DraftLogin(url), redirect_to, client_id, client_secret)
     context = provider.context
     context.redirect_handler = context.callback_handler = leave
     try:
@@ -387,8 +390,8 @@ def _provider(
 
 @asynccontextmanager
 async def awaiting_redirect(port: int) -> AsyncIterator[tuple[str, Redirected]]:
-    """Listen where the browser comes back to after the login. Yields the page's URL, and what waits for the browser."""
-    came: asyncio.Future[AuthorizationCodeResult] = asyncio.get_running_loop().create_future()
+    """Listen on localhost for the browser's redirect. Yield the redirect URL, and a function that waits for the result."""
+    outcome: asyncio.Future[AuthorizationCodeResult] = asyncio.get_running_loop().create_future()
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(ValueError, ConnectionError, TimeoutError):
@@ -396,19 +399,19 @@ async def awaiting_redirect(port: int) -> AsyncIterator[tuple[str, Redirected]]:
                 target = (await reader.readline()).split()[1].decode()
                 while (await reader.readline()).strip():
                     continue
-            told = dict(parse_qsl(urlsplit(target).query))
+            query = dict(parse_qsl(urlsplit(target).query))
             text = "You are logged in, and can close this page."
-            if "error" in told:
-                text = f"the login failed: {clean(told.get('error_description', told['error']), ERROR_CHARS_MAX)}"
-            if came.done():
+            if "error" in query:
+                text = f"the login failed: {clean(query.get('error_description', query['error']), ERROR_CHARS_MAX)}"
+            if outcome.done():
                 pass
-            elif "error" in told:
-                came.set_exception(LoginFailed(text))
-            elif "code" in told:  # Browsers ask for an icon, too.
+            elif "error" in query:
+                outcome.set_exception(LoginFailed(text))
+            elif "code" in query:  # Ignore other requests, such as for the favicon.
                 result = AuthorizationCodeResult(
-                    code=told["code"], state=told.get("state"), iss=told.get("iss")
+                    code=query["code"], state=query.get("state"), iss=query.get("iss")
                 )
-                came.set_result(result)
+                outcome.set_result(result)
             head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n"
             writer.write(f"{head}{text}\n".encode())
             await writer.drain()
@@ -420,11 +423,14 @@ async def awaiting_redirect(port: int) -> AsyncIterator[tuple[str, Redirected]]:
             f"port {port} of this machine cannot be used: {error.strerror}", hint="choose another: --port"
         ) from None
     async with server:
-        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", lambda: came
+        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", lambda: outcome
 
 
 class _Beginning(httpx2.Auth):
-    """Begins a login with the first request. With a `scope`, or `always`, also where the server takes that request."""
+    """Starts the OAuth flow with the first request.
+
+    With `scope` or `always`, it does so even if the server accepts that request.
+    """
 
     def __init__(self, provider: OAuthClientProvider, scope: str, *, always: bool = False) -> None:
         self._always = always

@@ -1,10 +1,10 @@
-"""Runs of published plans that take longer than an MCP client waits. Pure.
+"""Lets a published plan's run outlast the time that an MCP client waits for a call. Does no I/O.
 
-Clients on the TypeScript SDK give a call up after 60 s and cancel it, which would cancel the run. So a call ends before that,
-with the run's id, and the run goes on. The next call has the id as its argument `wait_for_run`, and waits for the same run.
+Clients built on the TypeScript SDK cancel a call after 60 s, which would cancel the run. So the call returns before that with
+the run's id, and the run continues. The next call passes the id as its argument `wait_for_run`, and waits for the same run.
 
-The plan's agent (`aip.actors.published_plan`) is told how long to wait, and for which run, under the key `WAIT` of its arguments.
-It answers `{WAIT: RUN}` when that time is over: an error would count against the agent.
+The key `WAIT` in its arguments tells the plan's agent (`aip.actors.published_plan`) how long to wait, and for which run. When
+that time is up, the agent answers `{WAIT: RUN}` instead of raising, since an error would count as its failure.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 
-WAIT_S = 45.0  # Leaves a quarter of the minute for a platform that starts first.
-WAIT = "aip.wait"  # No input or output of a plan has a dot in its name.
+WAIT_S = 45.0  # This leaves 15 of the client's 60 seconds for the platform to start.
+WAIT = "aip.wait"  # This cannot clash with a plan's inputs or outputs, whose names have no dot.
 ARGUMENT = "wait_for_run"
 _ARGUMENT_SCHEMA = {
     "type": "string",
@@ -25,27 +25,27 @@ _ARGUMENT_SCHEMA = {
 
 class Wait(msgspec.Struct, frozen=True):
     seconds: float
-    run: str = ""  # "": a new one.
+    run: str = ""  # The run to wait for; "" starts a new run.
 
 
 def can_wait(takes: Mapping[str, Any]) -> bool:
-    """Whether a plan with this schema of its inputs leaves the name `ARGUMENT` free."""
+    """Return whether a plan's input schema leaves the name `ARGUMENT` free."""
     return ARGUMENT not in takes.get("properties", {})
 
 
 def with_argument(takes: Mapping[str, Any]) -> dict[str, Any]:
-    """The input schema of a plan's tool."""
+    """Return a plan's input schema with the `wait_for_run` argument added."""
     return {**takes, "properties": {**takes.get("properties", {}), ARGUMENT: _ARGUMENT_SCHEMA}}
 
 
 def with_wait(arguments: Mapping[str, Any], wait_s: float) -> dict[str, Any]:
-    """A client's arguments as the plan's agent takes them."""
+    """Convert a client's arguments to those of the plan's agent, including the `WAIT` entry."""
     inputs = {name: value for name, value in arguments.items() if name != ARGUMENT}
     return {**inputs, WAIT: {"seconds": wait_s, "run": arguments.get(ARGUMENT) or ""}}
 
 
 def still_running(result: Any) -> str:
-    """The text for the client if this answer says that a run goes on, else ""."""
+    """Return the text for the client if the answer says that the run is still going, otherwise ""."""
     if not isinstance(result, Mapping) or not isinstance(run := result.get(WAIT), str):
         return ""
     return (

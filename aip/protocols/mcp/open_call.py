@@ -1,7 +1,7 @@
-"""A call of an outside server that is under way, with the questions that the server asks meanwhile.
+"""`OpenCall`: a call to an external server that is in progress, with the questions that the server asks during it.
 
-A call has a task of its own, since it may outlive the turn that made it: where a person is asked, the turn ends, and its message
-comes again with the answer (`aip/runtime/guard/question.py`). The server sees one call, and one answer to each question.
+A call runs in its own task, since it may outlive the turn that made it: when a person is asked, the turn ends, and its message
+is redelivered with the answer (`aip/runtime/guard/question.py`). The server sees one call, and one answer to each question.
 
     the turn that follows the call      the call
     answers a question                  goes on
@@ -22,7 +22,7 @@ from mcp.shared.dispatcher import ProgressFnT
 
 from ...errors import InputNeeded
 
-# A person who needs longer has the call made again. Until then the server holds it open.
+# How long a call stays open for a person's answer. If the person takes longer, the call is made again.
 FOLLOWED_WITHIN_S = 600.0
 
 Respond = Callable[[types.InputRequest], Awaitable[types.InputResponse]]
@@ -60,7 +60,7 @@ class OpenCall:
             await self._progress(progress, total, message)
 
     async def ask(self, request: types.InputRequest) -> types.InputResponse | types.ErrorData:
-        """The turn's answer to a question of the server; an error if the call ends before."""
+        """Pass a server's question to the turn and return the answer, or an error if the call is cancelled first."""
         question = _Question(request, self._loop.create_future())
         self._asked.append(question)
         self._wake()
@@ -73,7 +73,9 @@ class OpenCall:
     # For the turn -----------------------------------------------------------------------------------------------------------
 
     async def follow(self, respond: Respond, progress: ProgressFnT, timeout_s: float) -> types.Result:
-        """The result of the call. `respond` answers the server's questions, whose time does not count.
+        """Wait for the call's result.
+
+        `respond` answers the server's questions, and that time does not count towards the timeout.
 
         Raises `TimeoutError`, and the errors of the call and of `respond`.
         """
@@ -108,18 +110,18 @@ class OpenCall:
                 self.cancel()
 
     async def _answer(self, respond: Respond) -> None:
-        """Answer the questions for persons together, since they end the turn; other questions one by one."""
-        forms = [one for one in self._asked if isinstance(one.request, types.ElicitRequest)]
-        asked = forms or self._asked[:1]
-        answers = await asyncio.gather(*(respond(one.request) for one in asked))
-        for one, answer in zip(asked, answers, strict=True):
-            if one in self._asked:
-                self._asked.remove(one)
-            if not one.answer.done():
-                one.answer.set_result(answer)
+        """Answer all pending questions for people together, since they end the turn. Answer other questions one at a time."""
+        forms = [q for q in self._asked if isinstance(q.request, types.ElicitRequest)]
+        batch = forms or self._asked[:1]
+        answers = await asyncio.gather(*(respond(q.request) for q in batch))
+        for question, answer in zip(batch, answers, strict=True):
+            if question in self._asked:
+                self._asked.remove(question)
+            if not question.answer.done():
+                question.answer.set_result(answer)
 
     def cancel(self) -> None:
-        """End the call if it has not ended; the server is told."""
+        """Cancel the call if it is still running, which notifies the server."""
         self._task.cancel()
         for question in self._asked:
             if not question.answer.done():
@@ -128,14 +130,14 @@ class OpenCall:
 
     def _ended(self, task: asyncio.Task[types.Result]) -> None:
         if not task.cancelled():
-            task.exception()  # Mark it as retrieved: its turn may have gone.
+            task.exception()  # Mark the exception as retrieved, since the turn may be gone.
         self._wake()
 
     def _later(self, after_s: float, action: Callable[[], None]) -> asyncio.TimerHandle:
-        """Start a timer in a context of its own, as the task has one.
+        """Start a timer in a fresh context, like the call's task.
 
-        The event loop keeps the context of a cancelled timer until it is due. That of the turn has the agent, which a fenced
-        activation has to let go at once.
+        The event loop keeps a cancelled timer's context until the timer is due. The turn's context references the agent, which
+        must be released at once when its activation is fenced.
         """
         return self._loop.call_later(after_s, action, context=contextvars.Context())
 

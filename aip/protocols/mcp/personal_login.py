@@ -4,11 +4,12 @@
     `begin`    the person, signed in to the console, gets the authorization server's page; state and verifier stay here
     `finish`   the same person brings the code back, and the gateway answers the question
 
-The question's link has no secret and names nobody. A code counts only with the key of the person who began, so no forwarded
-address puts one person's token into another's account.
+The question's link contains no secret and no name. A code is accepted only with the key of the person who began the login, so a
+forwarded link cannot put one person's token into another's account.
 
-A login is the file `state/logins/PERSON/ID`, by hashes of the person, and of project, URL and client. It is always encrypted,
-under a key of that person in `keys/persons`, which only a sealed home encrypts in turn.
+A login is stored in the file `state/logins/PERSON/ID`, where PERSON is a hash of the person, and ID a hash of project, URL and
+client. The file is always encrypted with a per-person key in `keys/persons`. That key is itself encrypted only if the data
+directory is.
 """
 
 from __future__ import annotations
@@ -50,14 +51,14 @@ from .config import ServerConfig
 from .login import Login, LoginFailed, LoginStorage, consent_page, new_tokens, post_form
 
 DONE = "done"
-CONSENT_S = 900.0  # From `begin` to `finish`.
+CONSENT_S = 900.0  # The time allowed between `begin` and `finish`.
 
 Record = Callable[[Sequence[tuple[str, str, dict[str, Any]]]], None]  # Writes to the audit log.
 
 
 class Pending(BaseModel):
     login: Login
-    query: dict[str, str]  # Of the page for the consent.
+    query: dict[str, str]  # The query parameters of the consent page's URL.
     verifier: str
     until_s: float
 
@@ -66,8 +67,8 @@ class PersonalLogin(Login):
     name: str = ""
     project: str = ""
     client_id: str = ""
-    client_secret: str = ""  # A reference.
-    wanted: str | None = None  # The scope of a login that is needed.
+    client_secret: str = ""  # A reference to a secret, not its value.
+    wanted: str | None = None  # The scope to request if a login is needed; otherwise None.
     since_s: float = 0.0
     declined_s: float = 0.0
     pending: Pending | None = None
@@ -91,14 +92,14 @@ class PersonalStorage(LoginStorage):
         return Seal(key[1].hex()).cipher("logins", self.id) if key else None
 
     def read(self) -> PersonalLogin:
-        """The login; an empty one if it is damaged or its key is lost, so that its person can log in again."""
+        """Return the login, or an empty one if it is damaged or its key is lost, so that the person can log in again."""
         if cipher := self._cipher():
             with suppress(FileNotFoundError, HomeKeyNeeded, Corrupt):
                 return PersonalLogin.model_validate_json(cipher.open(self.path.read_bytes()))
         return PersonalLogin()
 
     def change(self, **parts: Any) -> None:
-        """Call it while the login is `locked`."""
+        """Update and save the login. The caller must hold `locked`."""
         with held(self.path.parent):
             while (cipher := self._cipher()) is None:
                 key = secrets.token_hex(KEY_ID_BYTES), os.urandom(KEY_BYTES)
@@ -117,7 +118,10 @@ class PersonalStorage(LoginStorage):
         }
 
     async def ask(self, ctx: Context, project: str, config: ServerConfig, scope: str, since_s: float) -> None:
-        """Ask for a newer login than that of `since_s`. The answer proves nothing. Raises `InputNeeded`, `InputDeclined`."""
+        """Ask the person to log in, unless they have since `since_s`.
+
+        Their answer is no proof of a login. Raises `InputNeeded` or `InputDeclined`.
+        """
         make_folder(self.path.parent)
         async with self.locked():
             if self.read().since_s != since_s:
@@ -136,14 +140,14 @@ class PersonalStorage(LoginStorage):
         raise InputDeclined(f"the login at {config.name} was declined", hint=f"log in at {where}")
 
     async def begin(self, redirect_to: str) -> dict[str, str]:
-        """The `url` of the page for the person's consent, and the `state` that it sends to `redirect_to`."""
-        known, pkce = self.read(), PKCEParameters.generate()
-        scope = known.wanted and union_scopes(known.tokens.scope if known.tokens else None, known.wanted)
-        password = resolve(known.client_secret, self.home) if known.client_secret else ""
-        page, login = await consent_page(known.url, redirect_to, scope or "", known.client_id, password)
+        """Start a login. Return the consent page's `url`, and the `state` that the page will send to `redirect_to`."""
+        stored, pkce = self.read(), PKCEParameters.generate()
+        scope = stored.wanted and union_scopes(stored.tokens.scope if stored.tokens else None, stored.wanted)
+        password = resolve(stored.client_secret, self.home) if stored.client_secret else ""
+        page, login = await consent_page(stored.url, redirect_to, scope or "", stored.client_id, password)
         url = httpx2.URL(page).copy_set_param(
             "code_challenge", pkce.code_challenge
-        )  # The SDK keeps its verifier.
+        )  # Use our own challenge, since the SDK does not expose its verifier.
         query, until_s = dict(url.params), time.time() + CONSENT_S
         async with self.locked():
             self.change(
@@ -170,7 +174,7 @@ class PersonalStorage(LoginStorage):
             self.change(**dict(login), wanted=None, since_s=time.time(), declined_s=0.0)
 
     async def revoke(self, record: Record | None) -> bool:
-        """Delete the login. Returns whether its tokens are known to have ended at their server too (RFC 7009)."""
+        """Delete the login. Return whether its tokens are known to be revoked at the server too (RFC 7009)."""
         async with self.locked():
             login = self.read()
             if login.tokens and record:
@@ -189,15 +193,19 @@ class PersonalStorage(LoginStorage):
 
 
 def logins_of(home: Home, person: str, project: str = "") -> list[PersonalStorage]:
-    """The person's logins in a project, or in all."""
-    found = (PersonalStorage(home, person, path.name) for path in sorted(_folder(home, person).glob("[!.]*")))
-    return [one for one in found if (login := one.read()).url and project in ("", login.project)]
+    """Return the person's logins in one project, or in all projects if `project` is empty."""
+    storages = (
+        PersonalStorage(home, person, path.name) for path in sorted(_folder(home, person).glob("[!.]*"))
+    )
+    return [
+        storage for storage in storages if (login := storage.read()).url and project in ("", login.project)
+    ]
 
 
 async def erase_logins(home: Home, person: str) -> list[tuple[str, bool]]:
-    """Revoke a person's logins, and destroy their key. Returns each server's URL, and whether it has confirmed."""
+    """Revoke a person's logins and destroy their key. Return each server's URL, and whether it confirmed the revocation."""
     try:
-        return [(one.read().url, await one.revoke(None)) for one in logins_of(home, person)]
+        return [(login.read().url, await login.revoke(None)) for login in logins_of(home, person)]
     finally:
         PersonKeyFolder(home).destroy(_key_name(person))
         with suppress(FileNotFoundError):
@@ -210,7 +218,8 @@ def _folder(home: Home, person: str) -> Path:
 
 def _key_name(person: str) -> str:
     return (
-        f"logins\0{person}"  # Not their key for the audit log, which has one writer and is erased by itself.
+        # Separate from their audit log key, which has a single writer and is erased separately.
+        f"logins\0{person}"
     )
 
 

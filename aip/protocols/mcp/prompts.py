@@ -1,12 +1,12 @@
-"""AIP's agents as prompts of an MCP client: their names and arguments, and their answers as messages. Pure.
+"""Exposes agent capabilities as MCP prompts, and converts their answers to prompt messages. Does no I/O.
 
-A prompt is a capability that is marked with `prompt=True`. It has a name as a tool has (`listing`). Clients send its arguments as
-texts. It answers with a text, which the user says, or with messages as models take them:
+A prompt is a capability marked with `prompt=True`. It is named like a tool (`listing`). Clients send its arguments as strings.
+It returns either a text, which becomes a user message, or a list of chat messages:
 
     [{"role": "user", "content": "Who was Ada?"}, {"role": "assistant", "content": {"type": "image", "mime": …, "data": …}}]
 
-A message of the protocol has one content, so one with a list of parts becomes several. Anything else is said by the user, as the
-content that a tool would have.
+An MCP message has a single content block, so a message with several parts becomes several messages. Any other answer becomes a
+user message, with the content that a tool result would have.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from .untrusted import clean
 
 
 class AgentPrompts:
-    """The prompts of some agents, by their names. `manifests` has the agents by the names under which they are called."""
+    """The prompts of a set of agents, by name. `manifests` maps each agent's name to its manifest."""
 
     def __init__(self, manifests: Mapping[str, Manifest]) -> None:
-        found = offered(manifests, "prompt")
-        listed = named(found)
-        self._offers = whole_names(found) | listed
+        offers = offered(manifests, "prompt")
+        listed = named(offers)
+        self._offers = whole_names(offers) | listed
         self._takes = {
             name: manifests[agent]["capabilities"][capability].get("input") or {}
             for name, (agent, capability) in self._offers.items()
@@ -42,24 +42,24 @@ class AgentPrompts:
     def page(
         self, cursor: str | None, size_bytes_max: int = PAGE_BYTES_MAX
     ) -> tuple[list[Prompt], str | None]:
-        return page(self.prompts, lambda one: one.name, cursor, size_bytes_max)
+        return page(self.prompts, lambda prompt: prompt.name, cursor, size_bytes_max)
 
     def understand(self, name: str, arguments: Mapping[str, Any]) -> Call:
-        """The call that gets a prompt. Raises `UnknownCapability`."""
+        """Return the agent call that produces a prompt. Raise `UnknownCapability` for an unknown name."""
         if name not in self._offers:
             raise UnknownCapability(f"there is no prompt {clean(name, 100)!r}", hint="list the prompts again")
         agent, capability = self._offers[name]
         return Call(address(agent), capability, read_texts(arguments, self._takes[name]))
 
     def takes(self, name: str) -> Mapping[str, Any]:
-        """The schema of a prompt's arguments. Raises `UnknownCapability`."""
+        """Return the schema of a prompt's arguments. Raise `UnknownCapability` for an unknown name."""
         self.understand(name, {})
         return self._takes[name]
 
 
 def _prompt(name: str, agent: str, capability: str, manifest: Manifest) -> Prompt:
-    said = manifest["capabilities"][capability]
-    takes = said.get("input") or {}
+    spec = manifest["capabilities"][capability]
+    takes = spec.get("input") or {}
     properties, required = takes.get("properties"), takes.get("required")
     arguments = [
         PromptArgument(
@@ -69,28 +69,28 @@ def _prompt(name: str, agent: str, capability: str, manifest: Manifest) -> Promp
         )
         for argument, schema in (properties.items() if isinstance(properties, Mapping) else ())
     ]
-    doc = clean(said.get("doc") or manifest.get("doc") or capability, DOC_CHARS_MAX)
+    doc = clean(spec.get("doc") or manifest.get("doc") or capability, DOC_CHARS_MAX)
     return Prompt(name=name, title=f"{agent}.{capability}", description=doc, arguments=arguments)
 
 
 def _description(schema: Any) -> str | None:
-    found = schema.get("description") if isinstance(schema, Mapping) else None
-    return clean(found, DOC_CHARS_MAX) if isinstance(found, str) else None
+    text = schema.get("description") if isinstance(schema, Mapping) else None
+    return clean(text, DOC_CHARS_MAX) if isinstance(text, str) else None
 
 
 def messages(result: Any) -> list[PromptMessage]:
-    """An agent's answer as the messages of a prompt. Raises `AgentFailed` for a role that the protocol lacks."""
-    found: list[PromptMessage] = []
-    said = result if isinstance(result, list) and result and all(map(_is_message, result)) else None
-    for message in said or [{"role": "user", "content": result}]:
+    """Convert an agent's answer to prompt messages. Raise `AgentFailed` for a role that MCP does not support."""
+    converted: list[PromptMessage] = []
+    chat = result if isinstance(result, list) and result and all(map(_is_message, result)) else None
+    for message in chat or [{"role": "user", "content": result}]:
         role = message["role"]
         if role not in ("user", "assistant"):
             raise AgentFailed(
                 f"the prompt has a message with the role {clean(str(role), 100)!r}",
                 hint="a prompt's messages have the role user or assistant",
             )
-        found += [PromptMessage(role=role, content=block) for block in _blocks(message["content"])]
-    return found
+        converted += [PromptMessage(role=role, content=block) for block in _blocks(message["content"])]
+    return converted
 
 
 def _is_message(value: Any) -> bool:
@@ -98,7 +98,7 @@ def _is_message(value: Any) -> bool:
 
 
 def _blocks(said: Any) -> list[ContentBlock]:
-    """Texts are whole, unlike a tool's: the prompt is what the user has asked for."""
+    """Convert message content to blocks. Unlike tool results, texts are not truncated: the user asked for this prompt."""
     match said:
         case str() | {"type": "text", "text": str()}:
             return [TextContent(text=said if isinstance(said, str) else said["text"])]

@@ -1,12 +1,12 @@
-"""Agents' questions to an MCP client: elicitation, sampling and roots, in both eras of the protocol.
+"""Sends agents' questions to an MCP client as elicitation, sampling and roots requests, in old and new protocol versions.
 
     2026-07-28    The request ends with the questions. The client repeats it with the answers, and any replica goes on: what is
-                  known so far travels with the client, as the sealed `request_state`.
+                  known so far travels with the client, as the encrypted `request_state`.
     before        The server sends a request for each question while the client's own request waits, in the client's session.
 
-What a client has not declared to support is declined, and so is what it answers with an error. If the agent has no other way,
-a client of 2026-07-28 gets the protocol's error for that. A question for a single value is asked as a form with the field
-`answer`, since forms are objects.
+A question counts as declined if the client has not declared support for its kind, or answers with an error. If the agent cannot
+do without the answer, a 2026-07-28 client gets the protocol's error for a missing capability. A question for a single value is
+asked as a form with the field `answer`, since forms must be objects.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from ...errors import InputDeclined, InputNeeded
 from ...runtime.guard.question import Question, questions_in
 
 ANSWER = "answer"
-ANSWERED_WITHIN_S = 86_400.0  # A person may come back to the chat tomorrow.
+ANSWERED_WITHIN_S = 86_400.0  # One day, since a person may return to the chat tomorrow.
 
 _CAPABILITIES = {"question": "elicitation", "sample": "sampling", "roots": "roots"}
 
@@ -37,25 +37,26 @@ Result = TypeVar("Result")
 
 @dataclass(slots=True)
 class Answers:
-    """What a client has answered in the course of one request, by the questions' ids, and the idempotency key of the call."""
+    """The answers that a client has given during one request, by question id, and the call's idempotency key."""
 
     key: str = ""
     given: dict[str, Any] = field(default_factory=dict)
-    lacking: set[str] = field(default_factory=set)  # Capabilities of the client that questions needed.
+    # The client capabilities that questions needed but lacked.
+    lacking: set[str] = field(default_factory=set)
 
     @classmethod
     def of(cls, params: types.InputResponseRequestParams) -> Answers:
-        """The answers of a repeated request. Those to questions that were not asked count by their names."""
+        """Read the answers from a repeated request. An answer to a question that was not asked is stored under its name."""
         state = json.loads(params.request_state) if params.request_state else {}
         asked = state.get("asked", {})
-        found = cls(state.get("key", ""), state.get("given", {}), set(state.get("lacking", ())))
+        answers = cls(state.get("key", ""), state.get("given", {}), set(state.get("lacking", ())))
         for name, response in (params.input_responses or {}).items():
             own_id, is_single = asked.get(name, (name, False))
-            found.given[own_id] = _answer(response, is_single=is_single)
-        return found
+            answers.given[own_id] = _answer(response, is_single=is_single)
+        return answers
 
     def state(self, asked: Mapping[str, Question]) -> str:
-        keys = {name: (one.id, _is_single(one)) for name, one in asked.items()}
+        keys = {name: (q.id, _is_single(q)) for name, q in asked.items()}
         return json.dumps(
             {"key": self.key, "given": self.given, "lacking": sorted(self.lacking), "asked": keys}
         )
@@ -84,38 +85,40 @@ async def answered(
             if not questions:
                 raise
             answers.key = needed.details.get("idempotency_key", answers.key)
-            asked = _named(one for one in questions if _can_answer(request, one))
-            for one in questions:
-                if one not in asked.values():
-                    answers.given[one.id] = None
-                    answers.lacking.add(_CAPABILITIES[one.kind])
+            asked = _named(q for q in questions if _can_answer(request, q))
+            for question in questions:
+                if question not in asked.values():
+                    answers.given[question.id] = None
+                    answers.lacking.add(_CAPABILITIES[question.kind])
             if asked and is_modern:
-                requests = {name: _request(one) for name, one in asked.items()}
+                requests = {name: _request(q) for name, q in asked.items()}
                 return types.InputRequiredResult(input_requests=requests, request_state=answers.state(asked))
-            for one in asked.values():
-                answers.given[one.id] = await _ask(request, one)
+            for question in asked.values():
+                answers.given[question.id] = await _ask(request, question)
 
 
 def security(key: bytes | None, person: Callable[[Request], str] | None = None) -> RequestStateSecurity:
-    """How `request_state` is sealed: under a key that all replicas have, or for this process alone, and for one person."""
+    """Return how `request_state` is encrypted: with a key shared by all replicas and bound to one person, or else with a
+    per-process key.
+    """
     if key is None:
         return RequestStateSecurity.ephemeral(ttl=ANSWERED_WITHIN_S)
     return RequestStateSecurity(keys=[key], ttl=ANSWERED_WITHIN_S, bind_principal=person)
 
 
 def _named(questions: Iterable[Question]) -> dict[str, Question]:
-    """The questions by the names that their agents gave them; by their ids where they have none, or the same."""
-    found: dict[str, Question] = {}
-    for one in questions:
-        found[one.id if not one.name or one.name in found else one.name] = one
-    return found
+    """Key the questions by the names that their agents gave them, or by id if a name is missing or repeated."""
+    by_name: dict[str, Question] = {}
+    for question in questions:
+        by_name[question.id if not question.name or question.name in by_name else question.name] = question
+    return by_name
 
 
 def _can_answer(request: Request, question: Question) -> bool:
     client = request.session.client_capabilities or types.ClientCapabilities()
     match question.kind:
         case "question":
-            # Without a mode, which older clients do not name, forms are meant.
+            # Older clients declare no mode, which means forms.
             modes = client.elicitation
             return modes is not None and (modes.form is not None or modes.url is None)
         case "sample":
@@ -156,20 +159,20 @@ _RESULTS: Mapping[str, type[types.ElicitResult | types.CreateMessageResult | typ
 
 
 async def _ask(request: Request, question: Question) -> Any:
-    """The client's answer to a request of the server; None for an error."""
+    """Send a question to the client and return its answer, or None on an error."""
     assert request.request_id is not None
     by = ServerMessageMetadata(related_request_id=request.request_id)
     try:
         response = await request.session.send_request(
             _request(question), _RESULTS[question.kind], metadata=by
         )
-    except (MCPError, ValueError):  # The client refuses, or answers what the protocol does not know.
+    except (MCPError, ValueError):  # The client refused, or sent an invalid response.
         return None
     return _answer(response, is_single=_is_single(question))
 
 
 def _answer(response: types.InputResponse, *, is_single: bool) -> Any:
-    """A client's response as the answer of an agent's question; None where it declines."""
+    """Convert a client's response to the answer for the agent. Return None if the client declined."""
     match response:
         case types.ElicitResult(action="accept", content=content):
             return (content or {}).get(ANSWER) if is_single else content or {}
@@ -178,7 +181,7 @@ def _answer(response: types.InputResponse, *, is_single: bool) -> Any:
             return "".join(part.text for part in parts if isinstance(part, types.TextContent))
         case types.ListRootsResult():
             return [
-                one.model_dump(mode="json", include={"uri", "name"}, exclude_none=True)
-                for one in response.roots
+                root.model_dump(mode="json", include={"uri", "name"}, exclude_none=True)
+                for root in response.roots
             ]
     return None

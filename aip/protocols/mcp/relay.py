@@ -1,9 +1,9 @@
-"""The process between a client and an outside MCP server: the server is its child, the client has its stdin and stdout.
+"""The proxy process between a client and an external MCP server. The server is its child; the client is on stdin and stdout.
 
 `Conversation` (`guard.py`) decides on each line; this module starts the server, moves the lines, and asks `dispatch` to admit
 calls. The server starts first, so that the client has its answer to `initialize` while the platform is still being reached.
 
-The server has our working folder, our environment and our stderr, as it would have the client's. It lives as long as the client:
+The server inherits our working directory, environment and stderr, as it would from the client. It lives as long as the client:
 
     the client closes our stdin, or ends us    the server's stdin is closed, then its group is ended
     we are killed                              the kernel ends the server (`exit_with_parent.py`)
@@ -36,10 +36,10 @@ from .child import POLL_S, end_child, signal_group, start_child
 from .guard import Action, Ask, Call, Conversation, Over, Report, ToClient, ToServer
 from .lines import LineSplitter, LongLine
 
-CHUNK_BYTES = 64 * 2**10  # As much as a pipe of Linux holds.
-STOP_WAIT_S = 1.0  # Between two steps that end the server. Clients give 2 s for each of theirs.
-CONFIRM_S = 2.0  # To answer the cancellation of a stopped call. A server that does not may still be at work.
-# For the output of a server that has ended. A process that it left may hold the pipe open.
+CHUNK_BYTES = 64 * 2**10  # The capacity of a Linux pipe.
+STOP_WAIT_S = 1.0  # The wait between the steps that stop the server. Clients allow us 2 s per step.
+CONFIRM_S = 2.0  # The time to answer a cancellation. A server that stays silent may still be working.
+# How long to wait for the last output of an exited server. A process that it left behind may hold the pipe open.
 LAST_WORDS_S = 0.5
 
 Dispatch = Callable[[Call], Awaitable[None]]
@@ -49,13 +49,13 @@ class Relay:
     def __init__(self, command: Sequence[str]) -> None:
         self.conversation = Conversation()
         self._command = list(command)
-        self._tasks: dict[Call, asyncio.Task[None]] = {}  # By call, until it is over.
-        self._over: dict[Call, asyncio.Future[None]] = {}  # Of calls that the server has.
+        self._tasks: dict[Call, asyncio.Task[None]] = {}  # The dispatch task of each open call.
+        self._over: dict[Call, asyncio.Future[None]] = {}  # Resolved when a call sent to the server ends.
         self._others: set[asyncio.Task[None]] = set()
         self._ending = asyncio.Event()
 
     async def start(self) -> None:
-        """Start the server. Raises `NotFound` where there is no such program."""
+        """Start the server. Raise `NotFound` if the program does not exist."""
         program = shutil.which(self._command[0])
         if program is None:
             raise NotFound(
@@ -81,11 +81,11 @@ class Relay:
         self._client_out = await _open_output(self._stdout)
         client = await self._read(_pipe_of(0), self.conversation.from_client)
         server = await self._read(self._server_out, self.conversation.from_server)
-        told: asyncio.Task[Any] = asyncio.create_task(self._ending.wait())
+        signalled: asyncio.Task[Any] = asyncio.create_task(self._ending.wait())
         ended = asyncio.create_task(self._server.wait())
-        ends: list[asyncio.Future[Any]] = [server, ended, client, told]
+        ends: list[asyncio.Future[Any]] = [server, ended, client, signalled]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        by_itself = not client.done() and not told.done()
+        by_itself = not client.done() and not signalled.done()
         if by_itself:
             await asyncio.wait(ends[:2], timeout=LAST_WORDS_S)
         for waiting in self._tasks.values():
@@ -98,16 +98,16 @@ class Relay:
             _say(f"the server {how}")
             await self._carry_out_all(self.conversation.server_ended(how))
         await self._client_out.flush()
-        left = (client, server, told, *self._tasks.values(), *self._others)
+        left = (client, server, signalled, *self._tasks.values(), *self._others)
         for task in left:
             task.cancel()
         await asyncio.gather(*left, return_exceptions=True)
         if not by_itself:
             return 0
-        return code if code >= 0 else 128 - code  # As a shell has it.
+        return code if code >= 0 else 128 - code  # The shell's convention for a signal.
 
     async def exchange(self, call: Call) -> None:
-        """Pass an admitted call on to the server. Returns when it is over: the client has its answer, unless that is held."""
+        """Send an admitted call to the server and wait until it ends. The client then has the answer, unless it is held."""
         line = self.conversation.admit(call)
         if line is None:
             return
@@ -124,14 +124,14 @@ class Relay:
     async def _read(
         self, descriptor: int, decide: Callable[[bytes | LongLine], Iterable[Action]]
     ) -> asyncio.Future[None]:
-        """Carry out what follows from each line of a pipe. The result is there when the pipe has ended."""
+        """Start performing the actions for each line of a pipe. Return a future that resolves when the pipe is closed."""
         reader = _LineReader(lambda line: self._carry_out(decide(line)))
         await asyncio.get_running_loop().connect_read_pipe(lambda: reader, os.fdopen(descriptor, "rb", 0))
         return reader.ended
 
     def _carry_out(self, actions: Iterable[Action]) -> Coroutine[Any, Any, None] | None:
-        """Carry out actions. None if nothing has to wait; else what is left to do."""
-        left = deque(actions)  # Others may go on with the conversation between two steps.
+        """Perform actions in order. Return None if all are done, or a coroutine for the rest if one has to wait."""
+        left = deque(actions)  # Collect them first, since the conversation may change during a wait.
         while left:
             if (room := self._do(left.popleft())) is not None:
                 return self._wait_and_go_on(room, left)
@@ -148,7 +148,7 @@ class Relay:
             await rest
 
     def _do(self, action: Action) -> Awaitable[None] | None:
-        """One action. An awaitable if the next one has to wait for room."""
+        """Perform one action. Return an awaitable if the next action must wait for a pipe to drain."""
         match action:
             case ToServer(line):
                 return self._to_server(line)
@@ -188,7 +188,7 @@ class Relay:
         if over is not None and not over.done():
             over.set_result(None)
         elif is_cancelled and (task := self._tasks.get(call)) is not None:
-            task.cancel()  # It still waits for the platform.
+            task.cancel()  # The call is still waiting for the platform's decision.
 
     async def _end_unless_confirmed(self, call: Call) -> None:
         await asyncio.sleep(CONFIRM_S)
@@ -210,7 +210,7 @@ def _is_pipe(descriptor: int) -> bool:
 
 
 def _pipe_of(descriptor: int) -> int:
-    """The loop can only wait for pipes and sockets: a thread copies a file or a terminal into a pipe."""
+    """Return a descriptor that the event loop can poll. A thread copies a file or terminal into a pipe."""
     if _is_pipe(descriptor):
         return descriptor
     source, (descriptor, target) = descriptor, os.pipe()
@@ -219,10 +219,10 @@ def _pipe_of(descriptor: int) -> int:
 
 
 class _LineReader(asyncio.Protocol):
-    """Handles each line of a pipe as it comes, without a task between. Reads on when the line before has been handled."""
+    """Handles each line of a pipe as it arrives, without a task in between. Reading pauses while a handler waits."""
 
     def __init__(self, handle: Callable[[bytes | LongLine], Coroutine[Any, Any, None] | None]) -> None:
-        """`handle` returns what it has to wait for."""
+        """`handle` returns a coroutine if it has to wait, otherwise None."""
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._handle = handle
         self._splitter = LineSplitter()
@@ -231,7 +231,7 @@ class _LineReader(asyncio.Protocol):
         self._is_over = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.ReadTransport, transport)  # Those of uvloop are no subclass.
+        self._transport = cast(asyncio.ReadTransport, transport)  # uvloop's transports do not subclass it.
 
     def data_received(self, data: bytes) -> None:
         self._lines.extend(self._splitter.feed(data))
@@ -260,7 +260,7 @@ class _LineReader(asyncio.Protocol):
 
 
 def _write(writer: asyncio.StreamWriter, data: bytes) -> Awaitable[None] | None:
-    """Write to a pipe. An awaitable if its reader is behind; one that no longer reads has ended, which `run` notices."""
+    """Write to a pipe, and return an awaitable if its reader is behind. A closed pipe is ignored: `run` notices the exit."""
     with contextlib.suppress(ConnectionError):
         writer.write(data)
         if writer.transport.get_write_buffer_size() > CHUNK_BYTES:
@@ -280,8 +280,8 @@ def _copy(source: int, target: int) -> None:
     os.close(target)
 
 
-class _Pipe:
-    """The client's end of a pipe. A client that no longer reads is one that ends, which its end of stdin tells."""
+class _PipeOutput:
+    """Output to the client through a pipe. If the client stops reading, it is exiting, which shows as the end of stdin."""
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self._writer = writer
@@ -297,8 +297,8 @@ class _Pipe:
                     await asyncio.sleep(POLL_S)
 
 
-class _File:
-    """A file or a terminal, for which nothing has to wait."""
+class _FileOutput:
+    """Output to a file or terminal, which needs no flow control."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -311,11 +311,11 @@ class _File:
         return None
 
 
-async def _open_output(descriptor: int) -> _Pipe | _File:
+async def _open_output(descriptor: int) -> _PipeOutput | _FileOutput:
     if not _is_pipe(descriptor):
-        return _File(descriptor)
+        return _FileOutput(descriptor)
     loop = asyncio.get_running_loop()
     transport, protocol = await loop.connect_write_pipe(
         asyncio.streams.FlowControlMixin, os.fdopen(descriptor, "wb", 0)
     )
-    return _Pipe(asyncio.StreamWriter(transport, protocol, None, loop))
+    return _PipeOutput(asyncio.StreamWriter(transport, protocol, None, loop))

@@ -1,4 +1,4 @@
-"""An agent's progress and log lines on their way to the MCP client of its call: in order, and before the answer."""
+"""Sends an agent's progress and log lines to the calling MCP client, in order and before the answer."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from mcp.server import ServerRequestContext
 
 from ...runtime.turns.caller_log import LogReader
 
-REPORTS_MAX = 1_000  # Messages that a slow client has not read yet; the oldest are dropped.
-STEP = 1e-4  # Progress has to grow with each message, also where the agent does not say how far it is.
+REPORTS_MAX = 1_000  # The most reports queued for a slow client; the oldest are dropped.
+STEP = 1e-4  # MCP requires progress to grow with each message, even if the agent gives no fraction.
 
-# The protocol's levels are those of syslog (RFC 5424), as levels of `logging`.
+# Maps MCP's log levels, which are those of syslog (RFC 5424), to `logging` levels.
 LOG_LEVELS: dict[str, int] = {
     "debug": 10,
     "info": 20,
@@ -31,7 +31,7 @@ LOG_LEVELS: dict[str, int] = {
 
 class Reports:
     def __init__(self, request: ServerRequestContext[Any, Any], agent: str, log_level: int) -> None:
-        """`agent` is the name of the logger. With a `log_level` the client reads its lines from there on."""
+        """`agent` is used as the logger's name. If `log_level` is set, the client gets log lines of that level and above."""
         self._request = request
         self._agent = agent
         self.log = LogReader(log_level, self._add_line) if log_level else None
@@ -61,7 +61,7 @@ class Reports:
         await self._request.session.report_progress(self._last, total, text or None)
 
     async def _send_line(self, level: int, text: str) -> None:
-        name: Any = next((one for one in reversed(LOG_LEVELS) if LOG_LEVELS[one] <= level), "debug")
+        name: Any = next((label for label in reversed(LOG_LEVELS) if LOG_LEVELS[label] <= level), "debug")
         params = types.LoggingMessageNotificationParams(level=name, logger=self._agent, data=text)
         line = types.LoggingMessageNotification(params=params)
         await self._request.session.send_notification(line, self._request.request_id)

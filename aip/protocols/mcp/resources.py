@@ -1,10 +1,10 @@
-"""AIP's agents as resources of an MCP client: their URIs and templates, and their answers as contents. Pure.
+"""Exposes agent capabilities as MCP resources and templates, and converts their answers to contents. Does no I/O.
 
-**URIs.** A capability that is marked with `resource="notes://{name}"` is read at each URI that fits the template. Where several
-fit, a URI without variables comes before templates, the template with more text of its own before others, and then the agent that
-is first by name. Of two that always fit together only the one that answers is listed.
+**URIs.** A capability marked with `resource="notes://{name}"` serves every URI that matches the template. If several match, a
+fixed URI beats a template, a template with more literal text beats others, and then the first agent by name wins. If two
+templates match the same URIs, only the winner is listed.
 
-**Contents.** Nothing is cut: a resource is data for a program.
+**Contents.** Nothing is truncated, since a resource is data for a program.
 
     the agent's answer                             contents
     a text                                         text/plain
@@ -38,71 +38,71 @@ class _Offer:
     agent: str
     capability: str
     doc: str
-    takes: Mapping[str, Any]  # The schema of its arguments.
+    takes: Mapping[str, Any]  # The schema of the capability's arguments.
 
 
 class AgentResources:
-    """The resources of some agents. `manifests` has the agents by the names under which they are called."""
+    """The resources of a set of agents. `manifests` maps each agent's name to its manifest."""
 
     def __init__(self, manifests: Mapping[str, Manifest]) -> None:
-        found = []
+        candidates = []
         for agent, capability in offered(manifests, "resource"):
-            said = manifests[agent]["capabilities"][capability]
-            doc = clean(said.get("doc") or manifests[agent].get("doc") or capability, DOC_CHARS_MAX)
-            template, takes = UriTemplate.parse(said["resource"]), said.get("input") or {}
-            found.append(_Offer(template, agent, capability, doc, takes))
-        found.sort(key=lambda one: (bool(one.template.variables), -one.template.literal_chars))
+            spec = manifests[agent]["capabilities"][capability]
+            doc = clean(spec.get("doc") or manifests[agent].get("doc") or capability, DOC_CHARS_MAX)
+            template, takes = UriTemplate.parse(spec["resource"]), spec.get("input") or {}
+            candidates.append(_Offer(template, agent, capability, doc, takes))
+        candidates.sort(key=lambda offer: (bool(offer.template.variables), -offer.template.literal_chars))
         offers: dict[str, _Offer] = {}
-        for one in found:
-            offers.setdefault(one.template.shape, one)
-        self._whole = {one.template.text: one for one in offers.values() if not one.template.variables}
-        self._templates = [one for one in offers.values() if one.template.variables]
+        for offer in candidates:
+            offers.setdefault(offer.template.shape, offer)
+        self._whole = {o.template.text: o for o in offers.values() if not o.template.variables}
+        self._templates = [offer for offer in offers.values() if offer.template.variables]
         self.resources = [
-            Resource(uri=uri, name=one.capability, title=f"{one.agent}.{one.capability}", description=one.doc)
-            for uri, one in sorted(self._whole.items())
+            Resource(uri=uri, name=o.capability, title=f"{o.agent}.{o.capability}", description=o.doc)
+            for uri, o in sorted(self._whole.items())
         ]
         self.templates = [
             ResourceTemplate(
-                uri_template=one.template.text,
-                name=one.capability,
-                title=f"{one.agent}.{one.capability}",
-                description=one.doc,
+                uri_template=offer.template.text,
+                name=offer.capability,
+                title=f"{offer.agent}.{offer.capability}",
+                description=offer.doc,
             )
-            for one in sorted(self._templates, key=lambda one: one.template.text)
+            for offer in sorted(self._templates, key=lambda offer: offer.template.text)
         ]
 
     def page(
         self, cursor: str | None, size_bytes_max: int = PAGE_BYTES_MAX
     ) -> tuple[list[Resource], str | None]:
-        return page(self.resources, lambda one: one.uri, cursor, size_bytes_max)
+        return page(self.resources, lambda item: item.uri, cursor, size_bytes_max)
 
     def templates_page(self, cursor: str | None) -> tuple[list[ResourceTemplate], str | None]:
-        return page(self.templates, lambda one: one.uri_template, cursor, PAGE_BYTES_MAX)
+        return page(self.templates, lambda item: item.uri_template, cursor, PAGE_BYTES_MAX)
 
     def understand(self, uri: str) -> Call:
-        """The call that reads a URI. Raises `NotFound`."""
-        if (whole := self._whole.get(uri)) is not None:
-            return Call(address(whole.agent), whole.capability, {})
-        for one in self._templates:
-            if (values := one.template.match(uri)) is not None:
-                return Call(address(one.agent), one.capability, values)
+        """Return the agent call that reads a URI. Raise `NotFound` if no resource matches."""
+        if (fixed := self._whole.get(uri)) is not None:
+            return Call(address(fixed.agent), fixed.capability, {})
+        for offer in self._templates:
+            if (values := offer.template.match(uri)) is not None:
+                return Call(address(offer.agent), offer.capability, values)
         raise NotFound(f"no agent has the resource {clean(uri, 200)!r}", hint="list the resources again")
 
     def takes(self, template: str) -> Mapping[str, Any]:
-        """The schema of a template's variables. Raises `NotFound`."""
-        for one in self._templates:
-            if one.template.text == template:
-                return one.takes
+        """Return the schema of a template's variables. Raise `NotFound` for an unknown template."""
+        for offer in self._templates:
+            if offer.template.text == template:
+                return offer.takes
         raise NotFound(f"no agent has the template {clean(template, 200)!r}", hint="list the templates again")
 
 
 def contents(uri: str, result: Any) -> list[Contents]:
-    """An agent's answer as the contents of the resource at `uri`."""
+    """Convert an agent's answer to the contents of the resource at `uri`."""
     parts = result if isinstance(result, list) else [result]
     if 0 < len(parts) <= RESULT_PARTS_MAX:
-        known = [one for part in parts if (one := _part(uri, part)) is not None]
-        if len(known) == len(parts):
-            return known
+        items = [item for part in parts if (item := _part(uri, part)) is not None]
+        if len(items) == len(parts):
+            return items
     match result:
         case str():
             return [TextResourceContents(uri=uri, mime_type="text/plain", text=result)]
@@ -113,19 +113,19 @@ def contents(uri: str, result: Any) -> list[Contents]:
 
 
 def _part(uri: str, part: Any) -> Contents | None:
-    """A part of an answer; None for a value that is no part with contents."""
+    """Convert one part of an answer to resource contents. Return None if the value is not such a part."""
     match part:
         case {"type": "text", "text": str(text)}:
             return TextResourceContents(uri=uri, mime_type=mime_in(part) or "text/plain", text=text)
-        case {"type": "resource", "uri": str(own), "text": str(text)}:
-            return TextResourceContents(uri=own, mime_type=mime_in(part), text=text)
+        case {"type": "resource", "uri": str(part_uri), "text": str(text)}:
+            return TextResourceContents(uri=part_uri, mime_type=mime_in(part), text=text)
         case {"type": "image" | "audio", "mime": str(mime), "data": str() | bytes() as data}:
             return BlobResourceContents(uri=uri, mime_type=mime, blob=as_base64(data))
-        case {"type": "blob", "uri": str(own), "data": str() | bytes() as data}:
-            return BlobResourceContents(uri=own, mime_type=mime_in(part), blob=as_base64(data))
+        case {"type": "blob", "uri": str(part_uri), "data": str() | bytes() as data}:
+            return BlobResourceContents(uri=part_uri, mime_type=mime_in(part), blob=as_base64(data))
     return None
 
 
 def _mime_of(data: bytes) -> str:
-    found = mime_of(data)
-    return found if "/" in found else "application/octet-stream"
+    mime = mime_of(data)
+    return mime if "/" in mime else "application/octet-stream"

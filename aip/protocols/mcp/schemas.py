@@ -1,4 +1,4 @@
-"""Answers of tools, held to the schemas that a client was given. Pure.
+"""Makes tool results conform to the output schemas that a client was given. Does no I/O.
 
 Clients discard an answer that does not fit its tool's output schema. An agent's answer differs from its schema in these ways:
 
@@ -8,7 +8,7 @@ Clients discard an answer that does not fit its tool's output schema. An agent's
     NaN, infinity                          null, as JSON has no such number
     anything that still does not fit       a problem, which makes the result an error
 
-Schemas may be those of untrusted code, so each walk follows the value, whose size is limited, and never the schema alone.
+Schemas may come from untrusted code, so every traversal follows the value, whose size is limited, and never the schema alone.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ _TOO_LONG = "takes too long to check"
 
 
 def published(schema: Any) -> Any:
-    """An output schema without the formats that Python's values do not keep."""
+    """Return an output schema without the `format` keywords that Python's values may violate."""
     if isinstance(schema, list):
-        return [published(one) for one in schema]
+        return [published(item) for item in schema]
     if not isinstance(schema, Mapping):
         return schema
-    kept = {}
+    result = {}
     for keyword, value in schema.items():
         if keyword in _BY_NAME and isinstance(value, Mapping):
-            kept[keyword] = {name: published(one) for name, one in value.items()}
+            result[keyword] = {name: published(sub) for name, sub in value.items()}
         elif keyword != "format" or value not in _UNKEPT_FORMATS:
-            kept[keyword] = value if keyword in _VALUES else published(value)
-    return kept
+            result[keyword] = value if keyword in _VALUES else published(value)
+    return result
 
 
 class Output:
-    """The answers of one capability. `by_field` is its schema with the names of fields, if `schema` has aliases."""
+    """Adapts and checks one capability's answers. If `schema` uses aliases, `by_field` is the same schema with field names."""
 
     def __init__(self, schema: Schema, by_field: Schema | None = None) -> None:
         self._schema = schema
@@ -52,16 +52,16 @@ class Output:
         self._check: UntrustedSchema | None = None
 
     def aliased(self, value: Any) -> Any:
-        """The answer with the names that the schema has."""
+        """Return the answer with its fields renamed to the schema's aliases."""
         return value if self._by_field is None else self._aliased(value, self._schema, self._by_field)
 
     def problems(self, plain: Any) -> list[str]:
-        """Why a value of JSON does not fit. What is too large to check here is left to the client."""
+        """Return the ways in which a JSON value violates the schema. Checks that take too long are left to the client."""
         try:
             self._check = self._check or UntrustedSchema(dict(self._schema))
         except SchemaUnusable:
             return []
-        return [one for one in self._check.problems(plain) if not one.endswith(_TOO_LONG)]
+        return [text for text in self._check.problems(plain) if not text.endswith(_TOO_LONG)]
 
     def _aliased(self, value: Any, schema: Any, by_field: Any) -> Any:
         if not isinstance(value, dict | list):
@@ -71,26 +71,28 @@ class Output:
         if not fitting:
             return value
         if isinstance(value, list):
-            one, other = fitting[0]
+            aliased, plain = fitting[0]
             return [
-                self._aliased(item, item_schema(one, at), item_schema(other, at))
+                self._aliased(item, item_schema(aliased, at), item_schema(plain, at))
                 for at, item in enumerate(value)
             ]
-        one, other = max(fitting, key=lambda pair: len(value.keys() & properties_of(pair[1]).keys()))
-        # pydantic lists the fields of both schemas in one order.
-        aliases: dict[str, str] = dict(zip(properties_of(other), properties_of(one), strict=False))
+        aliased, plain = max(fitting, key=lambda pair: len(value.keys() & properties_of(pair[1]).keys()))
+        # pydantic lists the fields of both schemas in the same order.
+        aliases: dict[str, str] = dict(zip(properties_of(plain), properties_of(aliased), strict=False))
         fields = {alias: field for field, alias in aliases.items()}
-        if value.keys() <= fields.keys():  # Its model has `serialize_by_alias`.
+        if value.keys() <= fields.keys():  # The keys are already aliases: the model has `serialize_by_alias`.
             aliases = {}
         renamed: dict[str, Any] = {aliases.get(name) or name: item for name, item in value.items()}
         return {
-            name: self._aliased(item, member_schema(one, name), member_schema(other, fields.get(name, name)))
+            name: self._aliased(
+                item, member_schema(aliased, name), member_schema(plain, fields.get(name, name))
+            )
             for name, item in renamed.items()
         }
 
 
 def as_json(value: Any) -> Any:
-    """An answer as plain values of JSON."""
+    """Convert an answer to plain JSON values, with None for NaN and infinity."""
     return _finite(msgspec.to_builtins(value, str_keys=True))
 
 
@@ -99,22 +101,22 @@ def _finite(value: Any) -> Any:
         case float() if not isfinite(value):
             return None
         case dict():
-            return {name: _finite(one) for name, one in value.items()}
+            return {name: _finite(item) for name, item in value.items()}
         case list() | tuple():
-            return [_finite(one) for one in value]
+            return [_finite(item) for item in value]
     return value
 
 
 def _describes(schema: Schema, value: dict[str, Any] | list[Any]) -> bool:
-    """Whether this branch of a union is the value's: by its type, its required fields and its constants."""
+    """Return whether a value belongs to this branch of a union, judging by type, required fields and constants."""
     if not takes_type(schema, value) or isinstance(value, list):
         return takes_type(schema, value)
     required = schema.get("required")
     if isinstance(required, list) and not all(isinstance(name, str) and name in value for name in required):
         return False
-    said = properties_of(schema)
+    properties = properties_of(schema)
     return all(
-        one.get("const", item) == item
+        member.get("const", item) == item
         for name, item in value.items()
-        if isinstance(one := said.get(name), Mapping)
+        if isinstance(member := properties.get(name), Mapping)
     )

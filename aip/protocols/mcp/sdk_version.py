@@ -1,4 +1,4 @@
-"""Refuses `mcp` 1.x by its cause. The modules through which others reach the SDK import this one first."""
+"""Raises a clear error if `mcp` 1.x is installed. The entry modules that use the SDK import this module first."""
 
 from importlib.metadata import version
 

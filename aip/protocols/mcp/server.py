@@ -1,8 +1,8 @@
 """The MCP server that offers agents as tools, resources and prompts, over stdio (`aip mcp`) and HTTP (the gateway).
 
-It speaks 2026-07-28 and the older handshakes, and decides nothing: each call of a tool, each reading of a resource and each
-prompt becomes a message to an agent, and passes the guard like any other. A transport hands in `Agents`, which has what one
-caller may use.
+It supports 2026-07-28 and the older, handshake-based versions, and makes no policy decisions: each tool call, resource read and
+prompt request becomes a message to an agent, and passes the guard like any other. The transport supplies an `Agents` object
+with the agents that one caller may use.
 
     an agent's error, a refusal by policy   is a tool's result marked as an error, with the hint; for resources and prompts, which
                                             have no such result, an error of the protocol
@@ -13,8 +13,8 @@ caller may use.
     work that waits or sleeps               is an error that says how to get the outcome (`waiting_calls`)
     a request that the client cancels       cancels the call at the agent
 
-While a client listens for changes, the server looks once a second whether the agents have changed, or resources that clients
-subscribe to (`Changes`).
+While a client listens for changes, the server checks once a second whether the agents or any subscribed resources have changed
+(`Changes`).
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ from .reports import LOG_LEVELS, Reports
 from .resources import AgentResources, contents
 from .tools import AgentTools, answer, failure
 
-SCOPES_MAX = 256  # Callers' lists of tools that are kept ready; each may have some 100 kB.
-SESSIONS_MAX = 2_000  # As many as the gateway opens for older clients in one replica.
-SUBSCRIBED_MAX = 1_000  # Resources in one session; their URIs are kept.
+SCOPES_MAX = 256  # The most cached tool lists, one per caller scope; each may take a few hundred kB.
+SESSIONS_MAX = 2_000  # The number of sessions that one gateway replica allows for older clients.
+SUBSCRIBED_MAX = 1_000  # The most subscribed resources per session, since their URIs stay in memory.
 
 LISTS: tuple[CacheableMethod, ...] = (
     "tools/list",
@@ -75,17 +75,17 @@ class Agents(Protocol):
 
     @property
     def scope(self) -> str:
-        """The same for all callers who may use the same agents."""
+        """A cache key shared by all callers that may use the same agents."""
 
     @property
     def project(self) -> str:
         """The tenant of the caller's project."""
 
     async def revision(self) -> int:
-        """A number that grows whenever the agents may have changed. Asked at each request, so it has to be at hand."""
+        """Return a number that grows whenever the agents may have changed. Every request calls this, so it must be cheap."""
 
     async def manifests(self) -> Mapping[str, Manifest]:
-        """What each agent can do, by the name under which it is called."""
+        """Return the manifest of each agent, by the agent's name."""
 
     async def call(
         self,
@@ -100,14 +100,14 @@ class Agents(Protocol):
 
 
 class StdioAgents(Agents, Protocol):
-    """The agents of the only client."""
+    """The agents available to the single stdio client."""
 
     async def updated(self, after: int) -> Updated: ...
 
 
 @dataclass(slots=True)
 class _Session:
-    """What a client of the older handshakes has set for its session. Later ones say it with each request."""
+    """The session settings of a client before 2026-07-28. Newer clients send these with each request."""
 
     log_level: int = 0
     resources: set[str] = field(default_factory=set)
@@ -120,18 +120,18 @@ class Offers:
         self.prompts = AgentPrompts(manifests)
 
 
-class _Announcing(Server[Any]):
-    """Says in each handshake that it tells changes. The SDK's transport for HTTP gives no options for it."""
+class _NotifyingServer(Server[Any]):
+    """A server that advertises change notifications in every handshake. The SDK's HTTP transport has no option for that."""
 
     def create_initialization_options(
         self, notification_options: NotificationOptions | None = None, *args: Any, **kwargs: Any
     ) -> InitializationOptions:
-        told = notification_options or NotificationOptions(True, True, True)
-        return super().create_initialization_options(told, *args, **kwargs)
+        options = notification_options or NotificationOptions(True, True, True)
+        return super().create_initialization_options(options, *args, **kwargs)
 
 
 class AgentServer:
-    """The handlers of the protocol's requests. `agents_of` has the agents that the sender of a request may use."""
+    """The handlers for MCP requests. `agents_of` returns the agents that a request's sender may use."""
 
     def __init__(
         self,
@@ -147,7 +147,7 @@ class AgentServer:
         self._listening: dict[str, ListenHandler] = {}  # By project.
         self._sessions: OrderedDict[str, _Session] = OrderedDict()
         self._offers: OrderedDict[str, tuple[int, Offers]] = OrderedDict()
-        self.server: Server[Any] = _Announcing(
+        self.server: Server[Any] = _NotifyingServer(
             "aip",
             version=version,
             title="Agent Infrastructure Platform",
@@ -164,24 +164,24 @@ class AgentServer:
             on_unsubscribe_resource=self._unsubscribe,
             on_subscriptions_listen=self._listen,
         )
-        # Not as an argument, with which the SDK warns that later versions have no such request.
+        # Passing this handler to the constructor would make the SDK warn that newer versions lack the request.
         self.server.add_request_handler("logging/setLevel", types.SetLevelRequestParams, self._set_log_level)
-        # Instead of the SDK's, which makes spans that nothing here exports.
+        # Replace the SDK's default middleware, which creates spans that are never exported.
         self.server.middleware = [RequestStateBoundary(state, default_audience="aip")]
-        # The handshakes have no request for it: after `initialized` the client listens until it leaves.
+        # Older versions have no listen request: a client listens from `initialized` until it disconnects.
         self.server.add_notification_handler(
             "notifications/initialized", types.NotificationParams, self._tell_changes
         )
 
     async def _offers_for(self, agents: Agents) -> Offers:
         revision = await agents.revision()
-        known = self._offers.get(agents.scope)
-        if known is None or known[0] != revision:
-            known = self._offers[agents.scope] = (revision, Offers(await agents.manifests(), self._wait_s))
+        cached = self._offers.get(agents.scope)
+        if cached is None or cached[0] != revision:
+            cached = self._offers[agents.scope] = (revision, Offers(await agents.manifests(), self._wait_s))
             while len(self._offers) > SCOPES_MAX:
                 self._offers.popitem(last=False)
         self._offers.move_to_end(agents.scope)
-        return known[1]
+        return cached[1]
 
     async def _list_tools(self, request: Request, params: Paged) -> types.ListToolsResult:
         with _as_protocol_error():
@@ -267,7 +267,7 @@ class AgentServer:
         return await self._listening[project](request, params)
 
     def _log_level(self, request: Request) -> int:
-        """The level from which on the client reads log lines; 0: it has not asked for any."""
+        """Return the lowest log level that the client wants, or 0 if it has not asked for logs."""
         if request.protocol_version in MODERN_PROTOCOL_VERSIONS:
             level = (request.meta or {}).get(types.LOG_LEVEL_META_KEY)
             return LOG_LEVELS.get(level, 0) if isinstance(level, str) else 0
@@ -304,20 +304,20 @@ class AgentServer:
         return types.EmptyResult()
 
     async def _tell_changes(self, request: Request, _: types.NotificationParams) -> None:
-        """Tell a client of the handshakes about changes, until its connection ends."""
-        session, heard = self._session(request), asyncio.Event()
+        """Send change notifications to a client before 2026-07-28, until its connection ends."""
+        session, pending = self._session(request), asyncio.Event()
         waiting: dict[ServerEvent, None] = {}
 
         def hear(event: ServerEvent) -> None:
             if not isinstance(event, ResourceUpdated) or event.uri in session.resources:
                 waiting[event] = None
-                heard.set()
+                pending.set()
 
         unsubscribe = self._changes.subscribe(self._agents_of(request).project, hear)
         try:
             while True:
-                await heard.wait()
-                heard.clear()
+                await pending.wait()
+                pending.clear()
                 while waiting:
                     event = next(iter(waiting))
                     del waiting[event]
@@ -328,18 +328,18 @@ class AgentServer:
 
 
 def _session_id(request: Request) -> str:
-    """The id of a client's session over HTTP; over stdio there is one session."""
+    """Return the id of a client's HTTP session, or "" for stdio, which has only one session."""
     return "" if request.request is None else str(request.request.headers.get(MCP_SESSION_ID_HEADER, ""))
 
 
 async def _call_agent(
     request: Request, agents: Agents, call: Call, params: types.InputResponseRequestParams, log_level: int
 ) -> Any:
-    """The agent's answer, after its reports have reached the client, or the agent's questions."""
+    """Call the agent. Return its answer or its questions, after its progress and log lines have reached the client."""
     reports = Reports(request, call.agent.partition("/")[0], log_level)
 
-    given = Answers.of(params)
-    given.key = given.key or call.key
+    earlier = Answers.of(params)
+    earlier.key = earlier.key or call.key
 
     async def once(answers: Answers) -> Any:
         return await agents.call(
@@ -347,7 +347,7 @@ async def _call_agent(
         )
 
     try:
-        result = await answered(request, given, once)
+        result = await answered(request, earlier, once)
         await reports.sent()
         return result
     finally:
@@ -356,7 +356,7 @@ async def _call_agent(
 
 @contextmanager
 def _as_protocol_error(**data: Any) -> Iterator[None]:
-    """For errors of the platform where the protocol has no result that could tell them."""
+    """Convert an `AIPError` to an MCP protocol error, for requests whose result type cannot carry an error."""
     try:
         yield
     except AIPError as error:

@@ -1,4 +1,4 @@
-"""A short name for an outside server, from the command that starts it: `npx -y @acme/mcp-server-files /home/ada` is `files`.
+"""Derives a short name for an external server from its command: `npx -y @acme/mcp-server-files /home/ada` becomes `files`.
 
 Only the name of a package, an image, a module or a program is used. Other words of a command may be secrets, and this name
 appears in the audit log.
@@ -10,12 +10,12 @@ import re
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 
-# Behind `tools.` it is the type of an agent, where eight hexadecimal digits would be the digest of a configuration.
+# `tools.NAME` is an agent type, so the name must not be eight hex digits, which would read as a configuration's digest.
 NAME = re.compile(r"(?![0-9a-f]{8}\Z)[a-z0-9][a-z0-9_-]{0,39}\Z")
-# Programs that start another one, and the words that may stand before its name.
+# Programs that launch another program, and the subcommands that may precede its name.
 _RUNNERS = frozenset({"bun", "bunx", "deno", "npm", "npx", "pipx", "pnpm", "pnpx", "uv", "uvx", "yarn"})
 _RUNNER_WORDS = frozenset({"dlx", "exec", "run", "tool", "x"})
-# Their options that take a value.
+# The launchers' options that take a value.
 _WITH_VALUE = frozenset(
     {"--directory", "--from", "--index-url", "--package", "--python", "--registry", "--with", "-c", "-p"}
 )
@@ -24,7 +24,8 @@ _INTERPRETERS = re.compile(r"(python[0-9.]*|pypy[0-9.]*|node|ruby|tsx|ts-node)\Z
 _PACKAGE = re.compile(r"(@[\w.-]+/)?[A-Za-z][\w.-]*(\[[\w,-]+\])?(@[\w.-]+|==[\w.]+)?\Z", re.ASCII)
 _IMAGE = re.compile(r"[A-Za-z][\w.-]*(:\d+)?(/[\w.-]+)+(:[\w.-]+)?(@sha256:[0-9a-f]+)?\Z", re.ASCII)
 _ENDING = re.compile(r"\.(py|pyz|js|cjs|mjs|ts|rb|sh|exe)\Z")
-_COMMON = frozenset({"__main__", "app", "cli", "index", "main", "server"})  # The folder says more.
+# For these generic file names, the folder's name is used.
+_COMMON = frozenset({"__main__", "app", "cli", "index", "main", "server"})
 _BUILD_FOLDERS = frozenset({"bin", "build", "dist", "lib", "src"})
 _OF_ALL = re.compile(r"\A(mcp-server-|server-|mcp-)|(-mcp-server|-server|-mcp)\Z")
 
@@ -32,21 +33,21 @@ _OF_ALL = re.compile(r"\A(mcp-server-|server-|mcp-)|(-mcp-server|-server|-mcp)\Z
 def server_name(command: Sequence[str]) -> str:
     program, words = _stem(command[0]), list(command[1:])
     if program in _RUNNERS:
-        found = _first(words)
+        name = _first(words)
     elif program in _CONTAINERS:
-        found = next((word for word in words if _IMAGE.match(word)), "")
-        found = found.partition("@")[0].rpartition("/")[2].partition(":")[0]
+        name = next((word for word in words if _IMAGE.match(word)), "")
+        name = name.partition("@")[0].rpartition("/")[2].partition(":")[0]
     elif _INTERPRETERS.match(program) and "-m" in words[:-1]:
-        found = words[words.index("-m") + 1].partition(".")[0]
+        name = words[words.index("-m") + 1].partition(".")[0]
     elif _INTERPRETERS.match(program):
-        found = _stem(next((word for word in words if _ENDING.search(word)), ""))
+        name = _stem(next((word for word in words if _ENDING.search(word)), ""))
     else:
-        found = ""
-    return _short(found) or _short(program) or "server"
+        name = ""
+    return _short(name) or _short(program) or "server"
 
 
 def _first(words: Sequence[str]) -> str:
-    """The package that a runner starts, without its scope and version."""
+    """Return the package that a launcher starts, without its scope and version."""
     before = ""
     for word in words:
         if not word.startswith("-") and before not in _WITH_VALUE and word not in _RUNNER_WORDS:
@@ -57,7 +58,7 @@ def _first(words: Sequence[str]) -> str:
 
 
 def _stem(path: str) -> str:
-    """The file's name without its ending; for `notes/dist/index.js` that of the folder."""
+    """Return a file's name without its extension. For a generic path such as `notes/dist/index.js`, return `notes`."""
     parts = [part for part in PurePosixPath(path).parts if part not in ("/", ".", "..")]
     while parts:
         stem = _ENDING.sub("", parts.pop())

@@ -1,4 +1,4 @@
-"""Questions of an outside MCP server during a call: for a person (elicitation), and for a model (sampling).
+"""Answers the questions that an external MCP server asks during a call, of a person (elicitation) or a model (sampling).
 
 The turn that called the server answers them:
 
@@ -6,10 +6,10 @@ The turn that called the server answers them:
                 `InputNeeded`, while the server waits (`open_call.py`). The message comes again with the answer
     a model     is the one that the plan names (`sampling: writer`). It answers on the turn's budget
 
-If nobody answers, and for questions that are no form, the answer is "decline". Without a model in the plan the call fails, or the
-server was never told that there is one. Whatever fails while a question is answered ends the call with its own error.
+If nobody answers, or the question is not a form, the answer is "decline". If the plan names no model, sampling is not
+advertised, and a request for it fails the call. Any error while answering a question ends the call with that error.
 
-The server is untrusted: what a person reads begins with the server's name.
+The server is untrusted, so every question shown to a person begins with the server's name.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from ...errors import InputDeclined, UsageError
 from ...runtime.guard.question import TEXT_CHARS_MAX
 from .untrusted import ToolFailed, clean
 
-QUESTIONS_MAX = 64  # Of one call: a server that always asks again must not spend the whole budget.
+QUESTIONS_MAX = 64  # The most questions per call, so that a server that keeps asking cannot drain the budget.
 
 _STOPS = {"length": "maxTokens", "stop": "endTurn"}
 _log = logging.getLogger("aip.tools")
@@ -34,21 +34,24 @@ class Respondent:
     """Answers the questions of one call."""
 
     def __init__(self, ctx: Context, server: str, model: str) -> None:
-        """`model`: the plan's name for the model that answers; "" for none."""
+        """`model` is the plan's name for the model that answers sampling requests, or "" if there is none."""
         self._ctx = ctx
         self._server = server
         self._model = model
         self._asked = 0
 
     async def answer(self, request: types.InputRequest) -> types.InputResponse:
-        """Raises `InputNeeded` with a question for a person, errors of the model, and `ToolFailed` for what is not supported."""
+        """Answer one request of the server.
+
+        Raise `InputNeeded` if a person must answer, or `ToolFailed` if the request is unsupported. Model errors propagate.
+        """
         self._asked += 1
         if self._asked > QUESTIONS_MAX:
             raise self._failed(f"asked more than {QUESTIONS_MAX} questions in one call")
         match request:
             case types.ElicitRequest(params=types.ElicitRequestFormParams() as form):
                 return await self._ask_person(form)
-            case types.ElicitRequest():  # To open a URL, which could be any.
+            case types.ElicitRequest():  # A request to open a URL, which could lead anywhere.
                 return types.ElicitResult(action="decline")
             case types.CreateMessageRequest(params=params) if self._model:
                 return await self._ask_model(params)
@@ -59,11 +62,11 @@ class Respondent:
     async def _ask_person(self, form: types.ElicitRequestFormParams) -> types.ElicitResult:
         text = clean(f"{self._server} asks: {form.message}", TEXT_CHARS_MAX)
         try:
-            given = await self._ctx.question(text, form.requested_schema)
-        except (InputDeclined, UsageError) as error:  # Nobody answers, or nobody could.
+            answer = await self._ctx.question(text, form.requested_schema)
+        except (InputDeclined, UsageError) as error:  # Nobody answered, or nobody could be asked.
             _log.info("%s: a question was declined: %s", self._server, error.message)
             return types.ElicitResult(action="decline")
-        return types.ElicitResult(action="accept", content=given)
+        return types.ElicitResult(action="accept", content=answer)
 
     async def _ask_model(self, params: types.CreateMessageRequestParams) -> types.CreateMessageResult:
         system = [{"role": "system", "content": params.system_prompt}] if params.system_prompt else []
@@ -73,8 +76,8 @@ class Respondent:
             "temperature": params.temperature,
             "stop": params.stop_sequences,
         }
-        given = {name: value for name, value in arguments.items() if value is not None}
-        answer = await self._ctx.call(f"models.{self._model}", "chat", given)
+        request = {name: value for name, value in arguments.items() if value is not None}
+        answer = await self._ctx.call(f"models.{self._model}", "chat", request)
         return types.CreateMessageResult(
             role="assistant",
             content=types.TextContent(text=answer["text"]),
@@ -87,7 +90,7 @@ class Respondent:
 
 
 def _message(message: types.SamplingMessage) -> dict[str, Any]:
-    """A message as models take it."""
+    """Convert a sampling message to a chat message for the model."""
     parts = [_part(block) for block in message.content_as_list]
     texts = [part["text"] for part in parts if part["type"] == "text"]
     return {"role": message.role, "content": "\n".join(texts) if len(texts) == len(parts) else parts}

@@ -1,7 +1,7 @@
-"""The resources and prompts of an outside MCP server, as capabilities of its agent. Pure.
+"""Exposes an external MCP server's resources and prompts as capabilities of its agent. Does no I/O.
 
-A request of the protocol is the capability of the same name, with dots: `resources/read` is `resources.read`. `aip mcp guard`
-names them in the same way, so one rule of a policy and one kill order hold for both.
+Each MCP request maps to the capability of the same name, with dots: `resources/read` is `resources.read`. `aip mcp guard` uses
+the same names, so one policy rule or kill order covers both.
 
     capability                  arguments           the caller gets
     resources.list              -                   [{"uri", "name", "title", "description", "mime", "size"}]
@@ -11,9 +11,10 @@ names them in the same way, so one rule of a policy and one kill order hold for 
                                                     "required"}]}]
     prompts.get                 name, arguments     messages: [{"role", "content"}]. A content is a text or a part
 
-What the server left out is missing. A listing is whole, all pages of it, or an error.
+Fields that the server omitted are absent. A listing either includes all pages or fails.
 
-URIs and names of prompts are as the server gave them, since it is asked by them. All other texts of a listing are cleaned.
+URIs and prompt names are kept exactly as the server gave them, since they are used in requests. All other texts of a listing
+are sanitized.
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ from pydantic import TypeAdapter
 
 from .untrusted import DOC_CHARS_MAX, NAME_CHARS_MAX, Tool, ToolSchema, clean, part, refuse_large
 
-URI_CHARS_MAX = 8_192  # Data URIs and long queries; a server's own URIs are far shorter.
-LISTED_MAX = 10_000  # Resources or prompts in all pages of a listing: more is a paginator without an end, or needs a search.
+URI_CHARS_MAX = 8_192  # This allows data URIs and long queries; ordinary URIs are far shorter.
+LISTED_MAX = 10_000  # The most items in a listing. More means endless pagination, or a case for a search.
 
 Arguments = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A request of the protocol: how it is written, and how its answer is read. `items`: the field of a listing."""
+    """How to build one kind of MCP request and parse its answer. For a listing, `items` names the field that holds the items."""
 
     write: Callable[[str, Arguments, str | None], types.ClientRequest]
     answer: TypeAdapter[Any]
@@ -52,12 +53,12 @@ def _read(_: str, arguments: Arguments, __: str | None) -> types.ClientRequest:
 
 
 def _get(_: str, arguments: Arguments, __: str | None) -> types.ClientRequest:
-    given = {
+    texts = {
         name: value if isinstance(value, str) else json.dumps(value)
         for name, value in arguments.get("arguments", {}).items()
     }
     return types.GetPromptRequest(
-        params=types.GetPromptRequestParams(name=arguments["name"], arguments=given)
+        params=types.GetPromptRequestParams(name=arguments["name"], arguments=texts)
     )
 
 
@@ -77,12 +78,12 @@ CALL_TOOL = Request(_call_tool, TypeAdapter(types.CallToolResult | types.InputRe
 
 @dataclass(frozen=True, slots=True)
 class Reading(Tool):
-    """A capability that reads what a server has beside its tools."""
+    """A capability that reads a server's resources or prompts."""
 
     request: Request = CALL_TOOL
 
     def described(self) -> dict[str, Any]:
-        # The protocol leaves the choice of resources to the application, and of prompts to its user ("Server Features").
+        # In MCP, the application chooses resources and the user chooses prompts, not the model ("Server Features").
         return {**Tool.described(self), "named_only": True}
 
 
@@ -135,20 +136,20 @@ _OF_PROMPTS = (
 
 
 def readings(server: types.ServerCapabilities | None) -> list[Reading]:
-    """What a server supports; everything where it has not been asked."""
-    found: list[Reading] = []
+    """Return the resource and prompt capabilities that a server supports, or all of them if that is unknown."""
+    supported: list[Reading] = []
     if server is None or server.resources is not None:
-        found += _OF_RESOURCES
+        supported += _OF_RESOURCES
     if server is None or server.prompts is not None:
-        found += _OF_PROMPTS
-    return found
+        supported += _OF_PROMPTS
+    return supported
 
 
 # Answers -------------------------------------------------------------------------------------------------------------------
 
 
 def plain_reading(tool: Tool, server: str, result: types.Result, bytes_max: int) -> Any:
-    """The plain value of an answer. Raises `InvalidPayload` where it is too large."""
+    """Convert a resource or prompt result to a plain value. Raise `InvalidPayload` if it is too large."""
     value = _plain(result)
     refuse_large(tool, server, len(json.dumps(value)), bytes_max)
     return value
@@ -159,24 +160,24 @@ def _plain(result: types.Result) -> Any:
         case types.ReadResourceResult(contents=[types.TextResourceContents(text=text)]):
             return text
         case types.ReadResourceResult(contents=contents):
-            return [part(types.EmbeddedResource(resource=one)) for one in contents]
+            return [part(types.EmbeddedResource(resource=item)) for item in contents]
         case types.GetPromptResult(messages=messages):
-            return [{"role": one.role, "content": _content(one.content)} for one in messages]
+            return [{"role": msg.role, "content": _content(msg.content)} for msg in messages]
         case types.ListResourcesResult(resources=resources):
-            return [_described(one, uri=one.uri, mime=one.mime_type, size=one.size) for one in resources]
+            return [_described(r, uri=r.uri, mime=r.mime_type, size=r.size) for r in resources]
         case types.ListResourceTemplatesResult(resource_templates=templates):
-            return [_described(one, uri_template=one.uri_template, mime=one.mime_type) for one in templates]
+            return [_described(t, uri_template=t.uri_template, mime=t.mime_type) for t in templates]
         case types.ListPromptsResult(prompts=prompts):
             return [
                 {
-                    **_described(one),
-                    "name": one.name,
+                    **_described(prompt),
+                    "name": prompt.name,
                     "arguments": [
                         {**_described(argument), "name": argument.name, "required": bool(argument.required)}
-                        for argument in one.arguments or ()
+                        for argument in prompt.arguments or ()
                     ],
                 }
-                for one in prompts
+                for prompt in prompts
             ]
     raise TypeError(f"no answer about resources or prompts: {type(result).__name__}")
 
@@ -188,10 +189,10 @@ def _content(block: types.ContentBlock) -> Any:
 def _described(
     one: types.Resource | types.ResourceTemplate | types.Prompt | types.PromptArgument, **more: Any
 ) -> dict[str, Any]:
-    said = {
+    fields = {
         "name": clean(one.name, NAME_CHARS_MAX),
         "title": one.title and clean(one.title, NAME_CHARS_MAX),
         "description": one.description and clean(one.description, DOC_CHARS_MAX),
         **more,
     }
-    return {name: value for name, value in said.items() if value is not None}
+    return {name: value for name, value in fields.items() if value is not None}

@@ -1,10 +1,10 @@
-"""The sessions with one MCP server, each with its owner. A session with a command is a process.
+"""Manages the sessions with one MCP server, one per owner. For a server started by a command, each session is a process.
 
-A session ends when it has been idle for a while. At the limit, the one that has been idle longest ends for a new one; while all
-are in use, the new one waits.
+A session ends after it has been idle for a while. At the limit, the session that has been idle longest makes room for a new
+one; if all are in use, the new one waits.
 
-The session without an owner (`NOBODY`) is the one that all share, if the plan says so. Otherwise no tool is called in it: it
-lists the tools for callers that have no session yet, and the first of them to call a tool becomes its owner.
+If the plan configures a shared session, everybody uses the session without an owner (`NOBODY`). Otherwise no tool is called in
+that session: it lists the tools for callers that have no session yet, and the first of them to call a tool becomes its owner.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NOBODY: Owner = ()
 @dataclass(slots=True)
 class _Session:
     link: Link
-    login_s: float  # The time of the personal login that it uses.
+    login_s: float  # When the personal login that the session uses was granted.
     owner: Owner = NOBODY
     users: int = 0
     timer: asyncio.TimerHandle | None = None
@@ -42,7 +42,7 @@ class Sessions:
     def __init__(self, config: ServerConfig, idle_s: float) -> None:
         self._config, self._idle_s = config, idle_s
         self._owned_max = config.sessions_max or (PROCESSES_MAX if config.command else CONNECTIONS_MAX)
-        self._open: dict[Owner, _Session] = {}  # The one that was used last is at the end.
+        self._open: dict[Owner, _Session] = {}  # Ordered from least to most recently used.
         self._released = asyncio.Event()
 
     def link_of(self, owner: Owner) -> Link | None:
@@ -52,10 +52,10 @@ class Sessions:
     async def use(
         self, owner: Owner, login: LoginStorage | None = None, login_s: float = 0.0
     ) -> AsyncIterator[Link]:
-        """Keep the owner's session open for a block. Raises `BulkheadFull` if there is no room within the time of a call."""
+        """Keep the owner's session open during the block. Raise `BulkheadFull` if none becomes free within the call timeout."""
         await self._make_room(owner)
         if owner in self._open and self._open[owner].login_s != login_s:
-            self.end(owner)  # Another login may be of another account, which must not inherit the session.
+            self.end(owner)  # A new login may be for another account, which must not inherit the session.
         session = (
             self._open.get(owner)
             or self._open.pop(NOBODY, None)
@@ -107,7 +107,7 @@ class Sessions:
             self.end(session.owner)
 
     def end(self, owner: Owner) -> None:
-        """End a session, now or with its last call."""
+        """End a session now, or when its last call ends."""
         if session := self._open.pop(owner, None):
             self._release(session)
 
@@ -118,7 +118,7 @@ class Sessions:
         await asyncio.gather(*(connection.close() for connection in connections if connection))
 
     def abandon(self) -> None:
-        """Close all without waiting, from any thread."""
+        """Close all sessions without waiting. Any thread may call this."""
         for session in list(self._open.values()):
             if session.link.connection:
                 session.link.connection.abandon()

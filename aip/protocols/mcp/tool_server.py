@@ -1,15 +1,15 @@
-"""`ToolServer`: an outside MCP server as an agent, its tools, resources and prompts as capabilities.
+"""`ToolServer`: runs an external MCP server as an agent, with its tools, resources and prompts as capabilities.
 
     tools:
       git: {command: [python, -m, mcp_server_git], allow: [git_log, git_status]}
 
-makes the agent `tools.git`. A call to it passes guard, policy, budget and mailbox like any other call. The agent has a process of
-its own, so that no code of a user shares memory with a secret that a server is given.
+creates the agent `tools.git`. A call to it passes guard, policy, budget and mailbox like any other call. The agent has its own
+process, so that user code never shares memory with a server's secrets.
 
-Order of a call: the server is there, or is started again → the tool exists and is allowed → the arguments fit its schema →
-`tool_calls: 1` is charged → one of `concurrency` slots → the server is asked, for `timeout_s` or what the turn has left → the
-answer is bounded and made plain (`untrusted.py`). A call that fails before the charge costs nothing. A call that certainly did
-not reach the tool is repeated once, on a new connection.
+The steps of a call: the server is running, or is restarted → the tool exists and is allowed → the arguments fit its schema →
+`tool_calls: 1` is charged → one of `concurrency` slots is taken → the server is called, for `timeout_s` or the turn's remaining
+time → the answer is size-checked and converted to plain values (`untrusted.py`). A call that fails before the charge costs
+nothing. A call that definitely did not reach the tool is retried once, on a new connection.
 
     the server                        this agent
     dies, or breaks the protocol      calls in flight: `ToolServerLost`; the next call starts it again (`RestartBackoff`)
@@ -18,11 +18,11 @@ not reach the tool is repeated once, on a new connection.
     changes its tools                 the next ask knows; a tool that is gone is `UnknownCapability`
     is not needed for a while         passivation stops it, the next message starts it
 
-Tools under `effects` are called through `ctx.effect`: their intent is durable first, a recorded answer is given again, and one
-that was lost on the way is `EffectInDoubt`, not a second commit.
+Tools listed under `effects` are called through `ctx.effect`: the intent is made durable first, a retry gets the recorded
+answer, and a lost answer raises `EffectInDoubt` instead of repeating the call.
 
-A session is shared, or belongs to a person or a conversation (`sessions.py`). With `login: personal` it has its person's login
-(`personal_login.py`).
+A session is shared, or belongs to a person or a conversation (`sessions.py`). With `login: personal` it uses that person's
+login (`personal_login.py`).
 """
 
 from __future__ import annotations
@@ -61,10 +61,12 @@ from .server_resources import Reading, plain_reading
 from .sessions import NOBODY, Owner, Sessions
 from .untrusted import Tool, clean, plain_result
 
-REASON_S = 0.1  # Of a turn's time, kept to report why the server did not answer: the turn's own end does not.
+REASON_S = 0.1  # The part of a turn's time reserved for reporting why the server did not answer.
 PROGRESS_CHARS_MAX = 200
-ASKING_MAX = 256  # Calls that wait for a person; the oldest are made again when their answer comes.
-DECLINED_S = 3_600.0  # After a declined login, agents go without the server's tools and do not ask.
+# The most calls that may wait for a person. An evicted call is made again when its answer arrives.
+ASKING_MAX = 256
+# For this long after a declined login, agents work without the server's tools and do not ask again.
+DECLINED_S = 3_600.0
 
 T = TypeVar("T")
 
@@ -78,7 +80,8 @@ class ToolServer(Agent):
     open_ended: ClassVar[bool] = True
 
     async def on_start(self, ctx: Context) -> None:
-        self._lane = Lane(ctx.agent, self.config.concurrency, is_written=True)  # For all nodes together.
+        # This limit covers all nodes together.
+        self._lane = Lane(ctx.agent, self.config.concurrency, is_written=True)
         self._is_personal = self.config.login == PERSONAL
         self._sessions = Sessions(self.config, cell_turn(ctx).cell.limits.idle_passivate_s)
         cell_turn(ctx).activation.when_gone(self._sessions.abandon)
@@ -102,9 +105,9 @@ class ToolServer(Agent):
             return NOBODY
         envelope = cell_turn(ctx).envelope
         person = ctx.principal.id and owner_name(ctx.principal.id)
-        # `on_start` acts for the platform's owner, also in another's conversation.
+        # `on_start` acts for the platform's owner even in another person's conversation, so that person is part of the key.
         others = {conversation_owner(agent) for agent in (envelope.sender, *envelope.chain)} - {"", person}
-        # The events of one trigger come from many people.
+        # A trigger's events come from many people, so they must not share a session.
         is_apart = self.config.session == "conversation" or ctx.principal.kind == "trigger" or not person
         return (
             envelope.tenant or DEFAULT,
@@ -114,7 +117,7 @@ class ToolServer(Agent):
         )
 
     async def describe(self) -> dict[str, Any]:  # type: ignore[override]
-        """The answer to `aip.describe`. Like a call, it starts a server again that has died, or fails."""
+        """Return the answer to `aip.describe`. Like a call, this restarts a server that has died, or fails."""
         personal = {PERSONAL: True} if self._is_personal else {}
         if self._is_personal and (ctx := _current()).principal.kind == "trigger":
             ctx.log.warning(
@@ -126,15 +129,15 @@ class ToolServer(Agent):
         except InputDeclined:
             return {"capabilities": {}, **personal}
         described = connection.catalogue.described()
-        for one in described["capabilities"].values():
-            if self.config.has_effects(one["tool"], connection.catalogue.own_name) and not one.get(
+        for spec in described["capabilities"].values():
+            if self.config.has_effects(spec["tool"], connection.catalogue.own_name) and not spec.get(
                 "named_only"
             ):
-                one["writes"] = True
+                spec["writes"] = True
         return {"protocol": connection.protocol, **described, **personal}
 
     async def _before_terms(self, ctx: Context) -> None:
-        """Connect before the rules judge a call: they need the schema of this person's tool."""
+        """Connect before the rules evaluate a call, since they need the schema of this person's tool."""
         if not self.config.is_shared:
             await self._linked(ctx, Link.connected)
 
@@ -175,20 +178,20 @@ class ToolServer(Agent):
     async def _linked(
         self, ctx: Context, work: Callable[[Link], Awaitable[T]], only_lists: bool = False
     ) -> T:
-        """Do `work` in the turn's session. Work that `only_lists` the tools does not ask again for a declined login."""
+        """Run `work` in the turn's session. Work that `only_lists` the tools does not ask again after a declined login."""
         owner = self._owner(ctx)
         if not self._is_personal:
             async with self._sessions.use(
                 NOBODY if only_lists and not self._sessions.link_of(owner) else owner
             ) as link:
                 return await work(link)
-        from .login import LoginNeeded  # Most servers want none.
+        from .login import LoginNeeded  # Most servers need no login.
         from .personal_login import PersonalStorage
 
         envelope = cell_turn(ctx).envelope
         person, project = ctx.principal.id, envelope.tenant or DEFAULT
-        # `on_start` has no credential, and so acts for the platform's owner, also in another's conversation.
-        if not person or any(is_of_another(one, person) for one in (envelope.sender, *envelope.chain)):
+        # `on_start` has no credential, so it acts for the platform's owner even in another person's conversation.
+        if not person or any(is_of_another(agent, person) for agent in (envelope.sender, *envelope.chain)):
             raise Denied(f"{self.config.name} takes personal logins, and this call is made for no person")
         if ctx.principal.kind == "trigger":
             raise Denied(
@@ -204,7 +207,7 @@ class ToolServer(Agent):
                         return await work(link)
                 except LoginNeeded as needed:
                     scope = needed.details["scope"]
-            self._sessions.end(owner)  # A refusal is no death of the server.
+            self._sessions.end(owner)  # A refused login must not count as a server crash.
             if only_lists and 0 <= time.time() - login.declined_s < DECLINED_S:
                 raise InputDeclined(f"the login at {self.config.name} was declined")
             await storage.ask(ctx, project, self.config, scope, login.since_s)
@@ -237,7 +240,7 @@ class ToolServer(Agent):
             except ToolServerUnasked:
                 connection = await link.connected_again()
                 tool = connection.catalogue.find(tool.name)
-                self._check(tool, arguments)  # A new deployment may ignore a parameter of the old one.
+                self._check(tool, arguments)  # A redeployed server may ignore an old parameter.
                 result = await self._follow(link, connection, tool, arguments, ctx, None)
         name, bytes_max = self.config.name, self.config.result_bytes_max
         if isinstance(result, CallToolResult):
@@ -263,7 +266,7 @@ class ToolServer(Agent):
         ctx: Context,
         call: OpenCall | None,
     ) -> Result:
-        """The result of a call, which is made if it is not under way. It stays open while a person is asked."""
+        """Return the result of `call`, or of a new call if it is None. The call stays open while a person is asked."""
         call = call or connection.open_call(tool, arguments)
         respond = Respondent(ctx, self.config.name, self.config.sampling).answer
         timeout_s = max(0.0, min(self.config.timeout_s, ctx.remaining_s - REASON_S))
@@ -285,20 +288,20 @@ class ToolServer(Agent):
                 unasked.details[UNKNOWN] = False  # Any other lost server leaves the effect in doubt (E4).
                 raise
 
-        # Two persons may choose one idempotency key, and must not get each other's results.
+        # Two people may choose the same idempotency key, and must not get each other's results.
         key = f"{ctx.idempotency_key}/{ctx.principal.id}" if self._is_personal else None
         return ctx.effect(f"{self.config.name}.{tool.name}", once, key=key)
 
 
 def _current() -> Context:
-    """The turn in which a method without a context is called."""
+    """Return the current turn's context, for methods that are not passed one."""
     turn = CURRENT.get()
     assert turn is not None
     return context_of(turn)
 
 
 def _progress_of(ctx: Context) -> ProgressFnT:
-    """Reports the server's progress as the turn's."""
+    """Return a callback that reports the server's progress as the turn's progress."""
 
     async def report(progress: float, total: float | None, message: str | None) -> None:
         fraction = min(max(progress / total, 0.0), 1.0) if total else None

@@ -1,11 +1,12 @@
-"""AIP's agents as tools of an MCP client: their names and schemas, and their answers as content. Pure.
+"""Exposes agent capabilities as MCP tools, and converts their answers to tool results. Does no I/O.
 
-**Names.** A tool is one capability of one agent, under the name that `listing` gives it. Lists are sorted by name. Above
-`TOOLS_MAX`, where models choose badly, the client gets three tools to search, describe and call agents.
+**Names.** A tool is one capability of one agent, under the name that `listing` gives it. Lists are sorted by name. Models
+choose badly among more than `TOOLS_MAX` tools, so above that the client gets just three tools, to search, describe and call
+agents.
 
-**Answers.** A tool declares an output schema if its agent's says more than that there is text or an object. Then the answer is
-there as structured content too; the protocol wants an object, so any other value is its `result`. `schemas`
-makes it fit. As content:
+**Answers.** A tool declares an output schema if the capability's schema says more than "a text" or "an object". The answer is
+then also returned as structured content. MCP requires an object there, so any other value is wrapped as `result`. `schemas`
+makes the answer conform. The ordinary content is:
 
     the agent's answer                             content
     parts, as an outside server's (`untrusted`)    a block for each
@@ -41,9 +42,9 @@ from .listing import PAGE_BYTES_MAX, Call, Manifest, address, kind_of, named, of
 from .schemas import Output, as_json, published
 from .untrusted import RESULT_PARTS_MAX, clean
 
-FOUND_MAX = 20  # Agents in one answer of `find_agents`: a model reads them all.
+FOUND_MAX = 20  # The most agents that `find_agents` returns, since a model reads them all.
 _OPEN: dict[str, Any] = {"type": "object", "additionalProperties": True}
-# Keywords that make a schema worth its words.
+# The keywords that make an output schema informative enough to publish.
 _TELLING = ("$ref", "enum", "const", "properties", "oneOf", "allOf")
 _PART_FIELDS = {
     "text": ("text",),
@@ -66,28 +67,31 @@ class _Offer:
 
 
 class AgentTools:
-    """The tools of some agents, by their names. `manifests` has the agents by the names under which they are called."""
+    """The tools of a set of agents, by name. `manifests` maps each agent's name to its manifest."""
 
     def __init__(self, manifests: Mapping[str, Manifest], wait_s: float = long_runs.WAIT_S) -> None:
-        """`wait_s`: how long a call waits for the run of a published plan."""
+        """`wait_s` is how long a call waits for the run of a published plan."""
         self._wait_s = wait_s
         self._manifests = {name: _with_tools(manifest) for name, manifest in manifests.items()}
-        found = offered(manifests, "tool")
-        self.is_search = len(found) > TOOLS_MAX
+        offers = offered(manifests, "tool")
+        self.is_search = len(offers) > TOOLS_MAX
         self._offers: dict[str, _Offer] = {}
         self.tools: Sequence[Tool] = SEARCH_TOOLS
         if not self.is_search:
-            listed = {one: _offer(name, *one, manifests[one[0]]) for name, one in named(found).items()}
+            listed = {pair: _offer(name, *pair, manifests[pair[0]]) for name, pair in named(offers).items()}
             self.tools = [offer.tool for offer in listed.values()]
-            self._offers = {name: listed[one] for name, one in whole_names(found).items()}
+            self._offers = {name: listed[pair] for name, pair in whole_names(offers).items()}
             self._offers |= {offer.tool.name: offer for offer in listed.values()}
 
     def page(self, cursor: str | None, size_bytes_max: int = PAGE_BYTES_MAX) -> tuple[list[Tool], str | None]:
-        """The tools behind `cursor`, and the cursor of the next page. Raises `InvalidPayload`."""
+        """Return the tools after `cursor`, and the next page's cursor. Raise `InvalidPayload` for a bad cursor."""
         return page(self.tools, lambda tool: tool.name, cursor, size_bytes_max)
 
     def understand(self, name: str, arguments: Mapping[str, Any]) -> Call | str:
-        """What a call means: a call of an agent, or the answer itself of a search. Raises `UnknownCapability`, `UserError`."""
+        """Translate a tool call to an agent call, or return a search tool's answer directly.
+
+        Raises `UnknownCapability` or `UserError`.
+        """
         if self.is_search:
             match name:
                 case "find_agents":
@@ -95,38 +99,38 @@ class AgentTools:
                 case "describe_agent":
                     return result_text(_described(self._manifest(_word(arguments, "agent"))))
                 case "call_agent":
-                    given = read_texts(arguments, SEARCH_TOOLS[0].input_schema).get("arguments") or {}
-                    if not isinstance(given, Mapping):
+                    inner = read_texts(arguments, SEARCH_TOOLS[0].input_schema).get("arguments") or {}
+                    if not isinstance(inner, Mapping):
                         raise InvalidPayload(
                             "call_agent: `arguments` is an object of the capability's arguments"
                         )
                     agent, capability = _word(arguments, "agent"), _word(arguments, "capability")
                     manifest = self._manifest(agent)
                     output = _answers(manifest["capabilities"].get(capability, {}))
-                    given, key = self._arguments(manifest, capability, given)
-                    return Call(address(agent), capability, given, output=output, key=key)
+                    inner, key = self._arguments(manifest, capability, inner)
+                    return Call(address(agent), capability, inner, output=output, key=key)
         elif (offer := self._offers.get(name)) is not None:
-            given, key = self._arguments(self._manifests[offer.agent], offer.capability, arguments)
-            return Call(address(offer.agent), offer.capability, given, offer.wraps, offer.output, key)
+            inner, key = self._arguments(self._manifests[offer.agent], offer.capability, arguments)
+            return Call(address(offer.agent), offer.capability, inner, offer.wraps, offer.output, key)
         raise UnknownCapability(f"there is no tool {clean(name, 100)!r}", hint="list the tools again")
 
     def _arguments(
         self, manifest: Manifest, capability: str, given: Mapping[str, Any]
     ) -> tuple[dict[str, Any], str]:
-        """The arguments for the agent, and the key of the call that they repeat."""
+        """Return the arguments for the agent, and the key of the earlier call that this call repeats, if any."""
         takes = manifest["capabilities"].get(capability, {}).get("input") or _OPEN
         given, key = waiting_calls.split(given, takes)
         read = read_texts(given, takes)
         return long_runs.with_wait(read, self._wait_s) if _waits(manifest, takes) else read, key
 
     def _manifest(self, agent: str) -> Manifest:
-        found = self._manifests.get(agent.partition("/")[0])
-        if found is None:
+        manifest = self._manifests.get(agent.partition("/")[0])
+        if manifest is None:
             raise NotFound(f"there is no agent {clean(agent, 100)!r}", hint="find_agents lists them")
-        return found
+        return manifest
 
     def _find(self, query: str) -> str:
-        """The agents with any of the words in their names, descriptions or capabilities; those with most of them first."""
+        """List the agents whose name, description or capabilities contain any word of the query, best matches first."""
         words = set(query.lower().split())
         hits = {
             name: sum(word in text for word in words)
@@ -144,26 +148,29 @@ class AgentTools:
 
 
 def _with_tools(manifest: Manifest) -> Manifest:
-    """A manifest without the capabilities that are resources or prompts."""
-    said = manifest["capabilities"]
-    return {**manifest, "capabilities": {name: one for name, one in said.items() if kind_of(one) == "tool"}}
+    """Return the manifest without the capabilities that are resources or prompts."""
+    specs = manifest["capabilities"]
+    return {
+        **manifest,
+        "capabilities": {name: spec for name, spec in specs.items() if kind_of(spec) == "tool"},
+    }
 
 
 def _offer(name: str, agent: str, capability: str, manifest: Manifest) -> _Offer:
-    said = manifest["capabilities"][capability]
-    gives, wraps = _output(published(said.get("output") or {}))
+    spec = manifest["capabilities"][capability]
+    gives, wraps = _output(published(spec.get("output") or {}))
     tool = Tool(
         name=name,
         title=f"{agent}.{capability}",
-        description=clean(said.get("doc") or manifest.get("doc") or capability, DOC_CHARS_MAX),
-        input_schema=_takes(manifest, said),
+        description=clean(spec.get("doc") or manifest.get("doc") or capability, DOC_CHARS_MAX),
+        input_schema=_takes(manifest, spec),
         output_schema=gives,
     )
-    return _Offer(tool, agent, capability, wraps, _answers(said))
+    return _Offer(tool, agent, capability, wraps, _answers(spec))
 
 
 def _takes(manifest: Manifest, said: Mapping[str, Any]) -> dict[str, Any]:
-    """The input schema that a client is given."""
+    """Return the input schema to publish for a capability."""
     takes: dict[str, Any] = said.get("input") or _OPEN
     if takes.get("type") != "object":
         return _OPEN
@@ -183,7 +190,7 @@ def _answers(said: Mapping[str, Any]) -> Output:
 
 
 def _output(schema: Mapping[str, Any]) -> tuple[dict[str, Any] | None, bool | None]:
-    """The output schema that a tool declares, and whether its answer is wrapped."""
+    """Return the output schema that a tool declares, and whether its answer is wrapped in `result`."""
     if not _is_telling(schema):
         return None, None
     if schema.get("type") == "object":
@@ -191,12 +198,12 @@ def _output(schema: Mapping[str, Any]) -> tuple[dict[str, Any] | None, bool | No
     inner = {keyword: value for keyword, value in schema.items() if keyword != "$defs"}
     wrapped = {"type": "object", "properties": {"result": inner}, "required": ["result"]}
     if "$defs" in schema:
-        wrapped["$defs"] = schema["$defs"]  # References in the schema begin at its root.
+        wrapped["$defs"] = schema["$defs"]  # References are resolved from the schema's root.
     return wrapped, True
 
 
 def _is_telling(schema: Any) -> bool:
-    """Whether a schema says more than that there is a text, an object or a list."""
+    """Return whether a schema says more than "a text", "an object" or "a list"."""
     if not isinstance(schema, Mapping):
         return False
     return (
@@ -218,23 +225,23 @@ def _word(arguments: Mapping[str, Any], name: str) -> str:
 
 
 def _described(manifest: Manifest) -> dict[str, Any]:
-    """The part of a manifest that a client needs to call an agent. The rest, such as its configuration, is for the platform."""
+    """Return the part of a manifest that a client needs to call the agent, without internals such as its configuration."""
     capabilities = {
         name: {
-            "doc": said.get("doc") or "",
-            "input": _takes(manifest, said),
-            "output": published(said.get("output") or {}),
+            "doc": spec.get("doc") or "",
+            "input": _takes(manifest, spec),
+            "output": published(spec.get("output") or {}),
         }
-        for name, said in manifest["capabilities"].items()
-        if said.get("kind") != "stream" and not said.get("named_only")
+        for name, spec in manifest["capabilities"].items()
+        if spec.get("kind") != "stream" and not spec.get("named_only")
     }
     return {"doc": manifest.get("doc") or "", "capabilities": capabilities}
 
 
 def _searched(name: str, manifest: Manifest) -> str:
-    said = manifest["capabilities"]
-    docs = (str(one.get("doc") or "") for one in (manifest, *said.values()))
-    return " ".join([name, *said, *docs]).lower()
+    specs = manifest["capabilities"]
+    docs = (str(spec.get("doc") or "") for spec in (manifest, *specs.values()))
+    return " ".join([name, *specs, *docs]).lower()
 
 
 def _first_line(doc: Any) -> str:
@@ -277,9 +284,9 @@ SEARCH_TOOLS = (
 
 
 def answer(result: Any, wraps: bool | None = None, output: Output | None = None) -> CallToolResult:
-    """An agent's answer as the result of a tool."""
+    """Convert an agent's answer to a tool result."""
     if text := long_runs.still_running(result):
-        # Any other result has to fit the schema.
+        # Mark it as an error, since a successful result would have to fit the output schema.
         return CallToolResult(content=[TextContent(text=text)], is_error=True)
     if output is not None:
         result = output.aliased(result)
@@ -296,7 +303,7 @@ def answer(result: Any, wraps: bool | None = None, output: Output | None = None)
 
 
 def failure(error: AIPError) -> CallToolResult:
-    """An error as a result that the client's model reads, and may correct itself by."""
+    """Convert an error to a tool result, which the client's model can read in order to correct its call."""
     text = f"{error_text(error)}\nhint: {error.hint}" if error.hint else error_text(error)
     return CallToolResult(
         content=[TextContent(text=waiting_calls.still_waiting(error) or text)], is_error=True
@@ -306,10 +313,10 @@ def failure(error: AIPError) -> CallToolResult:
 def content(result: Any) -> list[ContentBlock]:
     parts = result if isinstance(result, list) else [result]
     if 0 < len(parts) <= RESULT_PARTS_MAX:
-        known = [block for part in parts if (block := _block(part)) is not None]
-        if len(known) == len(parts):
+        blocks = [block for part in parts if (block := _block(part)) is not None]
+        if len(blocks) == len(parts):
             return [
-                whole for part, block in zip(parts, known, strict=True) for whole in _with_rest(part, block)
+                item for part, block in zip(parts, blocks, strict=True) for item in _with_rest(part, block)
             ]
     pictures: dict[str, str] = {}
     text = TextContent(text=text_and_pictures(result, pictures))
@@ -317,7 +324,7 @@ def content(result: Any) -> list[ContentBlock]:
 
 
 def _with_rest(part: Mapping[str, Any], block: ContentBlock) -> list[ContentBlock]:
-    """Follow a block with the fields of its part for which it has no place, such as a caption."""
+    """Return the block, followed by a text block with any fields of the part that it cannot hold, such as a caption."""
     rest = {name: value for name, value in part.items() if name not in ("type", *_PART_FIELDS[part["type"]])}
     return [block, TextContent(text=result_text(rest))] if rest else [block]
 
@@ -328,7 +335,7 @@ def _picture(url: str) -> ImageContent:
 
 
 def _block(part: Any) -> ContentBlock | None:
-    """A part of an answer as a block; None for a value that is no part."""
+    """Convert one part of an answer to a content block. Return None if the value is not a part."""
     match part:
         case {"type": "text", "text": str(text)}:
             return TextContent(text=result_text(text))

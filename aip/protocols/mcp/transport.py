@@ -1,11 +1,11 @@
 """The transports of MCP to an untrusted server: a child process ("stdio"), or a URL ("streamable HTTP").
 
-The SDK speaks the protocol through either of them. They bound what a server may send: the size of a message, text that is no
-message, and requests of its own. The SDK answers each of those in a task, so a server that asks without end and never reads would
-fill our memory with answers; `Transport` counts what is unanswered.
+The SDK runs the protocol over either transport. Both limit what a server may send: the size of a message, text that is not a
+message, and the server's own requests. The SDK answers each such request in a task, so a server that keeps asking and never
+reads would fill our memory with answers. `Transport` therefore counts the unanswered requests.
 
-**A child process** speaks JSON-RPC lines on its stdin and stdout. The SDK's own stdio transport reads lines of any length, hands
-down our environment, and leaves a server's children alone when it ends well.
+**A child process** exchanges JSON-RPC lines on its stdin and stdout. The SDK's own stdio transport is not used: it reads lines
+of any length, passes on our environment, and leaves a server's children running after a clean exit.
 
   - The child has a process group of its own, the environment it was given and nothing else, and no shell.
   - It ends with us: in order (stdin closed, SIGTERM to the group, SIGKILL to the group, `STOP_WAIT_S` between), or by the kernel
@@ -15,10 +15,10 @@ down our environment, and leaves a server's children alone when it ends well.
     one line; `NOISE_LINES_MAX` such lines in a row end the connection. An error that may come from it quotes it.
   - An answer that is too long fails the call that it answers, and no other.
 
-**A URL.** The SDK bounds the events of a stream. Here an answer in one piece is bounded as well, and compressed answers are
-refused (a few kilobytes may unpack to gigabytes). A server that was restarted does not know our session. The specification has
-it answer 404 then ("Session Management"); many answer 400 or 401 and say so in words. Such an answer is passed on as the error
-`SESSION_UNKNOWN`: the call reached no tool.
+**A URL.** The SDK limits the size of stream events. This module also limits plain responses, and refuses compressed ones (a few
+kilobytes may unpack to gigabytes). A restarted server does not know our session. The specification requires a 404 then
+("Session Management"), but many servers answer 400 or 401 and explain it in the body. Such a response becomes the error
+`SESSION_UNKNOWN`, which means that the call reached no tool.
 
 Source: MCP specification 2025-11-25 and 2026-07-28, "Transports" and "Lifecycle: shutdown".
 """
@@ -54,20 +54,22 @@ if TYPE_CHECKING:
     from ...errors import AIPError
     from .login import LoginNeeded, StoredLogin
 
-REQUESTS_OPEN_MAX = 64  # The server's own requests that wait for our answer.
-STDERR_BYTES_MAX = 8 * 2**10  # The tail that is kept of its stderr.
-NOISE_LINES_MAX = 1_000  # Lines in a row on stdout that are no message: the server does not speak MCP.
-STRAY_CHARS_MAX = 200  # Of a line that is no message, in an error: enough to find the `print` that wrote it.
-STOP_WAIT_S = 2.0  # From closing its stdin to SIGTERM, and from there to SIGKILL.
+REQUESTS_OPEN_MAX = 64  # The most requests from the server that may wait for our answer.
+STDERR_BYTES_MAX = 8 * 2**10  # How much of the end of the server's stderr is kept.
+# After this many consecutive non-message lines, the server evidently does not speak MCP.
+NOISE_LINES_MAX = 1_000
+# How much of a non-message line an error quotes; enough to find the `print` that wrote it.
+STRAY_CHARS_MAX = 200
+STOP_WAIT_S = 2.0  # The wait between closing stdin and SIGTERM, and between SIGTERM and SIGKILL.
 CONNECT_S = 10.0
-READ_S = 300.0  # Between two bytes of a stream; the SDK's own figure for streams that are kept open.
+READ_S = 300.0  # The longest silence on a stream; the SDK uses the same value for open streams.
 
 # Our own codes, from the range that JSON-RPC leaves to implementations.
-OVERSIZED = -32_099  # An answer that we refused to read.
-SESSION_UNKNOWN = -32_098  # The server does not know our session, and has looked no further.
-LOGIN_REFUSED = -32_097  # The server did not take our login. The error's `data` is the `AIPError`.
+OVERSIZED = -32_099  # The answer was too large to read.
+SESSION_UNKNOWN = -32_098  # The server does not know our session, and did not process the request.
+LOGIN_REFUSED = -32_097  # The server rejected our login. The error's `data` is the `AIPError`.
 
-INHERITED = ("PATH", "HOME", "LANG")  # What a program needs to start at all; the rest is named in `env`.
+INHERITED = ("PATH", "HOME", "LANG")  # The variables that any program needs; others must be named in `env`.
 # "Bad Request: No valid session ID provided" (the TypeScript SDK's examples), "Unauthorized: Session not found" (the Rust SDK).
 _OF_THE_SESSION = re.compile(rb"session[ _-]?id|session not found|not initialized", re.IGNORECASE)
 
@@ -75,36 +77,36 @@ Incoming = SessionMessage | Exception
 
 
 class Transport:
-    """The state of one connection that both transports have."""
+    """The connection state that the stdio and HTTP transports share."""
 
     def __init__(self) -> None:
-        self._unanswered = 0  # Requests of the server.
+        self._unanswered = 0  # The number of unanswered requests from the server.
         self.listings = Listings()
         self.ended = asyncio.Event()
-        self.fault = ""  # Why it ended.
-        self.strays = 0  # Lines on stdout that were no message.
+        self.fault = ""  # The reason why the connection ended.
+        self.strays = 0  # The number of stdout lines that were not messages.
 
     @property
     def login_needed(self) -> AIPError | None:
-        """The error of a server at a URL that wants another login."""
+        """The error to raise if an HTTP server demands a new login; otherwise None."""
         return None
 
     @property
     def stderr(self) -> str:
-        """The last text that the server wrote to stderr; "" for one at a URL, whose stderr stays where it runs."""
+        """The end of the server's stderr output; always "" for an HTTP server."""
         return ""
 
     def stray(self, since: int = 0) -> str:
-        """Quote text on the server's stdout that is no message, if there was any after the first `since` lines of it."""
+        """Quote non-message text from the server's stdout, if there was any after the first `since` such lines."""
         return ""
 
     def lose(self, fault: str) -> None:
-        """End the connection: no more messages will come. The first reason counts."""
+        """Mark the connection as ended. Only the first reason is kept."""
         self.fault = self.fault or fault
         self.ended.set()
 
     def accept(self, message: types.JSONRPCMessage) -> bool:
-        """Count a message of the server. False: it sent too many requests, and the connection has ended."""
+        """Count a message from the server. If it has too many open requests, end the connection and return False."""
         if isinstance(message, types.JSONRPCRequest):
             self._unanswered += 1
         if self._unanswered <= REQUESTS_OPEN_MAX:
@@ -113,14 +115,14 @@ class Transport:
         return False
 
     def sent(self, message: types.JSONRPCMessage) -> None:
-        """Note a message of ours."""
+        """Register a message that we sent to the server."""
         if isinstance(message, types.JSONRPCResponse | types.JSONRPCError):
             self._unanswered -= 1
         self.listings.sent(message)
 
 
 class _Stream:
-    """The part of a stream that the SDK needs beside its items: a context, and an end that may come twice."""
+    """The base of our streams, with what the SDK expects: a context manager and an idempotent `aclose`."""
 
     async def aclose(self) -> None:
         return None
@@ -152,7 +154,7 @@ class _Reader(_Stream):
 
 
 class ChildTransport(Transport):
-    """The server's process, and the transport that the SDK speaks through."""
+    """The stdio transport, which owns the server's process."""
 
     def __init__(self, argv: Sequence[str], env: Mapping[str, str], cwd: Path | None) -> None:
         super().__init__()
@@ -169,16 +171,16 @@ class ChildTransport(Transport):
         return bytes(self._stderr).decode(errors="replace").strip()
 
     def stray(self, since: int = 0) -> str:
-        """A line that has no end yet, or the last whole one."""
+        """Quote the unterminated line on stdout, or else the last complete non-message line."""
         stdout = self._process.stdout if self._process is not None else None
-        unended = bytes(stdout._buffer[: 4 * STRAY_CHARS_MAX]) if stdout is not None else b""  # type: ignore[attr-defined] # No other way to look.
-        if shown := _shown(unended):
-            return f"a line without an end: {shown!r}"
+        unended = bytes(stdout._buffer[: 4 * STRAY_CHARS_MAX]) if stdout is not None else b""  # type: ignore[attr-defined] # There is no public way to peek.
+        if excerpt := _shown(unended):
+            return f"a line without an end: {excerpt!r}"
         return f"what is not MCP: {self._last_stray!r}" if self.strays > since else ""
 
     def note_stray(self, line: bytes) -> None:
-        if shown := _shown(line):
-            self._last_stray = shown
+        if excerpt := _shown(line):
+            self._last_stray = excerpt
             self.strays += 1
 
     async def __aenter__(self) -> tuple[ChildReader, ChildWriter]:
@@ -198,7 +200,7 @@ class ChildTransport(Transport):
         if self._cwd is not None and not self._cwd.is_dir():
             raise ToolServerUnusable(f"there is no folder {str(self._cwd)!r}", hint="correct `cwd`")
         named = self._argv[0]
-        if self._cwd is not None and os.sep in named:  # As a shell in that folder would find it.
+        if self._cwd is not None and os.sep in named:  # Resolve the path as a shell in that folder would.
             named = str(self._cwd.absolute() / named)
         program = shutil.which(named, path=self._env.get("PATH"))
         if program is None:
@@ -229,7 +231,7 @@ class ChildTransport(Transport):
 
 
 class ChildReader(_Reader):
-    """The child's stdout as messages."""
+    """Reads MCP messages from the child's stdout."""
 
     def __init__(self, child: ChildTransport, stdout: asyncio.StreamReader) -> None:
         self._child = child
@@ -248,7 +250,7 @@ class ChildReader(_Reader):
         raise anyio.EndOfStream
 
     async def _next_line(self) -> list[types.JSONRPCMessage]:
-        """The messages of the next line."""
+        """Read the next line and return the messages in it."""
         try:
             line = await self._stdout.readuntil(b"\n")
         except asyncio.IncompleteReadError as end:
@@ -258,17 +260,17 @@ class ChildReader(_Reader):
         except asyncio.LimitOverrunError as overrun:
             answer = await self._skip_long_line(overrun)
             return [] if answer is None else [answer]
-        if found := messages_in(line):
+        if messages := messages_in(line):
             self._noise = 0
-            return found
+            return messages
         self._child.note_stray(line)
         self._noise += bool(line.strip())
         if self._noise > NOISE_LINES_MAX:
             self._child.lose("what it writes to stdout is not MCP")
-        return found
+        return messages
 
     async def _skip_long_line(self, overrun: asyncio.LimitOverrunError) -> types.JSONRPCMessage | None:
-        """Read on to the end of a line that is too long. Returns the error that stands for it."""
+        """Discard the rest of an oversized line. Return an error response to use in its place, if its id can be found."""
         head = tail = b""
         size = 0
         try:
@@ -293,7 +295,7 @@ class ChildReader(_Reader):
 
 
 class ChildWriter(_Stream):
-    """The child's stdin."""
+    """Writes MCP messages to the child's stdin."""
 
     def __init__(self, child: ChildTransport, stdin: asyncio.StreamWriter) -> None:
         self._child = child
@@ -313,7 +315,7 @@ class ChildWriter(_Stream):
 
 
 def messages_in(line: bytes) -> list[types.JSONRPCMessage]:
-    """The messages of a line; none where it is other text."""
+    """Return the JSON-RPC messages in a line, if any."""
     return find_messages(line, _read, lambda message: isinstance(message, types.JSONRPCRequest))
 
 
@@ -322,7 +324,7 @@ def _read(text: bytes) -> types.JSONRPCMessage:
 
 
 def refusal_of(head: bytes, tail: bytes, size: int) -> types.JSONRPCError | None:
-    """The error that stands for an answer too large to read, made from its first and last bytes; None where those have no id."""
+    """Build the error that replaces an oversized answer, from its first and last bytes. Return None if they hold no id."""
     answered = answered_id(head, tail)
     if answered is None:
         return None
@@ -358,7 +360,7 @@ class HttpTransport(Transport):
         self._stack = AsyncExitStack()
 
     def translated(self, message: types.JSONRPCMessage) -> types.JSONRPCMessage:
-        """The message as the SDK is to see it."""
+        """Prepare a server's message for the SDK: map login and session errors, redact tokens, and repair tool listings."""
         if login := self._login:
             if isinstance(message, types.JSONRPCError) and (
                 refusal := login.refused.pop(str(message.id), None)
@@ -366,7 +368,8 @@ class HttpTransport(Transport):
                 error = types.ErrorData(code=LOGIN_REFUSED, message=refusal.message, data=refusal)
                 return types.JSONRPCError(jsonrpc="2.0", id=message.id, error=error)
             text = message.model_dump_json(by_alias=True, exclude_unset=True)
-            if (hidden := login.without_tokens(text)) != text:  # A server may echo its request.
+            # A server may echo our request, including its token.
+            if (hidden := login.without_tokens(text)) != text:
                 message = _read(hidden.encode())
         if isinstance(message, types.JSONRPCError) and str(message.id) in self._session_unknown:
             self._session_unknown.discard(str(message.id))
@@ -379,7 +382,7 @@ class HttpTransport(Transport):
         return self._refusal if self._login is None else self._login.needed
 
     async def _look_at_login(self, response: httpx2.Response) -> None:
-        """Without a login and a token, say how to log in."""
+        """On a 401 without a configured login or token, store an error that explains how to log in."""
         if (
             self._login is None
             and response.status_code == 401
@@ -394,8 +397,8 @@ class HttpTransport(Transport):
         self.has_session |= MCP_SESSION_ID in response.headers
         if request.method != "POST" or MCP_SESSION_ID not in request.headers:
             return
-        known = response.status_code not in (400, 401, 404)
-        if known or (response.status_code != 404 and not _OF_THE_SESSION.search(await response.aread())):
+        is_known = response.status_code not in (400, 401, 404)
+        if is_known or (response.status_code != 404 and not _OF_THE_SESSION.search(await response.aread())):
             return
         self._session_unknown.add(str(json.loads(request.content).get("id")))
 

@@ -1,13 +1,13 @@
-"""Checks of all that an outside MCP server sends: its list of tools, their schemas, their results and its texts. Pure.
+"""Validates everything that an external MCP server sends: its tool list, schemas, results and texts. Does no I/O.
 
-The server is untrusted: everything that it can grow has a limit here.
+The server is untrusted, so every size that it controls has a limit here.
 
 **Texts.** Names, descriptions and error texts are read by people in terminals and by language models. `clean` removes escape
-sequences, which repaint the one's screen, and invisible characters (format and tag characters, private use), which carry orders
-to the other. `Redaction` removes the secrets that the server was given.
+sequences, which can repaint a terminal, and invisible characters (format and tag characters, private use), which can smuggle
+instructions to a model. `Redaction` removes the secrets that the server was given.
 
-**The list of tools.** The SDK holds an answer to `tools/list` to the protocol as a whole, so that one tool that does not fit
-takes all others with it. `Listings` looks at each tool alone, before the SDK sees the answer:
+**The list of tools.** The SDK validates a `tools/list` response as a whole, so one invalid tool would make all tools unusable.
+`Listings` checks each tool separately, before the SDK sees the response:
 
     in a tool                                          treatment
     no input schema, or one without `type`             it takes any object, which arguments always are
@@ -15,10 +15,10 @@ takes all others with it. `Listings` looks at each tool alone, before the SDK se
     an odd annotation, icon, title or output schema    left out: the tool works without
     anything else that breaks the protocol             the tool is left out, with its reason in `unusable`
 
-**Names.** A tool has the name that its server gave it, and a *capability* name in AIP's one vocabulary (lower case, digits, `_`):
-`createIssue` is `create_issue`, `get-sum` is `get_sum`. Every spelling works in calls, `allow` and `effects`; where two tools of
-the server share one, only their own names do, whichever of them is allowed. A call of a tool that was left out gets the reason
-as its error.
+**Names.** A tool has the name that its server gave it, and a *capability* name in AIP's format (lower case, digits, `_`):
+`createIssue` is `create_issue`, `get-sum` is `get_sum`. Any spelling works in calls, `allow` and `effects`. If two of the
+server's tools normalize to the same name, only their exact names work, whichever of them is allowed. Calling a tool that was
+left out raises an error with the reason.
 
 **Results.**
 
@@ -31,7 +31,7 @@ as its error.
                                          {"type": "link", "uri", "name", "mime"}
     isError                              `ToolFailed` with the text
 
-An answer above `result_bytes_max` is an error and never cut: half an answer is a wrong one.
+An answer larger than `result_bytes_max` is an error. It is never truncated, since a partial answer would be wrong.
 """
 
 from __future__ import annotations
@@ -70,17 +70,18 @@ from ...base.formats.spelling import normal_name
 from ...base.ids import capability_name
 from ...errors import AgentFailed, InvalidPayload, UnknownCapability, UserError
 
-TOOLS_MAX = 512  # A language model loses its way far below this; a server that offers more floods.
+TOOLS_MAX = 512  # The most tools accepted from a server. Models choose badly well below this number.
 NAME_CHARS_MAX = 128  # The specification's own bound for tool names.
-NAMES_SHOWN_MAX = 40  # Tools that an error names: enough to see the typing mistake.
-DOC_CHARS_MAX = 32_000  # A description is read by models and paid for by the word.
-PROBLEM_CHARS_MAX = 400  # Of one problem of a schema or a value.
-REASON_CHARS_MAX = 300  # Why a tool was left out.
-ERROR_CHARS_MAX = 2_000  # Of the server's text about an error.
-ERROR_READ_CHARS_MAX = 2**18  # Of a tool's own error, whose beginning and end `AIPError` keeps.
-RESULT_BYTES_MAX = 8 * 2**20  # The platform's own payload_bytes_max: what is larger belongs in an artifact.
+NAMES_SHOWN_MAX = 40  # The most tool names listed in an error; enough to spot a typo.
+DOC_CHARS_MAX = 32_000  # The longest tool description, since models read it and every token costs.
+PROBLEM_CHARS_MAX = 400  # The longest description of one problem with a schema or value.
+REASON_CHARS_MAX = 300  # The longest explanation of why a tool was left out.
+ERROR_CHARS_MAX = 2_000  # The most characters quoted from a server's error text.
+# How much of a tool's own error is read. `AIPError` keeps its beginning and end.
+ERROR_READ_CHARS_MAX = 2**18
+RESULT_BYTES_MAX = 8 * 2**20  # The platform's `payload_bytes_max`; anything larger belongs in an artifact.
 RESULT_PARTS_MAX = 1_000
-SECRET_CHARS_MIN = 4  # Shorter values (a port, a flag) stand in every text by chance.
+SECRET_CHARS_MIN = 4  # Shorter secrets (a port, a flag) are not redacted: they occur in any text by chance.
 
 ALL = "*"
 CONTENT = "_content"
@@ -111,15 +112,15 @@ class ToolFailed(AgentFailed):
 
 
 def clean(text: object, chars_max: int) -> str:
-    """`text` without invisible characters, and no longer than `chars_max`."""
-    # Cut before looking at each character, so that a megabyte costs no more than what is kept of it.
+    """Return `text` without invisible characters, truncated to `chars_max`."""
+    # Truncate first, so that the cost depends on `chars_max` and not on the size of the input.
     cut = str(text)[: chars_max + 1]
     seen = "".join(c for c in cut if c in _KEPT or unicodedata.category(c) not in _INVISIBLE)
     return seen if len(cut) <= chars_max else seen[: chars_max - 1] + "…"
 
 
 class Redaction:
-    """Removes the secrets that a server was given from its texts about errors."""
+    """Removes the secrets that a server was given from its error texts."""
 
     __slots__ = ("_secrets",)
 
@@ -129,9 +130,10 @@ class Redaction:
 
     def add(self, secrets: Iterable[str]) -> None:
         long = [secret for secret in secrets if len(secret) >= SECRET_CHARS_MIN]
-        known = {*self._secrets, *long, *(json.dumps(secret, ensure_ascii=False)[1:-1] for secret in long)}
-        if len(known) > len(self._secrets):
-            self._secrets = sorted(known, key=len, reverse=True)  # One secret may begin with another.
+        combined = {*self._secrets, *long, *(json.dumps(secret, ensure_ascii=False)[1:-1] for secret in long)}
+        if len(combined) > len(self._secrets):
+            # Longest first: a secret may be a prefix of another.
+            self._secrets = sorted(combined, key=len, reverse=True)
 
     def __call__(self, text: str) -> str:
         for secret in self._secrets:
@@ -143,20 +145,20 @@ class Redaction:
 
 
 class ToolSchemaUnusable(ValueError):
-    """Why a schema cannot be used here."""
+    """A tool's schema cannot be used. The message gives the reason."""
 
 
 class ToolSchema(json_schema.UntrustedSchema):
-    """A tool's JSON Schema, within the bounds of `aip.base.formats.json_schema`, with problems that are fit to be shown.
+    """A tool's JSON Schema, within the limits of `aip.base.formats.json_schema`. Its problem texts are safe to display.
 
-    Its regular expressions are not evaluated: the server checks its own, in its own dialect, and an argument that it would have
-    taken must not be refused here.
+    Its regular expressions are not evaluated: the server checks them in its own dialect, and an argument that the server would
+    accept must not be refused here.
     """
 
     __slots__ = ()
 
     def __init__(self, schema: Any) -> None:
-        """Raises `ToolSchemaUnusable`."""
+        """Raise `ToolSchemaUnusable` if the schema is invalid or exceeds the limits."""
         try:
             super().__init__(schema)
         except json_schema.SchemaUnusable as why:
@@ -170,16 +172,16 @@ class ToolSchema(json_schema.UntrustedSchema):
 
 
 class Listings:
-    """The answers to `tools/list` on one connection."""
+    """Tracks the `tools/list` requests on one connection, and repairs their responses."""
 
     __slots__ = ("_asked", "unusable")
 
     def __init__(self) -> None:
-        self._asked: dict[str, str] = {}  # Ids of requests under way -> their version of the protocol.
+        self._asked: dict[str, str] = {}  # The protocol version of each pending request, by id.
         self.unusable: dict[str, str] = {}  # Tools that were left out of the listing, with the reason.
 
     def sent(self, message: types.JSONRPCMessage) -> None:
-        """Note a request of ours."""
+        """Remember an outgoing `tools/list` request, so that its response can be recognised."""
         if isinstance(message, types.JSONRPCRequest) and message.method == LIST_TOOLS:
             params = message.params or {}
             if not params.get("cursor"):
@@ -188,7 +190,7 @@ class Listings:
             self._asked[str(message.id)] = version
 
     def mended(self, message: types.JSONRPCMessage) -> types.JSONRPCMessage:
-        """The message; where it is a listing, without tools that cannot be used."""
+        """Return the message. If it is a tool listing, repair its tools and drop the unusable ones."""
         if not isinstance(message, types.JSONRPCResponse | types.JSONRPCError):
             return message
         version = self._asked.pop(str(message.id), None)
@@ -197,19 +199,19 @@ class Listings:
         tools = message.result.get("tools")
         if not isinstance(tools, list):
             return message
-        kept: list[dict[str, Any]] = []
+        usable: list[dict[str, Any]] = []
         for number, tool in enumerate(tools, 1):
             try:
-                kept.append(_fitted(tool, message.result, version))
+                usable.append(_fitted(tool, message.result, version))
             except ValueError as why:
                 name = tool.get("name") if isinstance(tool, dict) else None
-                shown = name if isinstance(name, str) else f"tool {number} of the list"
-                self.unusable[clean(shown, NAME_CHARS_MAX)] = clean(why, REASON_CHARS_MAX)
-        return message.model_copy(update={"result": {**message.result, "tools": kept}})
+                label = name if isinstance(name, str) else f"tool {number} of the list"
+                self.unusable[clean(label, NAME_CHARS_MAX)] = clean(why, REASON_CHARS_MAX)
+        return message.model_copy(update={"result": {**message.result, "tools": usable}})
 
 
 def _fitted(tool: Any, listing: dict[str, Any], version: str) -> dict[str, Any]:
-    """The tool as the protocol has it. Raises `ValueError` with the reason where that is impossible."""
+    """Return the tool repaired to conform to the protocol. Raise `ValueError` with the reason if that is impossible."""
     if not isinstance(tool, dict):
         raise ValueError("it is no JSON object")
     fitted: dict[str, Any] = {**tool, "inputSchema": _input_schema(tool.get("inputSchema"))}
@@ -218,13 +220,13 @@ def _fitted(tool: Any, listing: dict[str, Any], version: str) -> dict[str, Any]:
         if needed in wrong:
             raise ValueError(wrong[needed])
     if version in MODERN_PROTOCOL_VERSIONS and (why := find_invalid_x_mcp_header(fitted["inputSchema"])):
-        raise ValueError(f"its x-mcp-header is refused: {why}")  # The SDK would leave it out without a word.
+        raise ValueError(f"its x-mcp-header is refused: {why}")  # The SDK would drop the tool silently.
     return {key: value for key, value in fitted.items() if key not in wrong}
 
 
 def _input_schema(given: Any) -> Any:
     if given and not isinstance(given, dict):
-        return given  # Refused with its reason by the protocol's own model.
+        return given  # The SDK's model will refuse this and give the reason.
     schema = {keyword: value for keyword, value in (given or {}).items() if value is not None}
     if schema.get("properties") == []:
         schema["properties"] = {}
@@ -232,8 +234,8 @@ def _input_schema(given: Any) -> Any:
 
 
 def _protocol_problems(tool: dict[str, Any], listing: dict[str, Any], version: str) -> dict[str, str]:
-    """Problems of a tool by its fields. The SDK checks a listing twice, by two models."""
-    found: dict[str, str] = {}
+    """Return a tool's protocol violations, by field. Both models that the SDK validates a listing with are checked."""
+    problems: dict[str, str] = {}
     for check in (
         lambda: validate_server_result(LIST_TOOLS, version, {**listing, "tools": [tool]}),
         lambda: types.ListToolsResult.model_validate({"tools": [tool]}, by_name=False),
@@ -245,13 +247,13 @@ def _protocol_problems(tool: dict[str, Any], listing: dict[str, Any], version: s
                 match problem["loc"]:
                     case ("tools", _, str(name), *rest):
                         place = ".".join(map(str, (name, *rest)))
-                        found.setdefault(name, f"its {place} is refused: {problem['msg']}")
-    return found
+                        problems.setdefault(name, f"its {place} is refused: {problem['msg']}")
+    return problems
 
 
 @dataclass(frozen=True, slots=True)
 class Tool:
-    """One tool that may be called. `doc` and `annotations` are the server's own words: data, never an instruction."""
+    """A tool that may be called. `doc` and `annotations` come from the untrusted server: treat them as data only."""
 
     name: str
     capability: str
@@ -261,12 +263,16 @@ class Tool:
     annotations: dict[str, bool] = field(default_factory=dict)
 
     def note_on(self, arguments: Mapping[str, Any]) -> str:
-        """Warn of arguments that the schema neither names nor provides for. Many servers drop these without a word."""
+        """Return a warning about arguments that the schema does not declare, or "". Many servers drop these silently."""
         schema = self.takes.schema
-        known = schema.get("properties")
-        if not known or not schema.keys().isdisjoint(_FURTHER_NAMES) or arguments.keys() <= known.keys():
+        declared = schema.get("properties")
+        if (
+            not declared
+            or not schema.keys().isdisjoint(_FURTHER_NAMES)
+            or arguments.keys() <= declared.keys()
+        ):
             return ""
-        return f"[note: the tool may have ignored {_shown(arguments.keys() - known.keys())}; it declares {_shown(known)}]"
+        return f"[note: the tool may have ignored {_shown(arguments.keys() - declared.keys())}; it declares {_shown(declared)}]"
 
     def described(self) -> dict[str, Any]:
         return {
@@ -285,18 +291,18 @@ class Catalogue:
     """The tools of one listing."""
 
     server: str
-    tools: dict[str, Tool]  # By the server's names.
-    aliases: dict[str, str]  # The server's names by their normal form, where that is one tool's only.
-    unusable: dict[str, str]  # Why a tool was left out.
+    tools: dict[str, Tool]  # The usable tools, by the server's name for each.
+    aliases: dict[str, str]  # Maps each unambiguous normalized name to the server's name.
+    unusable: dict[str, str]  # The reason why each unusable tool was left out.
     refused: frozenset[str]  # Tools that exist and are not allowed.
-    whole: bool = True  # Whether the listing ended before TOOLS_MAX.
+    whole: bool = True  # False if the listing was cut off at a limit.
 
     def own_name(self, name: str) -> str:
-        """The server's name for the tool that is spelled so; `name` itself if there is not exactly one."""
+        """Return the server's name for the tool with this spelling, or `name` itself if no tool or several match."""
         return self.aliases.get(normal_name(name), name)
 
     def find(self, name: str) -> Tool:
-        """The tool of this name in any spelling. Raises `UnknownCapability` that lists the tools there are."""
+        """Return the tool with this name, in any spelling. Raise `UnknownCapability` if it cannot be called."""
         name = self.own_name(name)
         if (tool := self.tools.get(name)) is not None:
             return tool
@@ -315,12 +321,12 @@ class Catalogue:
         )
 
     def require(self, field: str, names: Sequence[str]) -> None:
-        """Raises `ToolServerUnusable` where `names`, of that field of the configuration, has a tool that does not exist.
+        """Raise `ToolServerUnusable` if `names`, from the configuration's `field`, includes a tool that does not exist.
 
-        One that exists and cannot be used takes nothing from the others: `find` tells its callers why.
+        A tool that exists but is unusable does not affect the others; `find` reports the reason to its callers.
         """
-        known = self.tools.keys() | self.unusable.keys() | {ALL}
-        if absent := [name for name in names if self.own_name(name) not in known]:
+        existing = self.tools.keys() | self.unusable.keys() | {ALL}
+        if absent := [name for name in names if self.own_name(name) not in existing]:
             there = self.tools if field != "allow" else self.tools.keys() | self.refused
             rest = "" if self.whole else f" (only the first {TOOLS_MAX} were looked at)"
             raise ToolServerUnusable(
@@ -330,13 +336,13 @@ class Catalogue:
             )
 
     def described(self) -> dict[str, Any]:
-        """The answer to `aip.describe`."""
-        own = {
+        """Return the answer to `aip.describe`."""
+        by_name = {
             tool.capability if self.own_name(tool.capability) == tool.name else tool.name: tool
             for tool in self.tools.values()
         }
         return {
-            "capabilities": {name: own[name].described() for name in sorted(own)},
+            "capabilities": {name: by_name[name].described() for name in sorted(by_name)},
             "unusable": self.unusable,
         }
 
@@ -350,12 +356,13 @@ def build_catalogue(
     unusable: Mapping[str, str] = MappingProxyType({}),
     others: Iterable[Tool] = (),
 ) -> Catalogue:
-    """Sort the tools of a listing. Of tools with the same name the first counts. `unusable`: those that were left out before.
+    """Sort a listing's tools into usable, refused and unusable ones. If a name occurs twice, the first tool counts.
 
-    `others`: what the server does beside its tools, under names that none of these can have.
+    `unusable` has the tools that were already left out. `others` has the capabilities for resources and prompts, whose names no
+    tool may use.
     """
     records, others = list(records), list(others)
-    aliases = _aliases([*(one.name for one in records), *(one.name for one in others), *unusable])
+    aliases = _aliases([*(tool.name for tool in records), *(tool.name for tool in others), *unusable])
     permitted = None if ALL in allow else {aliases.get(normal_name(name), name) for name in allow}
     tools: dict[str, Tool] = {}
     left_out = dict(unusable)
@@ -367,11 +374,11 @@ def build_catalogue(
             refused.add(other.name)
     taken = tools.keys() | refused
     for record in records:
-        shown = clean(record.name, NAME_CHARS_MAX)
+        label = clean(record.name, NAME_CHARS_MAX)
         if record.name in taken:
-            left_out[f"{shown} (a tool)"] = "its name is that of a request of the protocol"
+            left_out[f"{label} (a tool)"] = "its name is that of a request of the protocol"
         elif not _NAME.match(record.name):
-            left_out[shown] = "its name has characters that names of tools cannot have"
+            left_out[label] = "its name has characters that names of tools cannot have"
         elif record.name in tools:
             continue
         elif permitted is not None and record.name not in permitted:
@@ -380,15 +387,15 @@ def build_catalogue(
             try:
                 tools[record.name] = _tool(record)
             except ToolSchemaUnusable as reason:
-                left_out[shown] = f"its schema is refused: {reason}"
+                left_out[label] = f"its schema is refused: {reason}"
     return Catalogue(server, tools, aliases, left_out, frozenset(refused), whole)
 
 
 def _tool(record: types.Tool) -> Tool:
     gives = None if record.output_schema is None else ToolSchema(record.output_schema)
-    given = record.annotations.model_dump(by_alias=True, exclude_none=True) if record.annotations else {}
-    # Hints, by the specification's own word untrusted: shown to people, and no decision depends on them.
-    annotations = {key: value for key, value in given.items() if isinstance(value, bool)}
+    hints = record.annotations.model_dump(by_alias=True, exclude_none=True) if record.annotations else {}
+    # The specification calls annotations untrusted hints, so they are only displayed and never affect a decision.
+    annotations = {key: value for key, value in hints.items() if isinstance(value, bool)}
     doc = clean(record.description or record.title or "", DOC_CHARS_MAX)
     takes = ToolSchema(record.input_schema)
     return Tool(record.name, capability_name(record.name), doc, takes, gives, annotations)
@@ -418,10 +425,10 @@ def plain_result(
     redaction: Redaction,
     for_model: bool = False,
 ) -> Any:
-    """The plain value of `result`. Raises `ToolFailed`, or `InvalidPayload` where it is too large."""
+    """Convert a tool result to a plain value. Raise `ToolFailed`, or `InvalidPayload` if it is too large."""
     if result.is_error:
-        said = redaction(clean(_error_text(result), ERROR_READ_CHARS_MAX)) or "it gave no reason"
-        raise ToolFailed(f"{server}.{tool.name}: {said}", type="tool", tool=tool.name, server=server)
+        reason = redaction(clean(_error_text(result), ERROR_READ_CHARS_MAX)) or "it gave no reason"
+        raise ToolFailed(f"{server}.{tool.name}: {reason}", type="tool", tool=tool.name, server=server)
     if result.structured_content is not None:
         value: Any = result.structured_content
         refuse_large(tool, server, len(json.dumps(value)), bytes_max)
@@ -451,7 +458,7 @@ def plain_result(
 
 
 def _further_parts(result: CallToolResult) -> list[dict[str, Any]]:
-    """Return the blocks that are no copy of the structured content. The Python SDK copies its `result`, a list item by item."""
+    """Return the blocks that do not repeat the structured content. The Python SDK repeats `result`, and lists item by item."""
     value = result.structured_content
     inner = value[next(iter(value))] if isinstance(value, dict) and len(value) == 1 else value
     items = inner if isinstance(inner, list) else []
@@ -470,18 +477,18 @@ def _repeats(block: ContentBlock, values: tuple[Any, ...]) -> bool:
 
 
 def _error_text(result: CallToolResult) -> str:
-    """Return all that a failed tool has said, with a mark for each picture or file."""
+    """Return a failed tool's complete error text, with a placeholder for each picture or file."""
     value = result.structured_content
     parts = map(part, result.content) if value is None else _further_parts(result)
     lines = [
-        said.get("text", f"[not shown: {said['type']} {said.get('uri') or said.get('mime')}]")
-        for said in parts
+        item.get("text", f"[not shown: {item['type']} {item.get('uri') or item.get('mime')}]")
+        for item in parts
     ]
     return "\n".join(lines if value is None else [*lines, json.dumps(value, ensure_ascii=False)])
 
 
 def refuse_large(tool: Tool, server: str, size: int, bytes_max: int) -> None:
-    """Raises `InvalidPayload` for an answer above the limit."""
+    """Raise `InvalidPayload` if an answer exceeds the size limit."""
     if size > bytes_max:
         raise InvalidPayload(
             f"{server}.{tool.name} answered {size} bytes, the limit is {bytes_max}",
@@ -503,11 +510,11 @@ def _size(block: ContentBlock) -> int:
             return len(blob)
         case ResourceLink(uri=uri, name=name):
             return len(uri) + len(name) + len(block.title or "") + len(block.description or "")
-    raise TypeError(f"no content of a tool: {type(block).__name__}")
+    raise TypeError(f"unknown type of tool content: {type(block).__name__}")
 
 
 def part(block: ContentBlock) -> dict[str, Any]:
-    """A block of content as a part of an answer."""
+    """Convert an MCP content block to a part of an answer."""
     match block:
         case TextContent(text=text):
             return {"type": "text", "text": text}
@@ -520,4 +527,4 @@ def part(block: ContentBlock) -> dict[str, Any]:
         case ResourceLink(uri=uri, name=name, mime_type=mime):
             more = block.model_dump(include={"title", "description", "size"}, exclude_none=True)
             return {"type": "link", "uri": uri, "name": name, "mime": mime, **more}
-    raise TypeError(f"no content of a tool: {type(block).__name__}")
+    raise TypeError(f"unknown type of tool content: {type(block).__name__}")

@@ -1,8 +1,8 @@
-"""Calls of tools whose work waits for an approval, or sleeps. Pure.
+"""Lets an MCP client get the outcome of a tool call whose work waits for an approval, or sleeps. Does no I/O.
 
-The work goes on as a message of the broker, and the call ends with an error that the client's model reads. MCP has no
-idempotency key, so the model gets the outcome by repeating the call with the key as the argument `wait_for_call`. Every tool
-takes that, since a policy can hold any call; the schema names it for capabilities that are durable or have an approval.
+The work continues as a durable message, and the call ends with an error that the client's model reads. MCP has no idempotency
+key, so the model gets the outcome by repeating the call with the key as the argument `wait_for_call`. Every tool accepts that
+argument, since a policy can hold any call, but the schema lists it only for capabilities that are durable or need approval.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 from ...errors import AIPError, ApprovalNeeded, EffectInDoubt, InvalidPayload, Sleeping
 
 ARGUMENT = "wait_for_call"
-KEY_CHARS_MAX = 1_000  # As at `/v1`.
+KEY_CHARS_MAX = 1_000  # The longest idempotency key, the same as in the `/v1` API.
 _ARGUMENT_SCHEMA = {
     "type": "string",
     "description": "Leave this out for a new call. For the outcome of a call that waits: the value that it gave.",
@@ -21,7 +21,7 @@ _ARGUMENT_SCHEMA = {
 
 
 def with_argument(takes: dict[str, Any], said: Mapping[str, Any]) -> dict[str, Any]:
-    """The input schema of a capability's tool."""
+    """Return a tool's input schema, with `wait_for_call` added if the capability is durable or needs approval."""
     properties = takes.get("properties", {})
     if ARGUMENT in properties or not (said.get("durable") or said.get("approval")):
         return takes
@@ -29,7 +29,7 @@ def with_argument(takes: dict[str, Any], said: Mapping[str, Any]) -> dict[str, A
 
 
 def split(arguments: Mapping[str, Any], takes: Mapping[str, Any]) -> tuple[Mapping[str, Any], str]:
-    """The agent's own arguments, and the idempotency key of the call that is repeated. Raises `InvalidPayload`."""
+    """Separate the agent's own arguments from the key in `wait_for_call`. Raise `InvalidPayload` for an invalid key."""
     if ARGUMENT not in arguments or ARGUMENT in takes.get("properties", {}):
         return arguments, ""
     key = arguments[ARGUMENT] or ""
@@ -39,7 +39,7 @@ def split(arguments: Mapping[str, Any], takes: Mapping[str, Any]) -> tuple[Mappi
 
 
 def still_waiting(error: AIPError) -> str:
-    """The text for the client if this error says that the work goes on, else ""."""
+    """Return the text for the client if the error says that the work continues, otherwise ""."""
     id, key = error.details.get("message_id"), error.details.get("idempotency_key")
     if not isinstance(error, ApprovalNeeded | Sleeping | EffectInDoubt) or not id or not key:
         return ""

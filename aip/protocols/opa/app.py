@@ -5,10 +5,11 @@
     GET POST                  /v1/query            POST /v1/compile
     GET                       /v1/config  /v1/status  /health  /metrics
 
-Every request but `/health` needs the token. Answers to data and queries have a `decision_id`; `decided` receives the decision
-before the answer goes out, so that the audit log may hold it. `pretty`, `metrics` and `provenance` work as in OPA. `explain` does
-not: the engine keeps no trace, and the answer says so in a warning. `strict-builtin-errors` is always on. Prometheus' `go_info`
-is there because OPA's clients look for it; its value is 0, since this server is not written in Go.
+Every request except `/health` needs the token. Responses to data requests and queries have a `decision_id`; `decided` receives
+the decision before the response is sent, so that it can go to the audit log. `pretty`, `metrics` and `provenance` work as in
+OPA. `explain` does not: the engine keeps no trace, and the response says so in a warning. `strict-builtin-errors` is always on.
+The Prometheus metric `go_info` exists because OPA's clients look for it; its value is 0, since this server is not written in
+Go.
 """
 
 from __future__ import annotations
@@ -36,14 +37,15 @@ from .document import DataPath, too_deep
 from .errors import INVALID, UNAUTHORIZED, Rejected, invalid
 from .server import API_USAGE, EngineThread, OnDecision, Server, to_rejected
 
-REQUEST_BYTES_MAX = 8 * 2**20  # What a message may carry.
+REQUEST_BYTES_MAX = 8 * 2**20  # The same as the payload limit of a message.
 REQUEST_DEPTH_MAX = 64
 PATH_PARTS_MAX = 64
-# For a request's body: a client that sends byte by byte holds a connection that others want.
+# The time allowed for receiving a request body, so that a very slow client cannot tie up a connection.
 REQUEST_S_MAX = 10.0
-# Of one client's address, with and without the token: some ten times what one engine answers, and too few to guess a token.
+# The rate limit per client address, with or without the token: about ten times an engine's throughput, and too low to guess a
+# token.
 REQUESTS_PER_S_MAX = 5_000
-CLIENTS_MAX = 10_000  # Addresses whose requests are counted at a time: some 2 MB.
+CLIENTS_MAX = 10_000  # The most addresses tracked by the rate limiter; about 2 MB.
 TOKEN_CHARS_MIN = 16
 
 NO_TRACE = "explain is not served: the engine keeps no trace; the reasons of a decision are in its value"
@@ -60,11 +62,12 @@ class Api:
     new_id: Callable[[], str]
     clock_ns: Callable[[], int]
     rates: TokenBuckets
-    served: Counter[tuple[str, int]] = field(default_factory=Counter)  # By handler and status.
+    # Response counts by handler and status.
+    served: Counter[tuple[str, int]] = field(default_factory=Counter)
 
 
 async def ignore_decision(event: dict[str, Any]) -> None:
-    """The default of `decided`."""
+    """Discard a decision. This is the default for `decided`."""
 
 
 def app(
@@ -76,10 +79,10 @@ def app(
     new_id: Callable[[], str] = lambda: str(uuid.uuid4()),
     clock_ns: Callable[[], int] = perf_counter_ns,
 ) -> Starlette:
-    """The application. `make` is called once, in the thread that the engine will live in.
+    """Create the ASGI application. `make` is called once, in the engine's own thread.
 
-    Without a token it starts only with `open_to_all`, for a test on a closed port.
-    `app.state.engine.run(lambda server: server.activate(bundle))` serves another policy.
+    A token is required unless `open_to_all` is set, which is meant for tests on a closed port. To serve another policy, call
+    `app.state.engine.run(lambda server: server.activate(bundle))`.
     """
     if not open_to_all and len(token or "") < TOKEN_CHARS_MIN:
         raise UsageError(
@@ -107,9 +110,9 @@ def app(
         Route("/health", _guarded(api, health, needs_token=False), methods=["GET"]),
         Route("/", _guarded(api, default_decision), methods=["POST"]),
     ]
-    made = Starlette(routes=routes, lifespan=lifespan)
-    made.state.engine = api.engine
-    return made
+    application = Starlette(routes=routes, lifespan=lifespan)
+    application.state.engine = api.engine
+    return application
 
 
 Handler = Callable[[Api, Request], Awaitable[Response]]
@@ -118,7 +121,7 @@ Handler = Callable[[Api, Request], Awaitable[Response]]
 def _guarded(
     api: Api, handler: Handler, *, needs_token: bool = True
 ) -> Callable[[Request], Awaitable[Response]]:
-    """The route: rate and token first, errors in OPA's shape, every answer counted."""
+    """Wrap a handler: check the rate limit and the token first, convert errors to OPA's format, and count every response."""
 
     async def route(request: Request) -> Response:
         try:
@@ -149,8 +152,8 @@ def _client(request: Request) -> str:
 def _has_token(api: Api, request: Request) -> bool:
     if api.token is None:
         return True
-    kind, _, given = request.headers.get("authorization", "").partition(" ")
-    return kind.lower() == "bearer" and hmac.compare_digest(given.strip().encode(), api.token.encode())
+    kind, _, token = request.headers.get("authorization", "").partition(" ")
+    return kind.lower() == "bearer" and hmac.compare_digest(token.strip().encode(), api.token.encode())
 
 
 # Routes --------------------------------------------------------------------------------------------------------------------
@@ -161,16 +164,16 @@ async def data(api: Api, request: Request) -> Response:
 
 
 async def _get_data(api: Api, request: Request, path: DataPath) -> Response:
-    given = request.query_params.get("input")
-    return await _decide(api, request, path, UNDEFINED if given is None else _json(given.encode()))
+    raw = request.query_params.get("input")
+    return await _decide(api, request, path, UNDEFINED if raw is None else _json(raw.encode()))
 
 
 async def _post_data(api: Api, request: Request, path: DataPath) -> Response:
     body = await _body(request)
-    found = _json(body) if body.strip() else {}
-    if not isinstance(found, dict):
+    parsed = _json(body) if body.strip() else {}
+    if not isinstance(parsed, dict):
         raise invalid("the body must be an object with the key 'input'")
-    return await _decide(api, request, path, found.get("input", UNDEFINED))
+    return await _decide(api, request, path, parsed.get("input", UNDEFINED))
 
 
 async def _put_data(api: Api, request: Request, path: DataPath) -> Response:
@@ -204,34 +207,34 @@ DATA = {
 
 
 async def default_decision(api: Api, request: Request) -> Response:
-    """OPA's `POST /`: the body is the input, the answer the bare value."""
+    """Handle OPA's `POST /`, where the body is the input and the response is the bare value."""
     body = await _body(request)
-    given = _json(body) if body.strip() else UNDEFINED
-    value = await api.engine.run(lambda server: server.value(("aip", "decision"), given))
+    document = _json(body) if body.strip() else UNDEFINED
+    value = await api.engine.run(lambda server: server.value(("aip", "decision"), document))
     if value is UNDEFINED:
         raise Rejected(404, "undefined_document", "document missing: data.aip.decision")
-    await api.decided(_event(api.new_id(), "aip/decision", given, value))
+    await api.decided(_event(api.new_id(), "aip/decision", document, value))
     return json_response(request, value)
 
 
 async def _decide(api: Api, request: Request, path: DataPath, given: Any) -> Response:
     begun = api.clock_ns()
     value, provenance = await api.engine.run(lambda server: (server.value(path, given), server.provenance()))
-    found: dict[str, Any] = {} if value is UNDEFINED else {"result": value}
-    found["decision_id"] = api.new_id()
+    result: dict[str, Any] = {} if value is UNDEFINED else {"result": value}
+    result["decision_id"] = api.new_id()
     if given is UNDEFINED and request.method == "POST":
-        found["warning"] = {"code": API_USAGE, "message": NO_INPUT}
-    await api.decided(_event(found["decision_id"], "/".join(path), given, value))
-    return json_response(request, _extras(api, request, found, provenance, begun))
+        result["warning"] = {"code": API_USAGE, "message": NO_INPUT}
+    await api.decided(_event(result["decision_id"], "/".join(path), given, value))
+    return json_response(request, _extras(api, request, result, provenance, begun))
 
 
 async def query(api: Api, request: Request) -> Response:
     begun = api.clock_ns()
-    found = _object(await _body(request)) if request.method == "POST" else {}
-    asked = found.get("query", request.query_params.get("q"))
-    given = found.get("input", UNDEFINED)
+    body = _object(await _body(request)) if request.method == "POST" else {}
+    text = body.get("query", request.query_params.get("q"))
+    given = body.get("input", UNDEFINED)
     rows, provenance = await api.engine.run(
-        lambda server: (server.solutions(asked, given), server.provenance())
+        lambda server: (server.solutions(text, given), server.provenance())
     )
     result: dict[str, Any] = {"result": rows} if rows else {}
     return json_response(request, _extras(api, request, result, provenance, begun))
@@ -239,11 +242,11 @@ async def query(api: Api, request: Request) -> Response:
 
 async def compilation(api: Api, request: Request) -> Response:
     begun = api.clock_ns()
-    found = _object(await _body(request))
-    given = found.get("input", UNDEFINED)
+    body = _object(await _body(request))
+    given = body.get("input", UNDEFINED)
     result, provenance = await api.engine.run(
         lambda server: (
-            server.compiled(found.get("query"), given, found.get("unknowns")),
+            server.compiled(body.get("query"), given, body.get("unknowns")),
             server.provenance(),
         )
     )
@@ -259,8 +262,8 @@ async def policies(api: Api, request: Request) -> Response:
     if request.method == "DELETE":
         await api.engine.run(lambda server: server.delete_policy(name))
         return json_response(request, {})
-    found = await api.engine.run(lambda server: server.policy(name) if name else server.policies())
-    return json_response(request, {"result": found})
+    result = await api.engine.run(lambda server: server.policy(name) if name else server.policies())
+    return json_response(request, {"result": result})
 
 
 async def config(api: Api, request: Request) -> Response:
@@ -272,7 +275,7 @@ async def status(api: Api, request: Request) -> Response:
 
 
 async def health(api: Api, request: Request) -> Response:
-    """Whether the engine answers; with `?bundles`, also whether a policy is active."""
+    """Report whether the engine responds and, with `?bundles`, whether a policy is active."""
     try:
         revision = await api.engine.run(lambda server: server.revision)
     except Rejected as error:
@@ -325,7 +328,7 @@ def _extras(
 
 
 def _event(id: str, path: str, given: Any, value: Any) -> dict[str, Any]:
-    """A decision in the shape of OPA's decision log."""
+    """Build a decision event in the format of OPA's decision log."""
     event: dict[str, Any] = {"decision_id": id, "path": path}
     if given is not UNDEFINED:
         event["input"] = given
@@ -335,14 +338,14 @@ def _event(id: str, path: str, given: Any, value: Any) -> dict[str, Any]:
 
 
 def _flag(request: Request, name: str) -> bool:
-    """OPA takes `?pretty` and `?pretty=true` alike."""
+    """Return whether a query flag is set. As in OPA, `?pretty` means the same as `?pretty=true`."""
     return request.query_params.get(name, "false").lower() in ("", "true", "1", "t")
 
 
 def _path(request: Request) -> DataPath:
     parts = tuple(part for part in request.path_params.get("path", "").split("/") if part)
     if len(parts) > PATH_PARTS_MAX:
-        raise invalid(f"a path has at most {PATH_PARTS_MAX} parts")
+        raise invalid(f"a path may have at most {PATH_PARTS_MAX} parts")
     return parts
 
 
@@ -353,10 +356,12 @@ async def _body(request: Request) -> bytes:
             async for part in request.stream():
                 size += len(part)
                 if size > REQUEST_BYTES_MAX:
-                    raise Rejected(413, INVALID, f"a request is at most {REQUEST_BYTES_MAX} bytes")
+                    raise Rejected(413, INVALID, f"a request may have at most {REQUEST_BYTES_MAX} bytes")
                 parts.append(part)
     except TimeoutError:
-        raise Rejected(408, INVALID, f"a request takes at most {REQUEST_S_MAX:.0f} s to come") from None
+        raise Rejected(
+            408, INVALID, f"the request body did not arrive within {REQUEST_S_MAX:.0f} s"
+        ) from None
     return b"".join(parts)
 
 
@@ -364,14 +369,14 @@ def _text(body: bytes) -> str:
     try:
         return body.decode()
     except UnicodeDecodeError:
-        raise invalid("a policy is UTF-8") from None
+        raise invalid("a policy must be UTF-8") from None
 
 
 def _object(body: bytes) -> dict[str, Any]:
-    found = _json(body)
-    if not isinstance(found, dict):
+    parsed = _json(body)
+    if not isinstance(parsed, dict):
         raise invalid("the body must be an object")
-    return found
+    return parsed
 
 
 def _json(body: bytes) -> Any:
@@ -385,4 +390,4 @@ def _json(body: bytes) -> Any:
 
 
 def _no_constant(name: str) -> Any:
-    raise ValueError(f"{name} is no JSON")
+    raise ValueError(f"{name} is not valid JSON")

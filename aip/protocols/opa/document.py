@@ -1,7 +1,7 @@
-"""The `data` document: read, written and patched by path, as OPA's storage does it. Pure: a write returns the next document.
+"""Reads, writes and patches the `data` document by path, like OPA's storage. Writes return a new document.
 
 A path is the part of the URL after `/v1/data`. In a patch it may go through lists, where `-` means after the last item. Writing
-creates missing objects on the way, and never goes through other values. Patches are OPA's part of RFC 6902 (add, remove,
+creates missing parent objects, and never goes through a non-object. Patches support OPA's subset of RFC 6902 (add, remove,
 replace), and a request applies all of them or none.
 """
 
@@ -13,7 +13,7 @@ from typing import Any
 
 from .errors import CONFLICT, Rejected, invalid, not_found
 
-DEPTH_MAX = 64  # As payloads: deeper JSON attacks recursive parsers.
+DEPTH_MAX = 64  # The same limit as for payloads; deeper JSON can crash recursive parsers.
 PATCHES_MAX = 1_000
 DataPath = tuple[str, ...]
 _INDEX = re.compile(r"(?:0|[1-9]\d{0,8})\Z")
@@ -27,7 +27,7 @@ MISSING = Missing()
 
 
 def get(document: Any, path: DataPath) -> Any:
-    """The value at the path, or `MISSING`."""
+    """Return the value at the path, or `MISSING`."""
     for part in path:
         if isinstance(document, Mapping) and part in document:
             document = document[part]
@@ -39,7 +39,7 @@ def get(document: Any, path: DataPath) -> Any:
 
 
 def put(document: Mapping[str, Any], path: DataPath, value: Any) -> dict[str, Any]:
-    """The document with this value there, and objects made on the way."""
+    """Return the document with `value` at the path, creating any missing parent objects."""
     if not path:
         if not isinstance(value, dict):
             raise invalid("the whole document must be an object")
@@ -52,7 +52,7 @@ def put(document: Mapping[str, Any], path: DataPath, value: Any) -> dict[str, An
 
 
 def remove(document: Mapping[str, Any], path: DataPath) -> dict[str, Any]:
-    """The document without the value at the path."""
+    """Return the document without the value at the path."""
     if not path:
         return {}
     if get(document, path) is MISSING:
@@ -63,12 +63,12 @@ def remove(document: Mapping[str, Any], path: DataPath) -> dict[str, Any]:
 
 
 def patch(document: Mapping[str, Any], base: DataPath, patches: Any) -> dict[str, Any]:
-    """The document after all of these patches below `base`."""
+    """Return the document with all patches applied, relative to `base`."""
     if not isinstance(patches, list) or len(patches) > PATCHES_MAX:
-        raise invalid(f"a patch is a list of at most {PATCHES_MAX} operations")
+        raise invalid(f"a patch must be a list of at most {PATCHES_MAX} operations")
     changed: Any = document
-    for one in patches:
-        operation, path, value = _operation(one)
+    for entry in patches:
+        operation, path, value = _operation(entry)
         changed = _patched(changed, (*base, *path), operation, value)
     if not isinstance(changed, dict):
         raise invalid("the whole document must be an object")
@@ -77,7 +77,7 @@ def patch(document: Mapping[str, Any], base: DataPath, patches: Any) -> dict[str
 
 def _operation(one: Any) -> tuple[str, DataPath, Any]:
     if not isinstance(one, dict) or not isinstance(one.get("path"), str):
-        raise invalid("a patch operation is an object with op, path and, but for remove, value")
+        raise invalid("a patch operation must be an object with op, path and, except for remove, value")
     operation = one.get("op")
     if operation not in ("add", "remove", "replace"):
         raise invalid(f"patch operation {operation!r} is none of add, remove, replace")
@@ -97,8 +97,8 @@ def _patched(document: Any, path: DataPath, operation: str, value: Any) -> Any:
             raise not_found("document does not exist")
         if rest:
             return {**document, head: _patched(document[head], rest, operation, value)}
-        kept = {key: item for key, item in document.items() if key != head or operation != "remove"}
-        return kept if operation == "remove" else {**kept, head: value}
+        members = {key: item for key, item in document.items() if key != head or operation != "remove"}
+        return members if operation == "remove" else {**members, head: value}
     if isinstance(document, list):
         return _patched_list(document, head, rest, operation, value)
     raise not_found("document does not exist")
@@ -108,7 +108,7 @@ def _patched_list(items: Sequence[Any], head: str, rest: DataPath, operation: st
     if head == "-" and not rest and operation == "add":
         return [*items, value]
     if not _INDEX.match(head):
-        raise invalid(f"{head!r} is no place in a list")
+        raise invalid(f"{head!r} is not a valid list index")
     index = int(head)
     last = len(items) if operation == "add" and not rest else len(items) - 1
     if index > last:

@@ -31,7 +31,7 @@ PARSING = "error(s) occurred while parsing query"
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One problem of a module or a query, and its place."""
+    """One problem in a module or query, with its location."""
 
     code: str
     message: str
@@ -40,11 +40,11 @@ class Problem:
     col: int = 0
 
     def body(self) -> dict[str, Any]:
-        found = asdict(self)
+        fields = asdict(self)
         return {
             "code": self.code,
             "message": self.message,
-            "location": {name: found[name] for name in ("file", "row", "col")},
+            "location": {name: fields[name] for name in ("file", "row", "col")},
         }
 
 

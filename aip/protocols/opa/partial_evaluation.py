@@ -1,14 +1,14 @@
-"""Partial evaluation (`/v1/compile`): the conditions that are left of a query when a part of its input is unknown.
+"""Partial evaluation (`/v1/compile`): reduces a query to the conditions that remain when part of its input is unknown.
 
-A query that depends on nothing unknown is decided: the answer `[[]]` means yes for every value of the unknowns, and an answer
-without `queries` means no. Of any other query the known part is evaluated, and the rest is returned as OPA does it: a list of
-alternatives, each a list of conditions in the form of OPA's syntax tree.
+A query that depends on no unknown is fully decided: the answer `[[]]` means true for every value of the unknowns, and an answer
+without `queries` means false. For any other query, the known part is evaluated and the rest is returned as OPA does: a list of
+alternatives, each a list of conditions in OPA's syntax tree format.
 
-Guaranteed of every answer: for every value of the unknowns, one of the alternatives holds if and only if the query does.
+Every answer guarantees that, for every value of the unknowns, one of the alternatives holds if and only if the query does.
 
-Supported are comparisons, membership, references, `not` before one of these, and complete rules made of them that are true. A
-query that depends on the unknowns in any other way (local variables, comprehensions, functions, `else`) is refused with its
-place.
+Comparisons, membership, references, `not` before one of these, and complete rules that are built from them and yield true are
+supported. A query that depends on the unknowns in any other way (local variables, comprehensions, functions, `else`) is refused
+with its location.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ...governance.policy.decision import UNDEFINED
 from .errors import Problem, Rejected, invalid
 from .rules import Rules, Syntax, reference, rule_name, statements_of
 
-ALTERNATIVES_MAX = 256  # Each may become a database query; a narrower question has fewer.
+ALTERNATIVES_MAX = 256  # The most alternatives in a result, since each may become a database query.
 DEPTH_MAX = 32
 OPERATORS = {"Eq": "eq", "Ne": "neq", "Lt": "lt", "Le": "lte", "Gt": "gt", "Ge": "gte"}
 SIGNS = {"eq": "==", "neq": "!=", "lt": "<", "lte": "<=", "gt": ">", "gte": ">="}
@@ -47,19 +47,19 @@ class _Unknown:
 
 
 def partial_result(rules: Rules, query: Syntax, input: Any, unknowns: Sequence[str]) -> dict[str, Any]:
-    """OPA's result of a compilation. `query` is the query as the body of a module's only rule."""
-    paths = tuple(tuple(one.split(".")) for one in unknowns)
-    asked = PartialEvaluator(rules, input, paths)
-    alternatives = asked.body(statements_of(query), query, 0)
+    """Partially evaluate a query and return OPA's compile result. `query` is a module whose only rule is the query."""
+    paths = tuple(tuple(unknown.split(".")) for unknown in unknowns)
+    evaluator = PartialEvaluator(rules, input, paths)
+    alternatives = evaluator.body(statements_of(query), query, 0)
     if () in alternatives:
         return {"queries": [[]]}
     if not alternatives:
         return {}
-    return {"queries": [[{"index": index, **one} for index, one in enumerate(each)] for each in alternatives]}
+    return {"queries": [[{"index": index, **cond} for index, cond in enumerate(alt)] for alt in alternatives]}
 
 
 class PartialEvaluator:
-    """One question. `input` is the known part of its input (`UNDEFINED`: nothing)."""
+    """Partially evaluates one query. `input` is the known part of the input, or `UNDEFINED` if nothing is known."""
 
     def __init__(self, rules: Rules, input: Any, unknowns: tuple[Path, ...]) -> None:
         self._rules = rules
@@ -72,18 +72,18 @@ class PartialEvaluator:
     def body(
         self, statements: list[Mapping[str, Any]], module: Syntax, depth: int
     ) -> tuple[Alternative, ...]:
-        """The alternatives under which all of these hold."""
-        found = YES
+        """Return the alternatives under which all the statements hold."""
+        result = YES
         for statement in statements:
             if statement.get("with_mods"):
                 raise _refused("with", statement, module)
-            each = self._literal(statement["literal"], module, depth)
-            found = tuple(_merged(one, other) for one in found for other in each)
-            if len(found) > ALTERNATIVES_MAX:
+            options = self._literal(statement["literal"], module, depth)
+            result = tuple(_merged(first, other) for first in result for other in options)
+            if len(result) > ALTERNATIVES_MAX:
                 raise invalid(f"more than {ALTERNATIVES_MAX} alternatives are left")
-            if not found:
+            if not result:
                 return NO
-        return found
+        return result
 
     def _literal(self, literal: Mapping[str, Any], module: Syntax, depth: int) -> tuple[Alternative, ...]:
         ((kind, node),) = literal.items()
@@ -108,15 +108,15 @@ class PartialEvaluator:
     def _expression(self, tree: Mapping[str, Any], module: Syntax, depth: int) -> tuple[Alternative, ...]:
         ((kind, node),) = tree.items()
         if kind == "BoolExpr":
-            if (asked := self._rule_that_is_true(node, module)) is not None:
-                return self._truth(asked, module, depth)
+            if (rule := self._rule_that_is_true(node, module)) is not None:
+                return self._truth(rule, module, depth)
             return self._condition(OPERATORS[node["op"]], node["lhs"], node["rhs"], module, depth)
         if kind == "Membership" and node["key"] is None:
             return self._condition(MEMBER, node["value"], node["collection"], module, depth)
         return self._truth(tree, module, depth)
 
     def _rule_that_is_true(self, node: Mapping[str, Any], module: Syntax) -> Mapping[str, Any] | None:
-        """The rule of `rule == true`, which means the same as `rule` where the rule is only ever true or false."""
+        """Return the rule in `rule == true` if it depends on an unknown. For a boolean rule, that means the same as `rule`."""
         for side, other in (("lhs", "rhs"), ("rhs", "lhs")):
             term: Mapping[str, Any] = node[other]
             path = reference(term)
@@ -127,7 +127,7 @@ class PartialEvaluator:
         return None
 
     def _truth(self, tree: Mapping[str, Any], module: Syntax, depth: int) -> tuple[Alternative, ...]:
-        """A term by itself: it holds unless it is false or undefined."""
+        """Return the alternatives for a bare term, which holds unless it is false or undefined."""
         path = reference(tree)
         full = _absolute(path, module) if path else None
         if full and full[0] == "data" and not self._is_unknown(full) and self._depends_on_unknown(full):
@@ -140,16 +140,16 @@ class PartialEvaluator:
     def _condition(
         self, operator: str, left: Mapping[str, Any], right: Mapping[str, Any], module: Syntax, depth: int
     ) -> tuple[Alternative, ...]:
-        one, other = self._term(left, module, depth), self._term(right, module, depth)
-        if any(isinstance(term, _Known) and term.value is UNDEFINED for term in (one, other)):
+        lhs, rhs = self._term(left, module, depth), self._term(right, module, depth)
+        if any(isinstance(term, _Known) and term.value is UNDEFINED for term in (lhs, rhs)):
             return NO  # No comparison with an undefined value holds.
-        if isinstance(one, _Known) and isinstance(other, _Known):
-            return YES if self._holds(operator, one.value, other.value) else NO
+        if isinstance(lhs, _Known) and isinstance(rhs, _Known):
+            return YES if self._holds(operator, lhs.value, rhs.value) else NO
         call = _ref(tuple(operator.split(".")))
-        return (({"terms": [call, _written(one), _written(other)]},),)
+        return (({"terms": [call, _written(lhs), _written(rhs)]},),)
 
     def _holds(self, operator: str, one: Any, other: Any) -> bool:
-        """The engine compares: its order of values is Rego's, Python's is not."""
+        """Compare two values with the engine, since Rego orders values differently from Python."""
         sign = "in" if operator == MEMBER else SIGNS[operator]
         return bool(self._rules.solutions(f"{json.dumps(one)} {sign} {json.dumps(other)}", UNDEFINED))
 
@@ -159,7 +159,7 @@ class PartialEvaluator:
             return _Known(node["value"])
         if kind == "Null":
             return _Known(None)
-        if kind in ("Array", "Set"):  # A set, for membership, is as good as a list.
+        if kind in ("Array", "Set"):  # For membership tests, a set can be treated as a list.
             inner = [self._term(item, module, depth) for item in node["items"]]
             if all(isinstance(item, _Known) for item in inner):
                 values = [item.value for item in inner if isinstance(item, _Known)]
@@ -172,7 +172,7 @@ class PartialEvaluator:
 
     def _referred(self, path: Path, tree: Mapping[str, Any], module: Syntax) -> _Known | _Unknown:
         if self._is_unknown(path):
-            if any(len(one) > len(path) for one in self._unknowns if one[: len(path)] == path):
+            if any(len(unknown) > len(path) for unknown in self._unknowns if unknown[: len(path)] == path):
                 raise _refused("a value of which only a part is unknown", next(iter(tree.values())), module)
             return _Unknown(path)
         if path[0] == "input":
@@ -186,25 +186,25 @@ class PartialEvaluator:
         return _Known(self._rules.value(path[1:], self._input))
 
     def _is_unknown(self, path: Path) -> bool:
-        return any(_overlap(path, one) for one in self._unknowns)
+        return any(_overlap(path, unknown) for unknown in self._unknowns)
 
     def _depends_on_unknown(self, path: Path) -> bool:
-        """Whether a rule at this path reads an unknown, or a rule that does."""
+        """Return whether a rule at this path reads an unknown, directly or through other rules."""
         seen: set[Path] = set()
         waiting = [path]
         while waiting:
-            one = waiting.pop()
-            if self._is_unknown(one):
+            current = waiting.pop()
+            if self._is_unknown(current):
                 return True
-            if one in seen or one[0] != "data":
+            if current in seen or current[0] != "data":
                 continue
-            seen.add(one)
-            for module, rule in self._rules_at(one[1:]):
+            seen.add(current)
+            for module, rule in self._rules_at(current[1:]):
                 waiting += [_absolute(path, module) for path in _references(rule)]
         return False
 
     def _rules_at(self, path: Path) -> Iterator[tuple[Syntax, Mapping[str, Any]]]:
-        """Rules that define `data.<path>`, a part of it, or a value that contains it."""
+        """Yield the rules that define `data.<path>`, a part of it, or a value that contains it."""
         for module in self._rules.syntax:
             for rule in module.rules:
                 if _overlap(path, (*module.package, rule_name(rule))):
@@ -213,11 +213,11 @@ class PartialEvaluator:
     def _rule(
         self, path: Path, tree: Mapping[str, Any], module: Syntax, depth: int
     ) -> tuple[Alternative, ...]:
-        """The alternatives under which a complete rule is true."""
+        """Return the alternatives under which a complete rule is true."""
         node = next(iter(tree.values()))
         if depth >= DEPTH_MAX:
             raise _refused(f"rules more than {DEPTH_MAX} deep", node, module)
-        found: list[Alternative] = []
+        result: list[Alternative] = []
         defined = [
             (owner, rule) for owner, rule in self._rules_at(path) if (*owner.package, rule_name(rule)) == path
         ]
@@ -229,17 +229,17 @@ class PartialEvaluator:
                     raise _refused("a default other than false", node, module)
                 continue
             for statements in _bodies(rule, owner):
-                found += [one for one in self.body(statements, owner, depth + 1) if one not in found]
-        if len(found) > ALTERNATIVES_MAX:
+                result += [alt for alt in self.body(statements, owner, depth + 1) if alt not in result]
+        if len(result) > ALTERNATIVES_MAX:
             raise invalid(f"more than {ALTERNATIVES_MAX} alternatives are left")
-        return YES if () in found else tuple(found)
+        return YES if () in result else tuple(result)
 
 
 # The tree ------------------------------------------------------------------------------------------------------------------
 
 
 def _bodies(rule: Mapping[str, Any], module: Syntax) -> list[list[Mapping[str, Any]]]:
-    """The bodies of a complete rule that gives true."""
+    """Return the bodies of a complete rule whose value is true. Refuse any other kind of rule."""
     ((kind, head),) = rule["Spec"]["head"].items()
     assigned = head.get("assign")
     gives_true = kind == "Compr" and "Var" in head["refr"]
@@ -252,7 +252,7 @@ def _bodies(rule: Mapping[str, Any], module: Syntax) -> list[list[Mapping[str, A
 
 
 def _absolute(path: Path, module: Syntax) -> Path:
-    """The path from `data` or `input`; a local variable stays what it is."""
+    """Resolve a path so that it starts at `data` or `input`. A local variable is returned unchanged."""
     head, rest = path[0], path[1:]
     if head in ("data", "input"):
         return path
@@ -264,7 +264,7 @@ def _absolute(path: Path, module: Syntax) -> Path:
 
 
 def _references(tree: Any) -> Iterator[Path]:
-    """Every reference in a tree, up to its first part that is not a literal."""
+    """Yield every reference in a tree, each cut off before its first non-literal part."""
     if isinstance(tree, Mapping):
         for kind, node in tree.items():
             if kind in ("Var", "RefDot", "RefBrack") and (path := _prefix({kind: node})):
@@ -276,11 +276,11 @@ def _references(tree: Any) -> Iterator[Path]:
 
 
 def _prefix(tree: Mapping[str, Any]) -> Path:
-    """The parts of a reference before its first index that is not a literal."""
+    """Return the parts of a reference that precede its first non-literal index."""
     ((kind, node),) = tree.items()
-    whole = reference(tree)
-    if whole is not None or kind not in ("RefDot", "RefBrack"):
-        return whole or ()
+    path = reference(tree)
+    if path is not None or kind not in ("RefDot", "RefBrack"):
+        return path or ()
     return _prefix(node["refr"])
 
 

@@ -1,13 +1,13 @@
 """Compiled rules: modules and data, compiled together once for each change.
 
-`Rules` is the interface that the server uses; `Regorus` implements it. OPA's REST API needs more of an engine than `PolicyEngine`
-has: queries typed by hand, and data under any path.
+`Rules` is the interface that the server uses; `Regorus` implements it. OPA's REST API needs more than `PolicyEngine` offers: ad
+hoc queries, and data under any path.
 
-Guaranteed: a question sees one whole version of modules and data, and no earlier question's input; a module that does not
-compile is refused when it is written, with its place; so is a datum at the path of a rule, since regorus would silently prefer
-it.
+Guarantees: a query sees one consistent version of modules and data, and never an earlier query's input. A module that does not
+compile is refused when it is written, with the error's location. So is data at the path of a rule, since regorus would silently
+prefer the data.
 
-A query typed by hand is evaluated as the body of a rule: regorus answers `not` and `some` wrongly outside of rules.
+An ad hoc query is evaluated as the body of a rule, because regorus evaluates `not` and `some` wrongly outside rules.
 
 Differences from OPA: errors of built-in functions are always errors (OPA's `strict-builtin-errors=true`), and the solutions of
 a query come without repetitions, in the order of their values.
@@ -29,10 +29,10 @@ from .errors import COMPILING, EVALUATING, INTERNAL, PARSING, Problem, Rejected,
 
 _PLACE = re.compile(r"--> (?P<file>[^\n]*):(?P<row>\d+):(?P<col>\d+)")
 _WORDS = re.compile(r"error: (?P<words>[^\n]*)")
-QUERY = "query"  # The file of a query, in errors.
+QUERY = "query"  # The file name that errors show for a query.
 QUERY_PACKAGE = "aip_query"
 PARSE_ERROR = "rego_parse_error"
-# Parts of regorus's messages and OPA's code for them; every other error comes from evaluating.
+# Maps fragments of regorus's messages to OPA's error codes. Any other error is an evaluation error.
 CODES = {
     "keyword is required": PARSE_ERROR,
     "expect": PARSE_ERROR,
@@ -46,7 +46,7 @@ CODES = {
 
 @dataclass(frozen=True, slots=True)
 class Syntax:
-    """One module, as the parser sees it."""
+    """The parsed form of one Rego module."""
 
     name: str
     package: tuple[str, ...]
@@ -58,19 +58,19 @@ class Syntax:
 
 
 class Rules(Protocol):
-    """One version of modules and data."""
+    """One compiled version of modules and data."""
 
     modules: Mapping[str, str]
     syntax: tuple[Syntax, ...]
 
     def value(self, path: tuple[str, ...], input: Any) -> Any:
-        """The value of `data.<path>` under this input (`UNDEFINED`: none was given), or `UNDEFINED`."""
+        """Return the value of `data.<path>`, or `UNDEFINED`. `input` is `UNDEFINED` if the request has none."""
 
     def solutions(self, query: str, input: Any) -> list[dict[str, Any]]:
-        """The variables of each way in which the query holds."""
+        """Return the variable bindings of each solution of the query."""
 
     def parsed(self, query: str) -> Syntax:
-        """The query as the body of the only rule of a module."""
+        """Parse a query into a module whose only rule has the query as its body."""
 
 
 class Compile(Protocol):
@@ -78,16 +78,16 @@ class Compile(Protocol):
 
 
 class Regorus:
-    """Confined to the thread that made it, as regorus is."""
+    """`Rules` implemented with regorus. An instance may only be used in the thread that created it."""
 
     def __init__(self, modules: Mapping[str, str], data: Mapping[str, Any]) -> None:
         self.modules = modules
         self._template = regorus_binding().Engine()
-        # Prints go nowhere: a policy that prints must not write into the log of whoever serves it.
+        # Capture prints, so that a policy cannot write into the log of the process that serves it.
         self._template.set_gather_prints(True)
         for name, text in modules.items():
             self._attempt(COMPILING, partial(self._template.add_policy, name, text))
-        self.syntax = tuple(_syntax(one) for one in json.loads(self._template.get_ast_as_json()))
+        self.syntax = tuple(_syntax(module) for module in json.loads(self._template.get_ast_as_json()))
         self._rule_paths = {
             (*module.package, name)
             for module in self.syntax
@@ -97,22 +97,23 @@ class Regorus:
         if problems := list(overlaps(self.syntax, data)):
             raise invalid(COMPILING, problems)
         self._template.add_data_json(json.dumps(data))
-        # Two engines, since an input can be replaced, but not removed. The template is never evaluated, only copied.
+        # Two engines are needed, since an input can be replaced but not removed. The template is only ever copied.
         self._without_input, self._with_input = self._template.clone(), self._template.clone()
-        # Regorus finds unsafe variables and recursion only with the first query, so there is one now.
+        # Regorus detects unsafe variables and recursion only at the first query, so run one now.
         self._attempt(COMPILING, lambda: self._without_input.eval_query_as_json("1"))
 
     def value(self, path: tuple[str, ...], input: Any) -> Any:
         engine = self._asked(input)
-        if path in self._rule_paths:  # As a rule, which is three times as fast as a query.
+        if path in self._rule_paths:  # Evaluating a rule directly is three times as fast as a query.
             rule = ".".join(("data", *path))
             text = self._attempt(EVALUATING, lambda: engine.eval_rule_as_json(rule))
-            if text != UNDEFINED_TEXT:  # A rule may have this very text as its value: then the query decides.
+            # A rule's value may be this very text, so that case falls back to a query.
+            if text != UNDEFINED_TEXT:
                 return json.loads(text)
         query = query_of(path)
         text = self._attempt(EVALUATING, lambda: engine.eval_query_as_json(query))
-        found = json.loads(text).get("result")
-        return found[0]["expressions"][0]["value"] if found else UNDEFINED
+        result = json.loads(text).get("result")
+        return result[0]["expressions"][0]["value"] if result else UNDEFINED
 
     def solutions(self, query: str, input: Any) -> list[dict[str, Any]]:
         names = variables(statements_of(self.parsed(query)))
@@ -120,22 +121,22 @@ class Regorus:
         engine = self._asked(input, copy=True)
         text = f"package {QUERY_PACKAGE}\nanswers contains {{{row}}} if {{\n{query}\n}}\n"
         self._attempt(EVALUATING, lambda: engine.add_policy(QUERY, text))
-        found = self._attempt(EVALUATING, lambda: engine.eval_rule_as_json(f"data.{QUERY_PACKAGE}.answers"))
-        rows: list[dict[str, Any]] = json.loads(found)
+        answers = self._attempt(EVALUATING, lambda: engine.eval_rule_as_json(f"data.{QUERY_PACKAGE}.answers"))
+        rows: list[dict[str, Any]] = json.loads(answers)
         return rows
 
     def parsed(self, query: str) -> Syntax:
-        """The query as the body of the only rule of a module."""
+        """Parse a query into a module whose only rule has the query as its body."""
         alone = regorus_binding().Engine()
         text = f"package {QUERY_PACKAGE}\nanswers if {{\n{query}\n}}\n"
         self._attempt(PARSING, lambda: alone.add_policy(QUERY, text))
-        found = _syntax(json.loads(alone.get_ast_as_json())[0])
-        if len(found.rules) != 1 or len(found.rules[0]["Spec"]["bodies"]) != 1:
-            raise invalid(PARSING)  # What closes the rule and begins another is no query.
-        return replace(found, package=())
+        syntax = _syntax(json.loads(alone.get_ast_as_json())[0])
+        if len(syntax.rules) != 1 or len(syntax.rules[0]["Spec"]["bodies"]) != 1:
+            raise invalid(PARSING)  # The text closed the rule and began another, so it is not a query.
+        return replace(syntax, package=())
 
     def _asked(self, input: Any, *, copy: bool = False) -> Any:
-        """An engine with this input; a copy where a module is to be added."""
+        """Return an engine with this input. With `copy`, return a fresh clone, to which a module may be added."""
         if input is UNDEFINED:
             return self._template.clone() if copy else self._without_input
         engine = self._template.clone() if copy else self._with_input
@@ -154,19 +155,19 @@ class Regorus:
 
 
 def problem_of(text: str) -> Problem:
-    """Regorus's error in OPA's form. The messages of the most common ones are the same."""
+    """Convert a regorus error to OPA's format. The most common messages are the same in both."""
     place, words = _PLACE.search(text), _WORDS.search(text)
-    said = words["words"] if words else text.partition("\nStack")[0].strip()[:500]
-    code = next((code for words, code in CODES.items() if words in said), "eval_builtin_error")
+    message = words["words"] if words else text.partition("\nStack")[0].strip()[:500]
+    code = next((code for words, code in CODES.items() if words in message), "eval_builtin_error")
     if place is None:
-        return Problem(code, said)
-    # A query stands in the third line of its module.
+        return Problem(code, message)
+    # A query starts on the third line of its wrapper module.
     row = int(place["row"]) - (2 if place["file"] == QUERY else 0)
-    return Problem(code, said, place["file"], max(row, 1), int(place["col"]))
+    return Problem(code, message, place["file"], max(row, 1), int(place["col"]))
 
 
 def overlaps(syntax: tuple[Syntax, ...], data: Mapping[str, Any]) -> Iterator[Problem]:
-    """Data at the path of a rule, or a plain value at that of a package."""
+    """Yield a problem for data at a rule's path, and for a non-object value at a package's path."""
     for module in syntax:
         for depth in range(1, len(module.package) + 1):
             value = get(data, module.package[:depth])
@@ -191,21 +192,21 @@ def _syntax(parsed: Mapping[str, Any]) -> Syntax:
     tree = parsed["ast"]
     package = reference(tree["package"]["refr"])
     imports = {}
-    for one in tree["imports"]:
-        path = reference(one["refr"])
+    for entry in tree["imports"]:
+        path = reference(entry["refr"])
         if path and path[0] in ("data", "input"):
-            imports[_alias(one, parsed["source"]["contents"]) or path[-1]] = path
+            imports[_alias(entry, parsed["source"]["contents"]) or path[-1]] = path
     return Syntax(parsed["source"]["file"], package or (), imports, tuple(tree["rules"]))
 
 
 def _alias(one: Mapping[str, Any], text: str) -> str:
-    """The name after `as`. The tree has only its place, in bytes."""
+    """Return an import's name after `as`, or "". The tree only has the name's byte offsets."""
     span = one.get("as")
     return text.encode()[span["start"] : span["end"]].decode() if span else ""
 
 
 def rule_name(rule: Mapping[str, Any]) -> str:
-    """The first part of the name that a rule gives a value to."""
+    """Return the first segment of the name that a rule defines."""
     if "Default" in rule:
         place = rule["Default"]["refr"]
     else:
@@ -218,7 +219,7 @@ def rule_name(rule: Mapping[str, Any]) -> str:
 
 
 def reference(tree: Mapping[str, Any]) -> tuple[str, ...] | None:
-    """`a.b["c"]` as its parts; None where a part is not known from the text."""
+    """Split a reference such as `a.b["c"]` into its parts. Return None if a part is not a literal."""
     ((kind, node),) = tree.items()
     if kind == "Var":
         return (str(node["value"]),)
@@ -232,19 +233,19 @@ def reference(tree: Mapping[str, Any]) -> tuple[str, ...] | None:
 
 
 def statements_of(query: Syntax) -> list[Mapping[str, Any]]:
-    """The statements of a parsed query."""
+    """Return the statements of a parsed query."""
     (rule,) = query.rules
     (body,) = rule["Spec"]["bodies"]
     statements: list[Mapping[str, Any]] = body["query"]["stmts"]
     return statements
 
 
-# Nodes with variables of their own, which are no variables of the query.
+# These nodes have their own scope, so their variables do not belong to the query.
 SCOPES = frozenset({"ArrayCompr", "SetCompr", "ObjectCompr", "Every", "NotExpr"})
 
 
 def variables(tree: Any) -> tuple[str, ...]:
-    """The variables of a query, in the order in which it names them."""
+    """Return a query's variables in order of first appearance."""
     return tuple(dict.fromkeys(_variables(tree)))
 
 

@@ -1,25 +1,26 @@
-"""The server behind OPA's REST API: versions of modules and data, the thread that answers, and the policy in force.
+"""The server behind OPA's REST API: its versioned modules and data, the engine's thread, and tracking of the active policy.
 
 `Server` holds one version of everything:
 
     bundle        the policy in force: served, never written here (its roots are the bundle's, as in OPA)
     the rest      modules and data that clients put, under any other path; in memory, gone with the process
 
-Guaranteed: a change is compiled before it counts, and counts as one assignment; a question is answered by one version and names
-the bundle's revision where provenance is asked for. Everything has a limit, and the error says which.
+Guaranteed: a change is compiled before it takes effect, and takes effect atomically. A query is answered from one version, and
+names the bundle's revision if provenance is requested. Everything has a limit, which the error names.
 
-Not guaranteed: that a long evaluation can be cut short. Its request ends after a deadline, but it goes on in its thread, and
-later requests wait for it: a client that may write policies may stop this server. That is why every request needs a token.
+Not guaranteed: a long evaluation cannot be interrupted. Its request ends at a deadline, but the evaluation continues in the
+thread, and later requests wait for it. So a client that may write policies can stall this server, which is why every request
+needs a token.
 
-`EngineThread` runs all of it in one thread. Regorus may only be used, and even freed, by the thread that made it. So the server
-is made, asked and freed there; answers come back as plain values, and errors without their tracebacks, whose frames would carry
-the engine out.
+`EngineThread` runs all of this in one thread, because regorus objects may only be used, and even freed, by the thread that
+created them. Results come back as plain values, and errors without their tracebacks, whose frames would carry the engine into
+another thread.
 
-`PolicyFollower` reads the policy in force in AIP_HOME; the shipped one where none was ever activated. It looks once a second (one
-`stat`), reads and verifies a new one in a thread, and changes the server to it in one step. The API uses the fast engine, so it
-serves a policy only under a certificate that covers it, as a cell does. If the next policy cannot be served (no certificate, a
-signature that does not verify, data of clients at its paths), `follow` ends with that error, and the process that runs the server
-ends it: a policy that is no longer in force is answered with no longer than it takes to look and to read.
+`PolicyFollower` reads the active policy in AIP_HOME, or the shipped policy if none was ever activated. It polls once a second
+(one `stat`), reads and verifies a new policy in a thread, and switches the server to it atomically. The API uses the fast
+engine, so like a cell it serves a policy only with a certificate that covers it. If a new policy cannot be served (no
+certificate, an invalid signature, client data at its paths), `follow` raises that error, and the hosting process stops the
+server. So a replaced policy is served for no longer than one poll and one read.
 """
 
 from __future__ import annotations
@@ -44,15 +45,15 @@ from .errors import INTERNAL, Problem, Rejected, invalid, not_found
 from .partial_evaluation import DEFAULT_UNKNOWNS, partial_result
 from .rules import Compile, Regorus, Rules, Syntax
 
-POLICIES_MAX = 1_000  # Put by clients, beside the bundle's.
+POLICIES_MAX = 1_000  # The most policies that clients may add, besides the bundle's.
 QUERY_CHARS_MAX = 2**20  # A bulk query carries its inputs as text.
 ID_CHARS_MAX = 512
 UNKNOWNS_MAX = 100
 API_USAGE = "api_usage_warning"
-# Of one request, its wait included: a decision takes a millisecond, a compilation a second.
+# The time limit of a request, including queueing. A decision takes a millisecond, a compilation a second.
 DEADLINE_S = 10.0
-PENDING_MAX = 256  # Requests that wait for the engine's one thread; more would only wait to be given up.
-# Cells look ten times as often, since all messages pass them. An answer here names its revision.
+PENDING_MAX = 256  # The most requests queued for the engine's thread; more would only time out.
+# Cells poll ten times as often, since every message depends on them. Here a response can name its revision.
 LOOK_EVERY_S = 1.0
 
 OnDecision = Callable[[dict[str, Any]], Awaitable[None]]
@@ -63,8 +64,8 @@ class State:
     """One version of the server's modules, data and engine."""
 
     bundle: Bundle | None
-    modules: Mapping[str, str]  # Put by clients.
-    data: Mapping[str, Any]  # The whole document: the bundle's and the clients'.
+    modules: Mapping[str, str]  # The modules that clients have added.
+    data: Mapping[str, Any]  # The complete document, with the bundle's and the clients' data.
     rules: Rules
 
 
@@ -81,7 +82,7 @@ class Server:
         return self._state.bundle.revision if self._state.bundle else ""
 
     def activate(self, bundle: Bundle) -> None:
-        """Serve another policy. Raises `Rejected` where modules or data of clients are at its paths."""
+        """Switch to another policy bundle. Raise `Rejected` if clients have modules or data at its paths."""
         state = self._state
         data: Mapping[str, Any] = state.data
         for root in state.bundle.roots if state.bundle else ():
@@ -96,7 +97,7 @@ class Server:
     # Questions
 
     def value(self, path: DataPath, input: Any) -> Any:
-        """The value of `data.<path>`, or `UNDEFINED`."""
+        """Return the value of `data.<path>`, or `UNDEFINED`."""
         return self._state.rules.value(path, input)
 
     def solutions(self, query: Any, input: Any) -> list[dict[str, Any]]:
@@ -111,19 +112,21 @@ class Server:
     # Policies
 
     def policies(self) -> list[dict[str, Any]]:
-        return [_described(one, self._state.rules.modules[one.name]) for one in self._state.rules.syntax]
+        return [
+            _described(module, self._state.rules.modules[module.name]) for module in self._state.rules.syntax
+        ]
 
     def policy(self, name: str) -> dict[str, Any]:
-        for one in self._state.rules.syntax:
-            if one.name == name:
-                return _described(one, self._state.rules.modules[name])
+        for module in self._state.rules.syntax:
+            if module.name == name:
+                return _described(module, self._state.rules.modules[name])
         raise not_found(f'policy id "{name}"')
 
     def put_policy(self, name: str, text: str) -> None:
         if not name or len(name) > ID_CHARS_MAX:
-            raise invalid(f"a policy id has 1 to {ID_CHARS_MAX} characters")
+            raise invalid(f"a policy id must have 1 to {ID_CHARS_MAX} characters")
         if len(text.encode()) > MODULE_BYTES_MAX:
-            raise invalid(f"a policy is at most {MODULE_BYTES_MAX} bytes")
+            raise invalid(f"a policy may have at most {MODULE_BYTES_MAX} bytes")
         if not text.strip():
             raise invalid("empty module")
         self._refuse_bundled(name)
@@ -131,9 +134,9 @@ class Server:
         if len(modules) > POLICIES_MAX:
             raise invalid(f"more than {POLICIES_MAX} policies")
         state = self._made(self._state.bundle, modules, self._state.data)
-        for one in state.rules.syntax:
-            if one.name == name:
-                self._refuse_owned(one.package)
+        for module in state.rules.syntax:
+            if module.name == name:
+                self._refuse_owned(module.package)
         self._state = state
 
     def delete_policy(self, name: str) -> None:
@@ -152,8 +155,8 @@ class Server:
 
     def patch_data(self, path: DataPath, patches: Any) -> None:
         data = patch(self._state.data, path, patches)
-        for one in patches:
-            self._refuse_owned((*path, *_parts(one["path"])))
+        for operation in patches:
+            self._refuse_owned((*path, *_parts(operation["path"])))
         self._write(path, data, owned_below=True)
 
     def delete_data(self, path: DataPath) -> None:
@@ -165,21 +168,21 @@ class Server:
         if too_deep(data):
             raise invalid(f"data is nested more than {DEPTH_MAX} deep")
         if len(json.dumps(data)) > BUNDLE_BYTES_MAX:
-            raise invalid(f"all data together is at most {BUNDLE_BYTES_MAX} bytes")
+            raise invalid(f"all data together may have at most {BUNDLE_BYTES_MAX} bytes")
         self._state = self._made(self._state.bundle, self._state.modules, data)
 
     # About itself
 
     def provenance(self) -> dict[str, Any]:
-        found: dict[str, Any] = {
+        info: dict[str, Any] = {
             "version": VERSION,
             "build_commit": "",
             "build_timestamp": "",
             "build_hostname": "",
         }
         if self._state.bundle:
-            found["bundles"] = {"aip": {"revision": self.revision}}
-        return found
+            info["bundles"] = {"aip": {"revision": self.revision}}
+        return info
 
     def config(self) -> dict[str, Any]:
         return {
@@ -189,10 +192,10 @@ class Server:
         }
 
     def status(self) -> dict[str, Any]:
-        found: dict[str, Any] = {"labels": dict(self.labels)}
+        info: dict[str, Any] = {"labels": dict(self.labels)}
         if self._state.bundle:
-            found["bundles"] = {"aip": {"name": "aip", "active_revision": self.revision}}
-        return found
+            info["bundles"] = {"aip": {"name": "aip", "active_revision": self.revision}}
+        return info
 
     def _made(self, bundle: Bundle | None, modules: Mapping[str, str], data: Mapping[str, Any]) -> State:
         served = {module.path: module.text for module in bundle.served} if bundle else {}
@@ -204,7 +207,7 @@ class Server:
             raise invalid(f'policy {name} is owned by bundle "aip"')
 
     def _refuse_owned(self, path: DataPath) -> None:
-        """Paths of the bundle change only with another bundle."""
+        """Refuse a write to a path that the bundle owns. Only a new bundle can change those paths."""
         for root in self._state.bundle.roots if self._state.bundle else ():
             owned = _parts(root)
             shorter = min(len(owned), len(path))
@@ -220,7 +223,7 @@ def _query(query: Any) -> str:
     if not isinstance(query, str) or not query.strip():
         raise invalid("missing required 'query' value")
     if len(query) > QUERY_CHARS_MAX:
-        raise invalid(f"a query is at most {QUERY_CHARS_MAX} characters")
+        raise invalid(f"a query may have at most {QUERY_CHARS_MAX} characters")
     return query
 
 
@@ -229,9 +232,7 @@ def _is_path(text: Any) -> bool:
 
 
 def _described(one: Syntax, text: str) -> dict[str, Any]:
-    """A policy as OPA lists it. Of the syntax tree only the parts that its clients read: the package, and the names of the
-    rules.
-    """
+    """Describe a policy in OPA's format. The syntax tree has only what clients read: the package and the rule names."""
     path = [{"type": "var", "value": "data"}, *({"type": "string", "value": part} for part in one.package)]
     rules = [{"head": {"name": name}} for name in one.rule_names()]
     return {"id": one.name, "raw": text, "ast": {"package": {"path": path}, "rules": rules}}
@@ -241,10 +242,10 @@ def _described(one: Syntax, text: str) -> dict[str, Any]:
 
 
 class EngineThread:
-    """The one thread in which the server lives."""
+    """Runs all calls of the `Server` in one dedicated thread."""
 
     def __init__(self, make: Callable[[], Server], clock_ns: Callable[[], int]) -> None:
-        """`make` is called once, in that thread."""
+        """`make` creates the server. It is called once, in the dedicated thread."""
         self._make = make
         self._clock_ns = clock_ns
         self._thread = ThreadPoolExecutor(1, "opa")
@@ -253,7 +254,7 @@ class EngineThread:
         self.spent_ns = 0
 
     async def run(self, act: Callable[[Server], Any]) -> Any:
-        """The value of `act`, called in the thread. Raises `Rejected` where too many requests wait or it takes too long."""
+        """Call `act` in the thread and return its result. Raise `Rejected` if the queue is full or the deadline passes."""
         if self.pending >= PENDING_MAX:
             raise Rejected(503, INTERNAL, f"more than {PENDING_MAX} requests wait")
         self.pending += 1
@@ -271,7 +272,7 @@ class EngineThread:
         return value
 
     def _call(self, act: Callable[[Server], Any]) -> tuple[Any, Rejected | None]:
-        """The value of `act`, or its error without its traceback: the frames in that hold the engine, which must stay here."""
+        """Return the result or the error of `act`. The traceback is dropped, since its frames reference the engine."""
         try:
             if self._server is None:
                 self._server = self._make()
@@ -280,12 +281,12 @@ class EngineThread:
             return None, to_rejected(error)
 
     def _done(self, _: object) -> None:
-        self.pending -= 1  # Not at the deadline: an evaluation that is given up still holds the thread.
+        self.pending -= 1  # Not at the deadline, since a timed-out evaluation still occupies the thread.
 
     async def close(self) -> None:
         """Free the engine in the thread that made it."""
         freed = asyncio.get_running_loop().run_in_executor(self._thread, self._free)
-        with suppress(TimeoutError):  # An evaluation without end keeps its engine; it is not waited for.
+        with suppress(TimeoutError):  # Do not wait for an evaluation that never ends; it keeps its engine.
             await asyncio.wait_for(freed, DEADLINE_S)
         self._thread.shutdown(wait=False, cancel_futures=True)
 
@@ -294,24 +295,24 @@ class EngineThread:
 
 
 def to_rejected(error: BaseException) -> Rejected:
-    """The error as an answer, without any reference to the frames that raised it."""
+    """Convert an error to a `Rejected` that holds no reference to the frames that raised it."""
     if isinstance(error, Rejected):
-        found = Rejected(error.status, error.opa_code, error.message, error.problems)
+        rejected = Rejected(error.status, error.opa_code, error.message, error.problems)
     else:
         problem = Problem("internal_error", f"{type(error).__name__}: {error}"[:500])
-        found = Rejected(500, INTERNAL, "the request could not be served", [problem])
+        rejected = Rejected(500, INTERNAL, "the request could not be served", [problem])
     rest: BaseException | None = error
     while rest is not None:
         rest.__traceback__ = None
         rest = rest.__cause__ or rest.__context__
-    return found
+    return rejected
 
 
 # The policy in force -------------------------------------------------------------------------------------------------------
 
 
 class PolicyFollower:
-    """Serves the policy in force in AIP_HOME. `server` makes the server; `follow` is a task beside it."""
+    """Keeps a server on the active policy in AIP_HOME. `server` creates the server; run `follow` as a task beside it."""
 
     def __init__(self, home: Home, labels: Mapping[str, str]) -> None:
         self._home = home
@@ -323,32 +324,32 @@ class PolicyFollower:
         return Server(self.bundle, self._labels)
 
     async def follow(self, engine: EngineThread) -> None:
-        """Runs until it is cancelled. Raises the reason why the next policy cannot be served."""
+        """Activate each new policy until cancelled. Raise if a new policy cannot be served."""
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             stamp = self._stamped()
             if stamp != self._stamp:
-                found = await asyncio.to_thread(self._read)
-                await engine.run(partial(Server.activate, bundle=found))
-                self.bundle, self._stamp = found, stamp
+                bundle = await asyncio.to_thread(self._read)
+                await engine.run(partial(Server.activate, bundle=bundle))
+                self.bundle, self._stamp = bundle, stamp
 
     def _read(self) -> Bundle:
         place = rollout.folder(self._home)
         version = rollout.load_versions(place).active
         if version is None:
-            found, certificate = bundles.read(rollout.shipped()), rollout.certificate_of(rollout.shipped())
+            bundle, certificate = bundles.read(rollout.shipped()), rollout.certificate_of(rollout.shipped())
         else:
-            found, certificate = rollout.load_bundle(place, version, rollout.trusted_keys(self._home))
-        if certificate is None or not certificate.covers(found, RegorusEngine().name, reference_name()):
+            bundle, certificate = rollout.load_bundle(place, version, rollout.trusted_keys(self._home))
+        if certificate is None or not certificate.covers(bundle, RegorusEngine().name, reference_name()):
             raise BundleRejected(
-                f"{found.revision} is not certified for the fast engine, which OPA's API asks",
+                f"{bundle.revision} is not certified for the fast engine, which OPA's API asks",
                 hint="`aip policy check` says why; `aip policy reload` compares the engines again",
             )
-        return found
+        return bundle
 
     def _stamped(self) -> tuple[int, int] | None:
         try:
-            found = (rollout.folder(self._home) / rollout.VERSIONS).stat()
+            info = (rollout.folder(self._home) / rollout.VERSIONS).stat()
         except FileNotFoundError:
             return None
-        return found.st_mtime_ns, found.st_ino
+        return info.st_mtime_ns, info.st_ino

@@ -7,8 +7,8 @@
                                         the payment is settled         →    /settle: the money has moved
                                    ←    200, PAYMENT-RESPONSE
 
-The scheme is `exact`, by EIP-3009: the payer signs that an amount of a token goes to one address, until a time. Only the
-facilitator talks to the chain. To be paid needs an address, and no wallet's key.
+The scheme is `exact`, using EIP-3009: the payer signs an authorization to transfer an amount of a token to one address, valid
+until a given time. Only the facilitator talks to the chain. Receiving payments requires only an address, not a wallet's key.
 
 `payment.py` reads and writes the three headers, `facilitator.py` sends the two requests.
 """

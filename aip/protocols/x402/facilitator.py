@@ -1,8 +1,8 @@
-"""The two requests to a facilitator, which verifies payments and settles them on the chain.
+"""The client for an x402 facilitator, which verifies payments and settles them on the chain.
 
-An answer that is late, too large, a redirect or anything else than x402 says counts as none. For `verify` that is an error, after
-which nothing has happened. After `settle` the money may have moved: the outcome is `unknown`, unless nothing was sent, or the
-facilitator has refused the login.
+A response that is late, too large, a redirect or otherwise not valid x402 counts as no response. For `verify` that is an error,
+and nothing has happened. After `settle` the money may have moved, so the outcome is `unknown`, unless the request was never
+sent or the facilitator refused the login.
 
 A refusal comes with status 200 from the official facilitator, and with 400 from those of x402-rs and Coinbase.
 """
@@ -24,13 +24,14 @@ from .errors import FacilitatorFailed, PaymentNeeded
 from .payment import Outcome, State
 
 VERIFY_S = 10.0
-SETTLE_S = 30.0  # It waits for the chain, which takes some seconds.
+SETTLE_S = 30.0  # Settling waits for the chain, which takes several seconds.
 ANSWER_BYTES_MAX = 65_536
 WORD_CHARS_MAX = 200
 LOGIN_STATUSES = frozenset({401, 403})
-# The others of 4xx say "not now", and 409 may mean that this very payment is being settled.
+# The excluded statuses mean "not now", and 409 may mean that this very payment is being settled.
 REFUSAL_STATUSES = frozenset(range(400, 500)) - {408, 409, 425, 429}
-PENDING = "settlement_pending"  # Sent to the chain, and not confirmed: the official facilitator wants to be asked again.
+# Sent to the chain but unconfirmed. The official facilitator expects a repeat request.
+PENDING = "settlement_pending"
 
 
 class _Verified(msgspec.Struct, rename="camel"):
@@ -48,7 +49,7 @@ class _Settled(msgspec.Struct, rename="camel"):
 
 
 class _Refusal(msgspec.Struct, rename="camel"):
-    """The body of an answer with a status of 4xx, to either request."""
+    """The body of a 4xx response to `verify` or `settle`."""
 
     is_valid: bool | None = None
     success: bool | None = None
@@ -58,7 +59,7 @@ class _Refusal(msgspec.Struct, rename="camel"):
 
     @property
     def is_clear(self) -> bool:
-        """Whether it says no, and names no transaction, which might still be confirmed."""
+        """Whether this is a definite refusal that names no transaction, which could still be confirmed."""
         return {self.is_valid, self.success} - {None} == {False} and not self.transaction
 
     @property
@@ -70,7 +71,7 @@ T = TypeVar("T", _Verified, _Settled)
 
 
 class _Unsent(FacilitatorFailed):
-    """The facilitator has not worked on the request: there was no connection, or no login."""
+    """The facilitator did not process the request, because the connection or the login failed."""
 
 
 class Facilitator:
@@ -81,50 +82,53 @@ class Facilitator:
         proxy: Proxy | None = None,
         on_fault: Callable[[AIPError], None] = lambda error: None,
     ) -> None:
-        """`login` makes the headers for a URL. `on_fault` is told why a login, here or at the proxy, cannot be made."""
+        """`login` returns the authentication headers for a URL.
+
+        `on_fault` receives the error if the credentials for the facilitator or the proxy are unavailable.
+        """
         self.url = url.rstrip("/")
         self._login = login
         self._proxy = proxy
         self._on_fault = on_fault
-        self._clients: dict[tuple[str, ...], httpx2.AsyncClient] = {}  # By proxy and its login.
+        self._clients: dict[tuple[str, ...], httpx2.AsyncClient] = {}  # One client per proxy URL and login.
 
     async def close(self) -> None:
         for client in self._clients.values():
             await client.aclose()
 
     async def verify(self, request: bytes, payer: str) -> None:
-        """Raises `PaymentNeeded` for a payment that is not good, and `FacilitatorFailed`."""
-        said = await self._ask("verify", request, VERIFY_S, _Verified)
-        if isinstance(said, _Refusal):
-            said = _Verified(False, said.reason)
-        if not said.is_valid:
-            reason = (said.invalid_reason or "no reason given")[:WORD_CHARS_MAX]
+        """Have the facilitator verify a payment. Raise `PaymentNeeded` if it is invalid, or `FacilitatorFailed`."""
+        reply = await self._ask("verify", request, VERIFY_S, _Verified)
+        if isinstance(reply, _Refusal):
+            reply = _Verified(False, reply.reason)
+        if not reply.is_valid:
+            reason = (reply.invalid_reason or "no reason given")[:WORD_CHARS_MAX]
             raise PaymentNeeded(
                 f"the payment is invalid: {reason}", hint="sign a new one", reason="invalid", word=reason
             )
-        if said.payer is not None and said.payer.lower() != payer:
+        if reply.payer is not None and reply.payer.lower() != payer:
             raise FacilitatorFailed(f"{self.url} has verified the payment of another payer")
 
     async def settle(self, request: bytes, payer: str, network: str) -> Outcome:
         try:
-            said = await self._ask("settle", request, SETTLE_S, _Settled)
+            reply = await self._ask("settle", request, SETTLE_S, _Settled)
         except _Unsent as error:
             return Outcome(State.UNSENT, error.message)
         except FacilitatorFailed as error:
             return Outcome(State.UNKNOWN, error.message)
-        if isinstance(said, _Refusal):
-            said = _Settled(False, error_reason=said.reason)
-        if said.success and (
-            not said.transaction or said.network != network or (said.payer or payer).lower() != payer
+        if isinstance(reply, _Refusal):
+            reply = _Settled(False, error_reason=reply.reason)
+        if reply.success and (
+            not reply.transaction or reply.network != network or (reply.payer or payer).lower() != payer
         ):
             return Outcome(State.UNKNOWN, f"{self.url} has settled something else")
-        if said.success:
-            return Outcome(State.PAID, said.transaction[:WORD_CHARS_MAX])
-        reason = (said.error_reason or "no reason given")[:WORD_CHARS_MAX]
+        if reply.success:
+            return Outcome(State.PAID, reply.transaction[:WORD_CHARS_MAX])
+        reason = (reply.error_reason or "no reason given")[:WORD_CHARS_MAX]
         return Outcome(State.UNKNOWN if reason == PENDING else State.REFUSED, reason)
 
     async def _ask(self, what: str, request: bytes, within_s: float, kind: type[T]) -> T | _Refusal:
-        """Raises `FacilitatorFailed`."""
+        """Post a request to the facilitator and parse its response. Raise `FacilitatorFailed` if there is no valid one."""
         url = f"{self.url}/{what}"
         try:
             async with asyncio.timeout(within_s):
@@ -144,9 +148,13 @@ class Facilitator:
         with suppress(msgspec.DecodeError, RecursionError):
             if status == 200:
                 return msgspec.json.decode(data, type=kind)
-            said = msgspec.json.decode(data, type=_Refusal)
-            if status in REFUSAL_STATUSES and said.is_clear and (kind is _Settled or said.is_valid is False):
-                return said
+            refusal = msgspec.json.decode(data, type=_Refusal)
+            if (
+                status in REFUSAL_STATUSES
+                and refusal.is_clear
+                and (kind is _Settled or refusal.is_valid is False)
+            ):
+                return refusal
         if status == 200:
             raise FacilitatorFailed(f"{url} answers something else than x402 says")
         raise FacilitatorFailed(f"{url} answers with status {status}")
@@ -156,7 +164,7 @@ class Facilitator:
         try:
             headers |= self._login(url) if self._login else {}
             http = await self._client()
-        except AIPError as error:  # Its text may name files of this machine, and payers read ours.
+        except AIPError as error:  # The error may name local files, and payers see our errors.
             self._on_fault(error)
             raise _Unsent(
                 f"the login for {url} cannot be made: the audit log of this platform has the reason"
@@ -169,13 +177,13 @@ class Facilitator:
         return answer.status_code, data
 
     async def _client(self) -> httpx2.AsyncClient:
-        """The client for the way that the operator names now. Others stay open, since a settlement may be under way there."""
+        """Return the HTTP client for the currently configured proxy. Older clients stay open for settlements in progress."""
         proxy = await self._proxy.for_httpx(self.url) if self._proxy else None
-        way = (str(proxy.url), *proxy.headers.values()) if proxy else ()
-        if way not in self._clients:
-            # Without the proxies of the environment, and without a limit on time: each request has its own.
-            self._clients[way] = httpx2.AsyncClient(
+        route = (str(proxy.url), *proxy.headers.values()) if proxy else ()
+        if route not in self._clients:
+            # Ignore the environment's proxies, and set no timeout, since each request has its own.
+            self._clients[route] = httpx2.AsyncClient(
                 follow_redirects=False, trust_env=False, timeout=None, proxy=proxy
             )
-            owned_client(self._clients[way], httpx2.AsyncClient.aclose)
-        return self._clients[way]
+            owned_client(self._clients[route], httpx2.AsyncClient.aclose)
+        return self._clients[route]

@@ -1,4 +1,4 @@
-"""The headers by which a request logs in at a facilitator.
+"""Builds the authentication headers for requests to a facilitator.
 
 Source of Coinbase's token: `cdp/auth/utils/jwt.py` of the package cdp-sdk.
 """
@@ -20,15 +20,16 @@ from ...governance.effects.http import check_headers
 from ...governance.effects.vault import Vault
 from .settings import FacilitatorSettings
 
-TOKEN_S = 120  # As Coinbase's own clients have it.
-SEED_BYTES = 32  # Coinbase writes an Ed25519 key as its seed and its public key, of this length each.
+TOKEN_S = 120  # The token's lifetime, the same as in Coinbase's own clients.
+# Coinbase encodes an Ed25519 key as its seed followed by its public key, each of this length.
+SEED_BYTES = 32
 
 
 def login_headers(settings: FacilitatorSettings, vault: Vault, url: str, now: float) -> dict[str, str]:
-    """The headers of a POST to this URL; none at another facilitator. Raises `AIPError` that has no secret."""
+    """Return the headers for a POST to `url`, or none if it belongs to another facilitator. Errors never contain secrets."""
     if url.rpartition("/")[0] != settings.url:
         return {}
-    try:  # The HTTP client's own complaint would quote the value.
+    try:  # Check here, since the HTTP client's own error would quote the secret.
         headers = check_headers({name: vault.expand(value) for name, value in settings.headers.items()})
     except ValueError as error:
         raise UsageError(f"the header {error}") from None
@@ -55,10 +56,10 @@ def _coinbase_token(settings: FacilitatorSettings, vault: Vault, url: str, now: 
 
 def _key(text: str, name: str) -> tuple[ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey, str]:
     with suppress(ValueError, TypeError, UnsupportedAlgorithm):
-        if "-----BEGIN" in text:  # Copied out of Coinbase's JSON file, its line ends are written as \n.
+        if "-----BEGIN" in text:  # A key copied from Coinbase's JSON file has its newlines written as \n.
             key = load_pem_private_key(text.replace("\\n", "\n").encode(), None)
             if isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, ec.SECP256R1):
                 return key, "ES256"
         elif len(pair := base64.b64decode(text)) == 2 * SEED_BYTES:
             return ed25519.Ed25519PrivateKey.from_private_bytes(pair[:SEED_BYTES]), "EdDSA"
-    raise UsageError(f"{name} is no API key of Coinbase: neither Ed25519 in base64 nor P-256 in PEM")
+    raise UsageError(f"{name} is not an API key of Coinbase: neither Ed25519 in base64 nor P-256 in PEM")

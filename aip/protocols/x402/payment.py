@@ -1,4 +1,4 @@
-"""Terms and payments of x402, as its three headers have them. Pure."""
+"""Reads and writes x402's three headers, which carry payment requirements, payments and settlement results. Does no I/O."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from .errors import PaymentMalformed, PaymentNeeded
 REQUIRED, SIGNATURE, RESPONSE = "PAYMENT-REQUIRED", "PAYMENT-SIGNATURE", "PAYMENT-RESPONSE"
 VERSION = 2
 SCHEME = "exact"
-HEADER_BYTES_MAX = 8_192  # A payment has some 1,200.
-NETWORK = r"eip155:[1-9][0-9]{0,31}"  # CAIP-2: chains on which EIP-3009 exists.
+HEADER_BYTES_MAX = 8_192  # A typical payment header has about 1,200 bytes.
+NETWORK = r"eip155:[1-9][0-9]{0,31}"  # A CAIP-2 id of a chain that supports EIP-3009.
 ADDRESS = r"0x[0-9a-fA-F]{40}"
 _HASH = r"0x[0-9a-fA-F]{64}"
-_NUMBER = r"[0-9]{1,78}"  # As uint256 has.
-_SIGNATURE = r"0x([0-9a-fA-F]{2})+"  # 65 bytes; that of a wallet with a contract is longer.
+_NUMBER = r"[0-9]{1,78}"  # A uint256 has up to 78 digits.
+_SIGNATURE = r"0x([0-9a-fA-F]{2})+"  # Usually 65 bytes, but longer for a smart contract wallet.
 _FORMS = {
     "from": ADDRESS,
     "to": ADDRESS,
@@ -35,21 +35,21 @@ _FIT = ("scheme", "network", "asset", "pay_to", "amount")
 
 
 class Terms(msgspec.Struct, frozen=True, rename="camel"):
-    """What a call costs, and where to pay: `PaymentRequirements`. The token has six decimals, so its unit is a micro-dollar."""
+    """x402's `PaymentRequirements`: a call's price and recipient. The token has six decimals, so its unit is a micro-dollar."""
 
     network: str
     asset: str
     amount: str
     pay_to: str
-    max_timeout_seconds: int  # The time for which a payment is signed.
-    extra: dict[str, Any] = {}  # Name and version of the token's contract, which the payer signs (EIP-712).
+    max_timeout_seconds: int  # How long a signed payment stays valid.
+    extra: dict[str, Any] = {}  # The token contract's name and version, which the payer signs (EIP-712).
     scheme: str = SCHEME
 
 
 class Payment(msgspec.Struct, frozen=True):
-    """A payment that fits its terms. Only the facilitator knows whether it is good."""
+    """A payment that matches the requirements. Only the facilitator can tell whether it is valid and funded."""
 
-    id: str  # The same for each copy of one signature: a contract takes each nonce of a payer once.
+    id: str  # The same for every copy of a payment, since a contract accepts each payer's nonce only once.
     payer: str
     usd_micro: int
     begins_at: float
@@ -58,7 +58,7 @@ class Payment(msgspec.Struct, frozen=True):
     request: bytes  # The body of both requests to the facilitator.
 
     def left_s(self, now: float, settle_s: float) -> float:
-        """Seconds that a call may take if the payment must be good for `settle_s` after it. Raises `PaymentNeeded`."""
+        """Return the seconds left for a call if the payment must stay valid for `settle_s` after it, or raise `PaymentNeeded`."""
         if self.begins_at > now:
             raise PaymentNeeded("the payment is not valid yet", hint="check your clock", reason="early")
         if self.ends_at - settle_s <= now:
@@ -78,81 +78,81 @@ class State(StrEnum):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What came of a settlement. `word` is the transaction, or what was wrong."""
+    """The result of a settlement. `word` is the transaction hash, or the reason for the failure."""
 
     state: State
     word: str
 
 
 def required(terms: Terms, url: str, description: str, error: str) -> str:
-    """The header that asks for a payment: `PaymentRequired`."""
+    """Build the `PaymentRequired` header, which asks for a payment."""
     resource = {"url": url, "description": description, "mimeType": "application/json"}
     return _header({"x402Version": VERSION, "error": error, "resource": resource, "accepts": [terms]})
 
 
 def response(network: str, payer: str, transaction: str, reason: str = "") -> str:
-    """The header that says whether a payment was settled: `SettlementResponse`."""
-    said = {"success": not reason, "transaction": transaction, "network": network, "payer": payer}
-    return _header(said | ({"errorReason": reason} if reason else {}))
+    """Build the `SettlementResponse` header, which says whether a payment was settled."""
+    fields = {"success": not reason, "transaction": transaction, "network": network, "payer": payer}
+    return _header(fields | ({"errorReason": reason} if reason else {}))
 
 
 def read(header: str, terms: Terms) -> Payment:
-    """The payment in a header, for these terms. Raises `PaymentMalformed`, and `PaymentNeeded` if it does not fit.
+    """Parse a payment header. Raise `PaymentMalformed` if it is unreadable, or `PaymentNeeded` if it does not match `terms`.
 
-    It may have expired, since a payment in doubt is sent again: see `Payment.left_s`.
+    An expired payment is accepted here, since a payment in doubt is sent again. `Payment.left_s` checks the expiry.
     """
-    given = _decoded(header)
-    if given.get("x402Version") != VERSION:
+    decoded = _decoded(header)
+    if decoded.get("x402Version") != VERSION:
         raise PaymentMalformed(f"the payment is not of x402 version {VERSION}")
     try:
-        accepted = msgspec.convert(given.get("accepted"), Terms)
-        signature = given["payload"]["signature"]
-        fields = {name: given["payload"]["authorization"][name] for name in _FORMS}
+        accepted = msgspec.convert(decoded.get("accepted"), Terms)
+        signature = decoded["payload"]["signature"]
+        fields = {name: decoded["payload"]["authorization"][name] for name in _FORMS}
     except (msgspec.ValidationError, KeyError, TypeError) as error:
         raise PaymentMalformed(
             f"the payment lacks something: {error}", hint="it has `accepted`, and a `payload` by EIP-3009"
         ) from None
     for name, form in {"signature": _SIGNATURE, **_FORMS}.items():
-        said = signature if name == "signature" else fields[name]
-        if not isinstance(said, str) or not re.fullmatch(form, said):
+        value = signature if name == "signature" else fields[name]
+        if not isinstance(value, str) or not re.fullmatch(form, value):
             raise PaymentMalformed(f"`{name}` of the payment has another form")
     _check_accepted(accepted, terms)
     _check_signed(fields, terms)
     payer = fields["from"].lower()
-    one = f"{terms.network} {terms.asset} {payer} {fields['nonce']}".lower()
-    # Only what was checked goes on, so that nobody reads the payment in another way.
+    identity = f"{terms.network} {terms.asset} {payer} {fields['nonce']}".lower()
+    # Forward only the checked fields, so that the facilitator cannot read the payment differently.
     checked = {
         "x402Version": VERSION,
         "accepted": terms,
         "payload": {"signature": signature, "authorization": fields},
     }
-    asked = {"x402Version": VERSION, "paymentPayload": checked, "paymentRequirements": terms}
+    request = {"x402Version": VERSION, "paymentPayload": checked, "paymentRequirements": terms}
     return Payment(
-        hashlib.sha256(one.encode()).hexdigest()[:32],
+        hashlib.sha256(identity.encode()).hexdigest()[:32],
         payer,
         int(terms.amount),
         float(fields["validAfter"]),
         float(fields["validBefore"]),
         terms.network,
-        msgspec.json.encode(asked),
+        msgspec.json.encode(request),
     )
 
 
 def _check_accepted(accepted: Terms, terms: Terms) -> None:
     for name in _FIT:
-        said, wanted = getattr(accepted, name), getattr(terms, name)
-        if said != wanted and name == "amount":
+        actual, wanted = getattr(accepted, name), getattr(terms, name)
+        if actual != wanted and name == "amount":
             raise _other_price(wanted)
-        if said != wanted:
+        if actual != wanted:
             raise PaymentNeeded(
-                f"the payment is for the {name} {said[:100]!r}, not {wanted}",
+                f"the payment is for the {name} {actual[:100]!r}, not {wanted}",
                 hint="pay as PAYMENT-REQUIRED says now",
                 reason=name,
             )
 
 
 def _check_signed(fields: dict[str, str], terms: Terms) -> None:
-    """Check what the payer has signed, which need not be what the payment says that it accepts."""
+    """Check the amount and recipient that the payer signed, which may differ from those in `accepted`."""
     if int(fields["value"]) != int(terms.amount):
         raise _other_price(terms.amount)
     if fields["to"].lower() != terms.pay_to.lower():
@@ -178,11 +178,11 @@ def _decoded(header: str) -> dict[str, Any]:
             hint="leave out extensions that the terms do not name",
         )
     try:
-        found = msgspec.json.decode(base64.b64decode(header.encode(), validate=True))
+        payment = msgspec.json.decode(base64.b64decode(header.encode(), validate=True))
     except (binascii.Error, UnicodeEncodeError):
         raise PaymentMalformed("the payment is no base64") from None
     except (msgspec.DecodeError, RecursionError):
         raise PaymentMalformed("the payment is not JSON") from None
-    if not isinstance(found, dict):
+    if not isinstance(payment, dict):
         raise PaymentMalformed("the payment is no JSON object")
-    return found
+    return payment

@@ -1,6 +1,6 @@
-"""The section `facilitator` of aip.yaml: the login at a facilitator of x402.
+"""The `facilitator` section of aip.yaml: the credentials for an x402 facilitator.
 
-It is not in gateway.yaml, because the bank asks for settlements in doubt also while no gateway runs.
+It is not in gateway.yaml, because the bank checks on settlements in doubt even while no gateway is running.
 """
 
 from __future__ import annotations
