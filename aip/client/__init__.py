@@ -1,13 +1,13 @@
-"""Clients of a platform: of the one on this machine, or of one behind a gateway.
+"""Clients for a platform that runs on this machine or behind a gateway.
 
     with aip.connect(start=True) as platform:
         run = platform.submit(Path("plan.yaml"), {"name": "Ada"})
         for view in platform.watch(run):
             print(view["state"])
 
-Begin with `interface.py`, the methods of every client. `local.py` is the client on the platform's own machine, and `remote.py`
-the one over HTTP. The folder `deployment` checks and packs a plan, and starts its pools. The clients are loaded on first use,
-since each command of `aip` reads the address of its platform (`Place`) and only some connect to it.
+Start with `interface.py`, which defines the methods of every client. `local.py` is the client for the platform's own machine,
+and `remote.py` is the HTTP client. The `deployment` package checks and packs a plan, and starts its pools. The clients are
+imported on first use, because every `aip` command reads the platform's address (`Place`) but only some commands connect.
 """
 
 from __future__ import annotations

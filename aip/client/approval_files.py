@@ -1,7 +1,7 @@
-"""The files that the arguments of an approval link to, for its approver.
+"""Gives an approver access to the files that the arguments of an approval link to.
 
-A file is looked up as the waiting call would look it up, among the files of its person and conversation. So a link that a
-model has made up opens nothing else.
+A file is looked up as the waiting call would look it up: among the files of the call's person and conversation. A link that a
+model has invented therefore cannot open any other file.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def by_digest(wait: ApprovalRow) -> dict[str, File]:
 
 
 def linked(wait: ApprovalRow, sha256: str) -> File:
-    """Return the link with this digest. Raises `NotFound`."""
+    """Return the approval's file link that has this digest, or raise `NotFound`."""
     if (file := by_digest(wait).get(sha256)) is None:
         raise NotFound(f"the arguments of {wait['id']} link to no such file", hint="see its `files`")
     return file
@@ -32,7 +32,7 @@ def linked(wait: ApprovalRow, sha256: str) -> File:
 async def read(
     broker: BrokerClient, home: Home, tenant: str, wait: ApprovalRow, link: File, as_text: bool = False
 ) -> tuple[bytes, str, str]:
-    """Return the bytes of a linked file, its text, and the reason why it has no text."""
+    """Return a linked file's bytes, its text, and the reason if it has no text."""
     if wait["message"]:
         origin = await broker.origin(wait["message"], tenant)
         person, chat = origin["person"], origin["chat"]

@@ -1,7 +1,7 @@
-"""The list of all that waits (`aip/runtime/guard/waiting.py`), from runs, broker, shard and ledger; and people's decisions.
+"""Lists all waiting work from runs, broker, shard and ledger (`aip/runtime/guard/waiting.py`), and applies people's decisions.
 
-An id names one approval, never the next of the same work, so a late or repeated decision changes nothing. The run and the broker
-check the person's role when they decide; `mine` in the list follows the same rule.
+An id names exactly one approval, never a later approval of the same work, so a late or repeated decision has no effect. The run
+or the broker checks the person's role when it applies a decision; the `mine` field of a row follows the same rule.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def is_of_message(id: str) -> bool:
 
 
 class WaitSource(Protocol):
-    """The `Platform` of `local.py`, as far as waits are listed and decided through it."""
+    """The part of `Platform` (`local.py`) that is needed to list waiting work and decide approvals."""
 
     home: Home
 
@@ -106,7 +106,7 @@ class WaitSource(Protocol):
 
 
 def waiting(platform: WaitSource, reader: Reader, query: WaitQuery) -> WaitPage:
-    """A page of what waits, as far as the reader may see it."""
+    """Return one page of the waiting work that the reader may see."""
     is_member, kinds = reader.sees in ("all", "shared"), set(query.kinds)
     is_approver = _approver_check(platform.home, reader.person, reader.role)
     of_messages, rows, pages = "agents" in reader.scopes, list["ApprovalRow"](), list["WaitPage"]()
@@ -129,30 +129,31 @@ def waiting(platform: WaitSource, reader: Reader, query: WaitQuery) -> WaitPage:
     if doubts:
         work |= {row["id"].rpartition("/")[2]: row for row in _in_doubt(platform, reader.project)}
         rows += (
-            of_doubt(one, work.get(one.id, {}), _may_resolve(one, reader.role, is_approver)) for one in doubts
+            of_doubt(doubt, work.get(doubt.id, {}), _may_resolve(doubt, reader.role, is_approver))
+            for doubt in doubts
         )
     if of_messages and is_member and kinds & {"failed", "stalled"}:
-        own = (
+        selection = (
             Selection()
             if reader.sees == "all"
             else Selection(person=reader.person, is_admin=reader.role == "admin")
         )
-        rows += map(of_failure, platform._failures(own, reader.project))
-    found = page(query, rows if reader.may_decide else ({**row, "mine": False} for row in rows), *pages)
-    return {**found, "rows": _with_totals_of_now(platform, reader.project, found["rows"])}
+        rows += map(of_failure, platform._failures(selection, reader.project))
+    result = page(query, rows if reader.may_decide else ({**row, "mine": False} for row in rows), *pages)
+    return {**result, "rows": _with_current_totals(platform, reader.project, result["rows"])}
 
 
-def _with_totals_of_now(
+def _with_current_totals(
     platform: WaitSource, project: str | None, rows: list[ApprovalRow]
 ) -> list[ApprovalRow]:
-    """The rows with the sums that their rules have now, and with the other calls that wait to be added to them."""
+    """Return the rows with the current totals of their rules, and with the amounts of other calls that are still waiting."""
     if not (periods := {total["key"]: total["period"] for row in rows for total in row.get("totals", ())}):
         return rows
     from ..governance.policy.rule_memory import Query, Sum, conversation_name
     from ..orchestration.stored_runs.listing import run_list
 
-    asked = tuple(Sum(key, 0, period) for key, period in periods.items())
-    query = Query(conversation_name("", ""), "", "", False, asked, (), ())
+    wanted_sums = tuple(Sum(key, 0, period) for key, period in periods.items())
+    query = Query(conversation_name("", ""), "", "", False, wanted_sums, (), ())
     sums = platform.get(platform.rule_memory.recall(query)).totals
     parts = (
         platform.get(platform.broker.waiting_sums([*periods])) if stores.has_messages(platform.home) else []
@@ -188,12 +189,12 @@ def _of_runs(
 
 
 def _in_doubt(platform: WaitSource, project: str | None) -> list[ApprovalRow]:
-    """The rows of the messages that wait for the outcome of an effect."""
+    """Return the rows of the messages that wait for the outcome of an effect."""
     return platform._waits(Reader("aip", project=project), WaitQuery(all=True, kinds=("doubt",)))["rows"]
 
 
 def listed(platform: WaitSource, reader: Reader, limit: int | None, **wanted: Any) -> list[ApprovalRow]:
-    """Return the rows of all pages for these arguments of `WaitQuery.of`."""
+    """Return the rows of all pages of waiting work. `wanted` holds the arguments for `WaitQuery.of`."""
     size = PAGE_MAX if limit is None else min(limit, PAGE_MAX)
 
     def read(after: str) -> WaitPage:
@@ -204,15 +205,19 @@ def listed(platform: WaitSource, reader: Reader, limit: int | None, **wanted: An
 
 
 def all_pages(read: Callable[[str], WaitPage], limit: int | None = None) -> list[ApprovalRow]:
-    """The rows of a list, up to a limit. `read` takes a cursor."""
-    rows = (found := read(""))["rows"]
-    while found["next"] and (limit is None or len(rows) < limit):
-        rows += (found := read(found["next"]))["rows"]
+    """Collect the rows of all pages, up to `limit`. `read` returns the page for a cursor."""
+    rows = (current := read(""))["rows"]
+    while current["next"] and (limit is None or len(rows) < limit):
+        rows += (current := read(current["next"]))["rows"]
     return rows[:limit]
 
 
 def _may_resolve(doubt: Doubt, role: str, is_approver: IsApprover) -> bool:
-    """The owner and admins may. An operator must be among its approvers, if any: "it did not happen" has it done again."""
+    """Return whether the person may resolve an effect in doubt. The owner and admins always may.
+
+    An operator must be among the effect's approvers, if it has any, because the answer "it did not happen" runs the effect
+    again.
+    """
     return role in ("", "admin") or (role == "operator" and is_approver(doubt.project, doubt.approvers, True))
 
 
@@ -225,13 +230,13 @@ def how_to_retry(failure: Mapping[str, Any]) -> str:
 
 
 def _approver_check(home: Home, by: str, role: str) -> IsApprover:
-    """Whether the person is among the approvers of a gate in a project. Roles are read only if a gate names one."""
+    """Return a function that tests whether the person `by` may approve a gate. Roles are loaded only if the gate names a role."""
 
     @cache
     def is_approver(project: str, approvers: Sequence[str], is_of_call: bool) -> bool:
         if approving_role(approvers, by, ()) is not None:
             return True
-        if not any(one.startswith("role:") for one in approvers):
+        if not any(approver.startswith("role:") for approver in approvers):
             return False
         from aip.actors.ipc.platform_keys import credentials_of
         from aip.actors.runs.people import roles_of
@@ -247,9 +252,9 @@ def _approver_check(home: Home, by: str, role: str) -> IsApprover:
     return is_approver
 
 
-@lru_cache(maxsize=1)  # A console asks every two seconds, and a bundle has to be unpacked.
+@lru_cache(maxsize=1)  # The console polls every two seconds, and each miss unpacks a policy bundle.
 def _members(home: Home, version: object) -> Members:
-    """Persons with their roles in the active policy, which has this version."""
+    """Return each person's roles in the active policy. `version` is that policy's version, and serves as the cache key."""
     from ..governance.policy import rollout
 
     return rollout.members_in(rollout.active_bundle(home))
@@ -268,7 +273,7 @@ def decide(
     arguments: Any = None,
     totals: Any = None,
 ) -> Decided:
-    """Decide the approval, or answer the question, with this id. With a `project`, messages of others are not found."""
+    """Decide the approval or answer the question with this id. If `project` is set, only that project's messages are found."""
     of, _, name = id.partition("/")
     if (doubt := name if is_of_message(of) else of).startswith(DOUBT):
         check_decidable(doubt, "doubt")
@@ -295,7 +300,7 @@ def decide(
     verdict_of(id, row["kind"], Decision(approve, by, answer=answer, arguments=arguments), row["name"])
     if row["kind"] == "approval":
         platform.get(platform.broker.decide(of, name, approve, by, role, comment, **more))
-    elif row["mine"] or project is None:  # The home's owner can answer every message.
+    elif row["mine"] or project is None:  # The owner of the data directory can answer every message.
         platform._answer_as(by, of, {name: answer})
     else:
         raise Denied(f"{by} may not answer the question of message {of}", hint="its sender answers it")
@@ -313,7 +318,7 @@ def resolve(
     role: str = "",
     project: str | None = None,
 ) -> Resolved:
-    """Record the outcome of an effect in doubt, and let its work go on. With a `project`, those of others are not found."""
+    """Record the outcome of an effect in doubt and resume its work. `project`, if set, limits the search to that project."""
     from ..runtime import codec
     from ..runtime.state.doubt import not_in_doubt
 
@@ -321,18 +326,18 @@ def resolve(
         raise UsageError(f"`happened` must be True or False, not {happened!r:.80}")
     result = codec.decode(codec.encode(result))
     if isinstance(result, dict) and any(isinstance(key, bytes) for key in result):
-        # Such keys mark a record that names classes to import (`typed_values.py`).
+        # Bytes keys mark a record that names classes to import (`typed_values.py`).
         raise UsageError("the result of an effect cannot have bytes as keys", hint="use text")
-    if not id or not (found := platform.get(platform.shard.doubts(project, id))):
+    if not id or not (doubts := platform.get(platform.shard.doubts(project, id))):
         raise not_in_doubt(id)
-    if not _may_resolve(found[0], role, _approver_check(platform.home, by, role)):
-        whom = ", ".join(found[0].approvers) or "an operator"
+    if not _may_resolve(doubts[0], role, _approver_check(platform.home, by, role)):
+        whom = ", ".join(doubts[0].approvers) or "an operator"
         raise Denied(f"{by} may not resolve {id}", hint=f"ask an admin, or {whom}")
-    messages = [one["message"] for one in _in_doubt(platform, project) if one["id"].endswith(f"/{id}")]
+    messages = [row["message"] for row in _in_doubt(platform, project) if row["id"].endswith(f"/{id}")]
     runs = platform._run_list.unfinished()
     gates = [(run["run"], gate["task"]) for run in runs for gate in run["gates"] if gate.get("doubt") == id]
     platform.get(platform.shard.resolve(id, happened, result, by, comment))
-    with suppress(AIPError):  # The broker and runs also find out by themselves, later.
+    with suppress(AIPError):  # If this fails, the broker and the runs notice the outcome by themselves later.
         if messages:
             platform.get(platform.broker.take_resolved())
         for run, gate in gates:

@@ -1,7 +1,7 @@
-"""The client for asyncio programs, of the platform on this machine or of one behind a gateway.
+"""The asyncio client for a platform on this machine or behind a gateway.
 
-Each method takes its signature and docstring from `interface.py`. Short requests run the synchronous client in threads of this
-client's own. Waiting for an agent or a run takes no thread (`async_transports.py`), and can be cancelled.
+Each method takes its signature and docstring from `interface.py`. Short requests run the synchronous client in this client's
+thread pool. Waiting for an agent or a run uses no thread (`async_transports.py`) and can be cancelled.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from .local import connect
 from .typed_results import converter, outputs_of
 from .users import NamedUser, UserClient, UserId, UserRole
 
-T = TypeVar("T", default=Any)  # For a call without `result_type`.
+T = TypeVar("T", default=Any)  # The default applies to a call without `result_type`.
 
 THREADS_MAX = 32
 
@@ -35,7 +35,7 @@ THREADS_MAX = 32
 def _awaited(
     method: Callable[Concatenate[Any, P], T], body: Any = None
 ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
-    """The coroutine function with the signature of `method`. Without a `body` it runs that method in a thread."""
+    """Return a coroutine function with the signature of `method`. It runs `body` if given, or else `method` in a thread."""
 
     async def request(self: Any, /, *args: Any, **named: Any) -> Any:
         return await self._in_thread(lambda client: getattr(client, method.__name__)(*args, **named))
@@ -46,16 +46,16 @@ def _awaited(
 def _iterated(
     method: Callable[Concatenate[Any, P], Iterator[T]], body: Any = None
 ) -> Callable[Concatenate[Any, P], AsyncGenerator[T, None]]:
-    """As `_awaited`, for a method that yields."""
+    """Return an async generator function with the signature of the generator `method`. See `_awaited`."""
 
     async def items(self: Any, /, *args: Any, **named: Any) -> Any:
-        found = await self._in_thread(lambda client: getattr(client, method.__name__)(*args, **named))
-        if inspect.isasyncgen(found):
-            async with aclosing(found):
-                async for item in found:
+        iterator = await self._in_thread(lambda client: getattr(client, method.__name__)(*args, **named))
+        if inspect.isasyncgen(iterator):
+            async with aclosing(iterator):
+                async for item in iterator:
                     yield item
             return
-        while (item := await self._in_thread(lambda _: next(found, None))) is not None:
+        while (item := await self._in_thread(lambda _: next(iterator, None))) is not None:
             if isinstance(item, float):
                 await asyncio.sleep(item)
             else:
@@ -65,7 +65,7 @@ def _iterated(
 
 
 class AsyncPlatform:
-    """A platform for `async with`, on this machine or behind a gateway.
+    """An asyncio client for a platform on this machine or behind a gateway. Use it with `async with`.
 
     Read `stream`, `watch`, `events`, `logs` and `chat.events` with `async for`, and await the other methods. Cancelling `call` or
     `stream` cancels the agent's work. A cancelled `send` or `submit` may still happen (docs/guides/python.md).
@@ -102,7 +102,9 @@ class AsyncPlatform:
         try:
             self._opened = await finished(opening)
         except BaseException:
-            opening.add_done_callback(lambda it: it.cancelled() or it.exception() or it.result().close())
+            opening.add_done_callback(
+                lambda future: future.cancelled() or future.exception() or future.result().close()
+            )
             self._threads.shutdown(wait=False)
             raise
         return self
@@ -136,11 +138,12 @@ class AsyncPlatform:
     def as_user(
         self, id: UserId, *, app: str, role: UserRole = "user", timeout_s: float = 30.0
     ) -> AsyncUserClient:
-        """Act as one of an application's own users, as `Platform.as_user` does. Await the methods of the result."""
+        """Return a client that acts as one of an application's own users, like `Platform.as_user`. Its methods are coroutines."""
         return AsyncUserClient(self, NamedUser.of(id, app, role, timeout_s))
 
     async def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
-        async with within(None if call.deploys else call.remaining_s + GRACE_S):  # All threads may be taken.
+        # The request may have to wait for a free thread.
+        async with within(None if call.deploys else call.remaining_s + GRACE_S):
             return await self._in_thread(lambda client: client._prepared(call))
 
     async def _call(self, *args: Any, **named: Any) -> Any:
@@ -155,9 +158,9 @@ class AsyncPlatform:
         call, convert = await self._prepared(Call(*args, **named))
         while True:
             try:
-                found: Any = self._client._parts(call)
-                async with aclosing(found):
-                    async for part in found:
+                parts: Any = self._client._parts(call)
+                async with aclosing(parts):
+                    async for part in parts:
                         yield convert(part)
                 return
             except InputNeeded as needed:
@@ -241,7 +244,7 @@ class AsyncUserClient:
 
     async def _in_thread(self, request: Callable[[UserClient], T]) -> T:
         user = self._user
-        async with within(user.timeout_s):  # All threads may be taken.
+        async with within(user.timeout_s):  # The request may have to wait for a free thread.
             return await self._platform._in_thread(
                 lambda client: request(UserClient(user, client._requests_of(user)))
             )
@@ -275,10 +278,13 @@ class AsyncChat:
 
 
 async def _answered(call: Call, needed: InputNeeded) -> Call:
-    """`on_question` may be a coroutine function. A plain one may block, so it runs in a thread."""
+    """Answer the agent's questions and return the call to repeat.
+
+    A synchronous `on_question` may block, so it runs in a thread.
+    """
     ask, questions = questions_for(call, needed)
     answers = {}
-    for one in questions:
-        answer = ask(one) if inspect.iscoroutinefunction(ask) else await asyncio.to_thread(ask, one)
-        answers[one.id] = await answer if inspect.isawaitable(answer) else answer
+    for question in questions:
+        answer = ask(question) if inspect.iscoroutinefunction(ask) else await asyncio.to_thread(ask, question)
+        answers[question.id] = await answer if inspect.isawaitable(answer) else answer
     return call.repeated(needed, answers)

@@ -1,6 +1,6 @@
-"""The two clients as `AsyncPlatform` needs them: wherever they would wait for an agent or a run, they hold no thread.
+"""Variants of the local and remote clients for `AsyncPlatform`, which wait for an agent or a run without holding a thread.
 
-Their streams are async generators, or generators that yield the seconds to pause.
+Their streams are either async generators, or plain generators that yield the number of seconds to pause.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from .local_connection import close_parts, next_part
 
 
 async def finished(future: Future[T]) -> T:
-    """Wait for work of another thread, and pass a cancellation on to it."""
+    """Await a future that runs in another thread. Cancelling the caller also cancels the future."""
     try:
         return await asyncio.wrap_future(future)
     except asyncio.CancelledError:

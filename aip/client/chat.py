@@ -1,4 +1,4 @@
-"""Conversations for programs: `platform.chat`, on this machine or behind a gateway (docs/guides/chat.md).
+"""The chat API for programs, `platform.chat`, on this machine or behind a gateway (docs/guides/chat.md).
 
 turn = platform.chat.send("Where is my order?", agent="desk.support")
 for event in platform.chat.events(turn["conversation"], turn["turn"]):
@@ -23,10 +23,10 @@ TURNS = 1_000
 
 
 class ChatAPI(Protocol):
-    """The conversations of one person. That of another person raises `NotFound`."""
+    """Access to one person's conversations. A request for another person's conversation raises `NotFound`."""
 
     def agents(self) -> list[ChatAgent]:
-        """The agents that can be chatted with."""
+        """List the agents that are available for chat."""
 
     def send(
         self,
@@ -39,7 +39,7 @@ class ChatAPI(Protocol):
         temporary: bool = False,
         files: Files = (),
     ) -> TurnView:
-        """Add a turn to a conversation, or begin one with an `agent`. The turn is on disk when this returns it.
+        """Add a turn to a conversation, or start a conversation with `agent`. The turn is on disk before this returns.
 
         Args:
             text: The person's message.
@@ -47,7 +47,7 @@ class ChatAPI(Protocol):
             conversation: The id of the conversation to continue. Without it a new one begins.
             history: Earlier messages as `{"role", "content"}`. Without a `conversation`, the turn continues the one that has
                 this history, or else begins one.
-            key: An idempotency key: for seven days the same key is the same turn.
+            key: An idempotency key: for seven days, the same key returns the same turn.
             temporary: Delete the conversation after seven idle days, or earlier to make room.
             files: Up to 20 attachments, as `aip.File` or paths.
 
@@ -59,15 +59,15 @@ class ChatAPI(Protocol):
         """
 
     def upload(self, file: File) -> str:
-        """Store a file, and return its link. It stays if a turn or a call uses the link within an hour."""
+        """Store a file and return its link. The file is kept only if a turn or a call uses the link within an hour."""
 
     def download(self, link: str) -> File:
-        """One of this person's files, such as an event's `files` name. Raises `NotFound`."""
+        """Download one of this person's files by its link, for example from an event's `files`. Raises `NotFound`."""
 
     def events(
         self, conversation: str, turn: str, *, after: str = "", wait: bool = False
     ) -> Generator[TurnEvent, None, None]:
-        """Yield the events of a turn (docs/guides/chat.md). The last is `end`, from which `error_of` reads a failure.
+        """Yield the events of a turn (docs/guides/chat.md). The last event is `end`; pass it to `error_of` to detect a failure.
 
         Args:
             after: The `cursor` of the last event that was read, to reconnect.
@@ -75,34 +75,34 @@ class ChatAPI(Protocol):
         """
 
     def resume(self, conversation: str, answers: Maps) -> TurnView:
-        """Answer the interrupts of a conversation, so that its turn continues. It is safe to repeat.
+        """Answer the interrupts of a conversation, so that its turn continues. The request is safe to repeat.
 
         Args:
             answers: A map for each interrupt, with its `id`, `approve`, and perhaps `answer`, `arguments` and `comment`.
         """
 
     def stop(self, conversation: str, turn: str = "") -> ConversationRow:
-        """Cancel one turn, or all that have not ended."""
+        """Cancel the given turn, or else all unfinished turns of the conversation."""
 
     def conversations(
         self, *, agent: str = "", limit: int = LISTED, before: str = ""
     ) -> list[ConversationRow]:
-        """This person's conversations, the one that was used last first.
+        """List this person's conversations, most recently used first.
 
         Args:
-            agent: Only those with this agent.
-            limit: The most rows of the page; by default 100.
-            before: The id of the last conversation of the page before.
+            agent: List only conversations with this agent.
+            limit: The maximum number of rows; by default 100.
+            before: The id of the last conversation on the previous page.
         """
 
     def conversation(self, conversation: str, *, last: int = TURNS) -> ConversationView:
-        """A conversation with its last turns."""
+        """Return a conversation with its most recent turns."""
 
     def rename(self, conversation: str, title: str) -> ConversationRow:
-        """Set the title. Raises `UsageError` unless it has 1 to 200 characters."""
+        """Set the conversation's title. Raises `UsageError` unless the title has 1 to 200 characters."""
 
     def rate(self, conversation: str, turn: str, rating: str, comment: str = "") -> None:
-        """Rate a turn, in place of an earlier rating. Raises `UsageError`.
+        """Rate a turn, replacing any earlier rating. Raises `UsageError`.
 
         Args:
             rating: `good` or `bad`; "" removes the rating.
@@ -114,6 +114,8 @@ class ChatAPI(Protocol):
 
 
 def error_of(event: Mapping[str, Any]) -> AIPError | None:
-    """The error of a turn, or of an event `end` or `retry`, as its own class."""
+    """Return the error of a turn, or of an `end` or `retry` event, as an exception of its original class; None if there is
+    none.
+    """
     error = event.get("error")
     return from_record(ErrorRecord(**error)) if error else None

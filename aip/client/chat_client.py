@@ -1,4 +1,4 @@
-"""The requests of one person's chat to the broker (`actors/broker/chat.py`), for the gateway and for `Platform.chat`."""
+"""Sends one person's chat requests to the broker (`actors/broker/chat.py`). Used by the gateway and by `Platform.chat`."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ T = TypeVar("T")
 
 
 def chat_agents(types: Mapping[str, TypeRecord]) -> list[ChatAgent]:
-    """Of these types by name, those that can be chatted with."""
+    """Return the agent types that are available for chat, sorted by name."""
     return [
-        {"agent": name, "doc": one.manifest.get("doc") or "", "since_s": one.at}
-        for name, one in sorted(types.items())
-        if is_for_chat(one.manifest)
+        {"agent": name, "doc": record.manifest.get("doc") or "", "since_s": record.at}
+        for name, record in sorted(types.items())
+        if is_for_chat(record.manifest)
     ]
 
 
 class How(TypedDict, total=False):
-    """Arguments of `BrokerClient.chat_send` for the protocols of chat front ends."""
+    """Optional arguments of `BrokerClient.chat_send`, which the protocols of chat front ends use."""
 
     context: str
     branch: bool
@@ -50,7 +50,7 @@ class How(TypedDict, total=False):
 
 
 class ChatClient:
-    """The methods of `ChatAPI` as coroutines, for the person `by`."""
+    """Implements the methods of `ChatAPI` as coroutines, on behalf of the person `by`."""
 
     def __init__(self, cell: ClientCell, by: str, role: str = "", **rights: Unpack[Rights]) -> None:
         self._cell = cell
@@ -74,12 +74,12 @@ class ChatClient:
     ) -> TurnView:
         if not isinstance(text, str):
             raise InvalidPayload(f"a message is a text, not {type(text).__name__}")
-        text = with_links(text, [await self.upload(one) for one in opened(files)])
+        text = with_links(text, [await self.upload(file) for file in opened(files)])
         id = new_id("m", time.time(), random.SystemRandom()) if how.get("fresh") or how.get("run") else ""
         message = self._cell.new_message("", text, by=self._who.person, key=key, id=id, **self._rights)
-        given = codec.decode(codec.encode(_read(history or (), list[dict[str, Any]], "history")))
+        earlier = codec.decode(codec.encode(_read(history or (), list[dict[str, Any]], "history")))
         return await _sent(
-            self._broker.chat_send(self._who, message, agent, conversation, given, temporary, **how)
+            self._broker.chat_send(self._who, message, agent, conversation, earlier, temporary, **how)
         )
 
     async def upload(self, file: File) -> str:
@@ -101,8 +101,8 @@ class ChatClient:
         return self._cell.live_text
 
     async def resume(self, conversation: str, answers: Maps) -> TurnView:
-        given = [msgspec.structs.asdict(one) for one in _read(answers, list[Answer], "answers")]
-        checked = _read(codec.decode(codec.encode(given)), list[Answer], "answers")
+        fields = [msgspec.structs.asdict(answer) for answer in _read(answers, list[Answer], "answers")]
+        checked = _read(codec.decode(codec.encode(fields)), list[Answer], "answers")
         return await _sent(self._broker.chat_resume(self._who, conversation, checked))
 
     async def stop(self, conversation: str, turn: str) -> ConversationRow:
@@ -124,11 +124,11 @@ class ChatClient:
         await _sent(self._broker.chat_rate(self._who, conversation, turn, rating, comment))
 
     async def delete(self, conversation: str) -> None:
-        """The broker's record goes last, so that a repetition finds the rest."""
-        found = await self.stop(conversation, "")
+        """Delete a conversation. The broker's record is deleted last, so that a retry can still find the remaining data."""
+        row = await self.stop(conversation, "")
         (tenant, person, _), shard = self._who, ShardClient(self._cell.peers, timeout_s=ASK_TIMEOUT_S)
         mark, turns = (
-            found["address"].rpartition("+")[2],
+            row["address"].rpartition("+")[2],
             await self._broker.chat_turns(self._who, conversation),
         )
         await shard.erase_conversations(person, tenant, by=person, mark=mark)

@@ -1,7 +1,7 @@
-"""Reads the events of a turn: from the broker, and its newest text from the agent's cell (`delivery/live_text.py`).
+"""Reads a turn's events from the broker, and its newest text directly from the agent's cell (`delivery/live_text.py`).
 
-A request always waits at the broker, which has every event in the end. Text from the cell only comes sooner, under the same
-cursors, and is left out of the broker's answer.
+A long poll is always pending at the broker, which eventually has every event. Text from the cell merely arrives sooner. It uses
+the same cursors, and is removed from the broker's response so that the reader gets it once.
 """
 
 from __future__ import annotations
@@ -17,20 +17,21 @@ from ..messaging.turn_log import Cursor, Event
 from ..results.chat import TurnEvent
 from ..runtime.delivery.live_text import Follower, LiveText
 
-Ask = Callable[[str, str, str], Awaitable[ChatNews]]  # Takes `after`, `told` and `ticket` of `chat_events`.
+# Takes the `after`, `told` and `ticket` arguments of `chat_events`.
+Ask = Callable[[str, str, str], Awaitable[ChatNews]]
 
 
 class Passage:
-    """The passage that a reader follows."""
+    """A stretch of live text that a reader follows directly from the agent's cell."""
 
     def __init__(self, ticket: str, follower: Follower, start: Cursor) -> None:
         self.ticket = ticket
         self.wake = follower.wake
         self._follower = follower
-        self._end = start  # Of the text that was taken.
+        self._end = start  # The cursor at the end of the text taken so far.
 
     def after(self, cursor: Cursor) -> str | None:
-        """The text that has come behind a cursor; None if the reader has something else before it."""
+        """Return the text that has arrived after `cursor`, or None if the reader's earlier text differs from this passage."""
         text, known = self._follower.take(), cursor.position - self._end.position
         before = self._end.behind(Event("text", text[:known])) if known else self._end
         self._end = before.behind(Event("text", text[known:]))
@@ -44,15 +45,15 @@ async def turn_events(ask: Ask, live: LiveText, after: str) -> AsyncGenerator[Tu
             if passage is None:
                 news = await ask(after, told, "")
             else:
-                asked, said, cursor = (
+                request, live_parts, cursor = (
                     _begun(ask(after, told, passage.ticket), passage.wake),
                     [],
                     Cursor.parse(after),
                 )
                 try:
-                    while not asked.done() and (text := passage.after(cursor)) is not None:
+                    while not request.done() and (text := passage.after(cursor)) is not None:
                         if text:
-                            said.append(text)
+                            live_parts.append(text)
                             cursor = cursor.behind(event := Event("text", text))
                             after = str(cursor)
                             yield chat_views.event(event, cursor)
@@ -60,14 +61,14 @@ async def turn_events(ask: Ask, live: LiveText, after: str) -> AsyncGenerator[Tu
                             passage.wake.clear()
                             await passage.wake.wait()
                 finally:
-                    differs = asked.cancel()
+                    differs = request.cancel()
                 if differs:
                     following.close()
                     after, passage = str(Cursor()), None
                     yield {"type": "reset", "cursor": after}
                     continue
-                news = asked.result()
-                if said and not _leave_out("".join(said), news["events"]):
+                news = request.result()
+                if live_parts and not _strip_delivered("".join(live_parts), news["events"]):
                     continue
             told = news["told"]
             if news["events"] or news["passage"]:
@@ -78,9 +79,9 @@ async def turn_events(ask: Ask, live: LiveText, after: str) -> AsyncGenerator[Tu
                 passage = Passage(
                     ticket, following.enter_context(live.follow(cell, ticket)), Cursor.parse(start)
                 )
-            for found in news["events"]:
-                after, is_last = found["cursor"], found["type"] == "end"
-                yield found
+            for turn_event in news["events"]:
+                after, is_last = turn_event["cursor"], turn_event["type"] == "end"
+                yield turn_event
                 if is_last:
                     return
 
@@ -89,15 +90,15 @@ def _begun(request: Awaitable[ChatNews], wake: asyncio.Event) -> asyncio.Future[
     def ended(asked: asyncio.Future[ChatNews]) -> None:
         wake.set()
         if not asked.cancelled():
-            asked.exception()  # Else asyncio logs it if the reader has left.
+            asked.exception()  # Retrieve the exception, or asyncio logs it when the reader is gone.
 
-    asked = asyncio.ensure_future(request)
-    asked.add_done_callback(ended)
-    return asked
+    future = asyncio.ensure_future(request)
+    future.add_done_callback(ended)
+    return future
 
 
-def _leave_out(said: str, events: list[TurnEvent]) -> bool:
-    """Take the text that a reader has got since its request out of the answer. False if that does not begin with it."""
+def _strip_delivered(said: str, events: list[TurnEvent]) -> bool:
+    """Strip the text that the reader already has from the start of `events`. Return False if the events do not start with it."""
     if not (events and events[0]["type"] == "text" and events[0]["text"].startswith(said)):
         return False
     events[0]["text"] = events[0]["text"][len(said) :]

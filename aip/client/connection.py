@@ -1,4 +1,4 @@
-"""The `Platform` of `local.py`, as far as its parts use it."""
+"""The protocol through which the helper modules of `local.py` use its `Platform`."""
 
 from __future__ import annotations
 

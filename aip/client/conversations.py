@@ -1,4 +1,4 @@
-"""The erasure of a person's conversations (`aip/runtime/guard/conversations.py`), for the command line and the gateway."""
+"""Erases a person's conversations (`aip/runtime/guard/conversations.py`). Used by the command line and the gateway."""
 
 from __future__ import annotations
 
@@ -18,33 +18,40 @@ if TYPE_CHECKING:
 
 
 def tenants_with_messages(home: Home) -> list[str]:
-    """Those that the broker has a journal of. Asking it about others would start it, and make one."""
-    return [one.tenant for one in ProjectStore(home).page().all() if stores.has_messages(home, one.tenant)]
+    """Return the tenants that have a broker journal. A request about any other tenant would start the broker and create one."""
+    return [
+        project.tenant
+        for project in ProjectStore(home).page().all()
+        if stores.has_messages(home, project.tenant)
+    ]
 
 
 def spellings_of(platform: Platform, person: str) -> list[str]:
-    """The names under which a person may have data. An earlier version kept the capitals of an address."""
+    """Return the names under which a person may have data. Data from older versions keeps the capitals of an e-mail address."""
     if not is_address(person):
         return [person]
     page = ProjectStore(platform.home).page()
-    found = {person, folded(person), *names_file(platform.home).current().spellings.get(folded(person), ())}
+    names = {person, folded(person), *names_file(platform.home).current().spellings.get(folded(person), ())}
     if page.is_earlier:
-        found.update((key.person for key in page.keys.values()), *(one.members for one in page.all()))
+        names.update((key.person for key in page.keys.values()), *(project.members for project in page.all()))
         for tenant in tenants_with_messages(platform.home):
-            found.update(platform.get(platform.broker.chat_people(tenant, math.inf)))
-    return sorted(one for one in found if is_same(one, person))
+            names.update(platform.get(platform.broker.chat_people(tenant, math.inf)))
+    return sorted(name for name in names if is_same(name, person))
 
 
 def erase_conversations(platform: Platform, person: str, tenant: str, by: str) -> Json:
-    """Remove a person's conversations in a project from the disk: messages, states and transcripts. A repetition completes it."""
+    """Erase a person's conversations in a project: messages, states and transcripts. A retry completes a partial erasure."""
     done = [erase_under(platform, name, tenant, by) for name in spellings_of(platform, person)]
     return {"person": person} | {
-        kind: sum(one[kind] for one in done) for kind in ("agents", "messages", "transcripts")
+        kind: sum(counts[kind] for counts in done) for kind in ("agents", "messages", "transcripts")
     }
 
 
 def erase_under(platform: Platform, person: str, tenant: str, by: str) -> Json:
-    """Erase the conversations under one spelling. Messages go first, so that none of them gives an agent a new state."""
+    """Erase the conversations under one spelling of a name.
+
+    Messages are erased first, so that none can recreate an agent's state.
+    """
     messages = platform.get(platform.broker.erase_conversations(person, tenant))
     agents, busy = platform.get(platform.shard.erase_conversations(person, tenant, by))
     transcripts = platform.get(platform.shard.erase_transcripts(person, tenant, by))

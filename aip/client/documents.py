@@ -1,6 +1,7 @@
-"""Signed documents of other platforms, read over HTTP: status lists, and the keys of a `did:web`.
+"""Fetches other platforms' signed documents over HTTP: status lists, and the keys of a `did:web`.
 
-A fetched document is not trusted for that: the caller names the host and verifies the signature. Redirects are not followed.
+Fetching a document does not make it trusted: the caller chooses the host and verifies the signature. Redirects are not
+followed.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from ..identity.did import ProofRefused
 from ..identity.proof import DOCUMENT_BYTES_MAX, Json, read_document
 
 FETCH_S = 5.0
-# Plain http only on this machine: on the way, an old list could take the place of the present one.
+# Allow plain HTTP only for this machine. Over a network, an attacker could replace the current list with an old list.
 _SAFE = re.compile(r"https://|http://(127\.0\.0\.1|localhost|\[::1\])[:/]")
 
 
 def fetch_document(url: str) -> Json:
-    """Raises `ProofRefused`, as for a document that proves nothing."""
+    """Fetch and parse a signed document. A failed fetch raises `ProofRefused`, just as an invalid document does."""
     if not _SAFE.match(url):
         raise ProofRefused(
             f"{url[:200]} cannot be fetched safely",

@@ -1,7 +1,7 @@
-"""The erasure of a person in all projects and stores (semantics U5).
+"""Erases a person's data in all projects and stores (semantics U5).
 
-Messages go first, so that none of them gives an agent a new state, and the audit log's keys last, since each step writes entries.
-A step that fails does not stop the others. It is reported, and a repetition completes it.
+Messages are erased first, so that none can recreate an agent's state. The audit log's keys are erased last, because each step
+writes audit entries. A failed step is reported and does not stop the others; repeating the erasure completes it.
 """
 
 from __future__ import annotations
@@ -52,12 +52,15 @@ NOT_REACHED = (
 
 
 def erase_folders(home: Home, person: str) -> int:
-    """Remove a person's folders in the stores that need no other step."""
-    return sum(remove_person(home, one, person) for one in stores.ALL if one.erasure.step == "folder")
+    """Remove a person's folders from the stores whose erasure consists only of deleting a folder."""
+    return sum(remove_person(home, store, person) for store in stores.ALL if store.erasure.step == "folder")
 
 
 class Erasure:
-    """`kept` has what stays of this person in particular, each with a remedy. Making one changes nothing."""
+    """The erasure of one person's data. Nothing changes until `perform` is called.
+
+    `kept` lists the person's data that cannot be erased, each item with a remedy.
+    """
 
     def __init__(self, platform: Platform, person: str, by: str) -> None:
         self._platform, self._person, self._by = platform, person, by
@@ -65,10 +68,10 @@ class Erasure:
         self._spellings = spellings_of(platform, person)
         self.erased = Counter[str]()
         self.kept: list[dict[str, str]] = []
-        self.runs: dict[str, float] = {}  # Their workflows that have ended, and when.
+        self.runs: dict[str, float] = {}  # The person's finished workflow runs, with their finish times.
         self._services: list[str] = []
-        self._submitters: dict[str, str] = {}  # Of all runs.
-        # Other people whose ids differ only in capitals. Transcripts, memories and audit keys do not tell them apart.
+        self._submitters: dict[str, str] = {}  # Maps the id of every run to its submitter.
+        # Other people whose ids differ only in case. Transcripts, memories and audit keys cannot distinguish them.
         self.namesakes: list[str] = []
         self._look()
 
@@ -118,7 +121,7 @@ class Erasure:
         with self._trying("the search for namesakes in transcripts"):
             self.namesakes = namesakes_of(platform.home, person, names)
         others = sorted(
-            one for one in names if person_name(one) == person_name(person) and not is_same(one, person)
+            name for name in names if person_name(name) == person_name(person) and not is_same(name, person)
         )
         for name in others:
             self._keep(
@@ -128,7 +131,7 @@ class Erasure:
             )
 
     def look_for_mentions(self, vault: Vault) -> None:
-        """Add to `kept` what belongs to others and names the person."""
+        """Add to `kept` the data that belongs to other people and mentions this person."""
         with self._trying("mentions in the work of others"):
             for what, remedy in self._mentioned().kept():
                 self._keep(what, remedy)
@@ -141,7 +144,7 @@ class Erasure:
 
     def perform(self, vault: Vault, reason: str, *, with_mentions: bool = False) -> None:
         platform, person, by, home = self._platform, self._person, self._by, self._platform.home
-        tenants = sorted({"", *(one.tenant for one in self._page.projects.values())})
+        tenants = sorted({"", *(project.tenant for project in self._page.projects.values())})
         for tenant, name in product(tenants, self._spellings):
             with self._trying("messages"):
                 self.erased["messages"] += platform.get(
@@ -150,12 +153,13 @@ class Erasure:
         store = ArtifactStore(home.artifacts)
         for run in self.runs:
             with self._trying(f"run {run}"):
-                # Younger artifacts would outlast their run.
+                # Wait out the grace period of recent artifacts, or they would outlast their run.
                 touched_s = max(map(store.touched_s, store.held_by(run) | store.dropped_by(run)), default=0.0)
                 time.sleep(min(GRACE_S, max(0.0, touched_s + GRACE_S - time.time())))
                 self.erased["runs"] += len(platform.get(platform.orchestrator.remove_run(run, by)))
         for tenant, name in product(tenants, self._spellings):
-            with self._trying("conversations"):  # It also compacts the journals in which the runs were.
+            # This step also compacts the journals that contained the runs.
+            with self._trying("conversations"):
                 done = erase_under(platform, name, tenant, by)
                 self.erased.update({kind: done[kind] for kind in ("messages", "agents", "transcripts")})
         for tenant in tenants:
@@ -177,7 +181,8 @@ class Erasure:
             for doubt in platform.get(platform.shard.doubts()):
                 if is_same(doubt.person, person):
                     self._keep(f"the effect in doubt {doubt.id}", f"aip effects resolve {doubt.id}")
-        time.sleep(3 * FLUSH_EVERY_S)  # For the last lines and entries of the work that was stopped.
+        # Wait until the stopped work has flushed its last log lines and audit entries.
+        time.sleep(3 * FLUSH_EVERY_S)
         for run, name in product(self._services, self._spellings):
             with self._trying(f"the log of {run}"):
                 self.erased["log_lines"] += erase_lines(home.runs, run, name)
@@ -186,14 +191,14 @@ class Erasure:
                 self.erased.update(self._mentioned().erase(by))
         with self._trying("the audit log"):
             self._erase_audit(vault, reason)
-        # The name stays while a kept record, such as a role, needs it.
+        # Keep the person's name while any remaining record, such as a role, refers to it.
         if not self.kept and names_file(home).current().began_at:
             with self._trying("their name"), names_file(home).changed() as names:
                 names.forget(person)
         self.look_for_mentions(vault)
 
     def _erase_logins(self, person: str) -> None:
-        from ..protocols.mcp.personal_login import erase_logins  # With the protocol's SDK.
+        from ..protocols.mcp.personal_login import erase_logins  # Imported here because it loads the MCP SDK.
 
         for url, is_confirmed in self._platform.get(erase_logins(self._platform.home, person)):
             self.erased["logins"] += 1
@@ -215,18 +220,18 @@ class Erasure:
 
     def _erase_audit(self, vault: Vault, reason: str) -> None:
         platform = self._platform
-        # A platform that is restored from an earlier backup repeats the erasure by this entry.
+        # A platform restored from an earlier backup uses this entry to repeat the erasure.
         erased = [("person.erased", pseudonym(name), dict[str, Any]()) for name in self._spellings]
         platform.get(platform.audit.enter(batch_by(self._by, erased, time.time())))
         names = [*vault.spellings(self._person, lines(log_path(platform.home.audit)))]
         self.erased["audit_keys"] += len(names)
         for name in names:
             platform.get(platform.audit.erase(name, self._by, reason))
-        # Not `user:adam` for `user:ada`.
+        # The lookahead keeps `user:ada` from matching `user:adam`.
         marks = re.compile(f"({'|'.join(map(re.escape, (*self._spellings, *self.runs)))})(?![A-Za-z0-9@_-])")
         if plain := sum(
-            has_plain_content(one["kind"], one["detail"]) and marks.search(str(one)) is not None
-            for one in entries(platform.home.audit)
+            has_plain_content(entry["kind"], entry["detail"]) and marks.search(str(entry)) is not None
+            for entry in entries(platform.home.audit)
         ):
             self._keep(
                 f"plain content in audit entries of an earlier version ({plain})",

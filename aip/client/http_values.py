@@ -1,7 +1,8 @@
-"""Values between the Python client and a gateway: as MessagePack, so that they arrive as they do on the platform's machine.
+"""Encodes values between the Python client and a gateway as MessagePack, so that they arrive exactly as with a local client.
 
-A request that JSON carries exactly goes as JSON, which earlier gateways understand; they refuse the others. A response is
-MessagePack only if `Accept` names it. Server-Sent Events are text, so theirs is in base64, in events of the type `msgpack`.
+A request that JSON can represent exactly is sent as JSON, which older gateways understand; they refuse MessagePack. A response
+is MessagePack only if `Accept` asks for it. Server-Sent Events are text, so they carry MessagePack as base64, in events of type
+`msgpack`.
 """
 
 from __future__ import annotations
@@ -16,19 +17,20 @@ from ..runtime import codec
 from ..storage.settings import Limits
 
 JSON, MSGPACK, EVENT = "application/json", "application/vnd.msgpack", "msgpack"
-UNHANDLED = "AIP-Unhandled"  # The header of a refusal after which any request may be sent again.
+UNHANDLED = "AIP-Unhandled"  # This header marks a refusal after which any request can safely be sent again.
 
-# A body wraps its values. The gateway limits its size, and the platform each value.
+# These limits are loose because a body wraps its values. The gateway limits the body's size, and the platform limits each
+# value.
 _LIMITS = Limits(payload_bytes_max=sys.maxsize, payload_depth_max=200)
 
 
 def carried(value: Any) -> Any:
-    """The value as the receiver of a message gets it. Raises `InvalidPayload`."""
+    """Return the value as the receiver of a message would get it, after encoding and decoding. Raises `InvalidPayload`."""
     return codec.decode(codec.encode(value, _LIMITS))
 
 
 def encode_body(value: Any) -> tuple[bytes, str]:
-    """The body of a request, and its media type. Raises `InvalidPayload`."""
+    """Return the encoded body of a request and its media type. Raises `InvalidPayload`."""
     packed = codec.encode(value, _LIMITS)
     with suppress(TypeError):
         text = msgspec.json.encode(codec.decode(packed))

@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 
     R = typing_extensions.TypeVar("R", default=Any)
 
-EFFECT_LINES_MAX = 20  # Of a warning or a question. `retry_effects` has more.
+EFFECT_LINES_MAX = 20  # The most effects that a warning or a prompt lists. `retry_effects` returns more.
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -73,13 +73,13 @@ class Place(msgspec.Struct, frozen=True):
 
     url: str
     key: str
-    project: str = ""  # For a person with a token who is a member of several projects.
+    project: str = ""  # Selects the project, for a token whose person is a member of several projects.
     ca: str = ""
     certificate: str = ""
     certificate_key: str = ""
 
     def trust(self) -> ssl.SSLContext:
-        """A TLS context that trusts `ca`, or else the system's authorities, and presents `certificate`."""
+        """Return a TLS context that trusts `ca`, or else the system's authorities, and presents `certificate`."""
         import ssl
 
         context = ssl.create_default_context(cafile=self.ca or None)
@@ -131,18 +131,18 @@ class RunReader(Protocol):
     """Reads runs. A run that does not exist raises `NotFound`."""
 
     def run(self, run_id: str) -> RunView:
-        """The whole view of a run: its state, tasks, open gates and spending. Raises `NotFound`."""
+        """Return the complete view of a run: its state, tasks, open gates and spending. Raises `NotFound`."""
 
     def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[RunEvent]:
-        """The events of a run's journal, oldest first.
+        """Yield the events of a run's journal, oldest first.
 
         Args:
-            after: The `index` of the last event that was read; 0 gives all.
+            after: The `index` of the last event that was read; 0 yields all events.
             follow: Wait for new events until the run ends.
         """
 
     def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[LogLine]:
-        """Log lines of a run's agents.
+        """Yield the log lines of a run's agents.
 
         Args:
             task: Only the lines of the task with this name.
@@ -150,17 +150,17 @@ class RunReader(Protocol):
         """
 
     def files(self, run_id: str) -> dict[str, str]:
-        """The files that tasks have answered so far: text by name."""
+        """Return the files that the run's tasks have produced so far, as a map from file name to text."""
 
 
 class TaskReader(RunReader, Protocol):
     """Lists runs, and reads their tasks in detail."""
 
     def runs(self) -> list[RunRow]:
-        """A short view of each run, newest first."""
+        """Return a summary of each run, newest first."""
 
     def task(self, run_id: str, task: str, unit: int | None = None) -> TaskDetail:
-        """The attempts of a task, the source of its error, and the input and output of one of its units.
+        """Return a task's attempts, the source of its error, and the input and output of one of its units.
 
         Args:
             task: The task's name in the plan.
@@ -184,31 +184,31 @@ class TranscriptSource(Protocol):
         state: str = "",
         person: str = "",
     ) -> TranscriptPage:
-        """A page of summaries in `transcripts`, the latest first.
+        """Return a page of transcript summaries, latest first, under the key `transcripts`.
 
         Args:
-            run: Only those of the run with this id.
-            task: Only those of the task with this name.
-            agent: Only those of this agent of a plan, or of this type.
-            limit: The most rows of the page.
-            before: The `next` of the page before, which is None on the last page.
+            run: Only transcripts of the run with this id.
+            task: Only transcripts of the task with this name.
+            agent: Only transcripts of this agent of a plan, or of this type.
+            limit: The maximum number of rows.
+            before: The `next` of the previous page; it is None on the last page.
             search: Words to find in prompts, answers, errors or tool calls.
             rating: Only the turns that were rated `good`, or `bad`.
-            state: Only those that are `running`, `waiting`, `interrupted`, `succeeded`, `failed` or `tool_failed`.
+            state: Only work that is `running`, `waiting`, `interrupted`, `succeeded`, `failed` or `tool_failed`.
             person: Only the work for this person.
         """
 
     def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
-        """The attempts and steps of a piece of work.
+        """Return the attempts and steps of a piece of work.
 
         Args:
             id: The `id` of a row of `transcripts`.
-            whole: Give each request to a model in full. Otherwise it has only what is new since the one before.
+            whole: Return each model request in full. By default a request shows only what was added since the previous one.
         """
 
 
 class RunWatcher(RunReader, Protocol):
-    """Follows runs that are at work, and cancels them."""
+    """Follows active runs, and cancels them."""
 
     def watch(self, run_id: str) -> Iterator[RunView]:
         """Yield a view for each change, until the run ends, waits for a person, pauses or serves."""
@@ -229,16 +229,16 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def as_user(
         self, id: UserId, *, app: str, role: UserRole = "user", timeout_s: float = 30.0
     ) -> UserClient:
-        """Act as one of an application's own users (docs/guides/application.md). This sends no request.
+        """Return a client that acts as one of an application's own users (docs/guides/application.md). This sends no request.
 
         Args:
             id: The application's id of the signed-in user: a number, a UUID, or a text without spaces.
             app: The application's name. Through a gateway, the key must be that of `user:APP`, with `--names-users`.
             role: A `user` chats. An `approver` decides the approvals that ask for `role:approver`.
-            timeout_s: The most seconds that each method waits for the platform.
+            timeout_s: The maximum time that each method waits for the platform.
 
         Raises:
-            UsageError: The id, such as None, names no user.
+            UsageError: The id is not a valid user id, for example None.
         """
         from .users import NamedUser, UserClient
 
@@ -257,10 +257,10 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """Close this client's connections. The platform keeps running."""
 
     def answers(self) -> bool:
-        """Whether the platform responds."""
+        """Return whether the platform responds."""
 
     def status(self) -> Status:
-        """The supervision tree, nodes, kill orders, and numbers of agents and runs, as `aip status` shows them."""
+        """Return the supervision tree, nodes, kill orders, and counts of agents and runs, as `aip status` shows them."""
 
     def submit(
         self,
@@ -274,7 +274,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     ) -> str:
         """Check a plan, ship its code and start it. Returns the run's id.
 
-        The platform's warnings, such as of a `data:` folder that replicas lack, go to the logger `aip.submit`.
+        Warnings, for example about a `data:` folder that is not replicated, go to the logger `aip.submit`.
 
         Args:
             inputs: Values for the plan's `inputs`, by name.
@@ -286,7 +286,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         Raises:
             PlanInvalid: The plan has mistakes, which `details["problems"]` lists.
             UsageError: The inputs do not fit the plan.
-            StepsDiverged: The update has `aip/v2`, and its code does not fit the records of work that waits.
+            StepsDiverged: The update uses `aip/v2`, and its code does not match the recorded steps of waiting work.
             KeyReused: The key belongs to a different submission.
         """
         return self._submit(Path(plan_path), inputs, idempotency_key, by, rank_by, update)
@@ -315,32 +315,32 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         inputs: Json | None = None,
         allow_side_effects: bool = False,
     ) -> str:
-        """Run the plan's latest recorded turns again with this folder, without any effect. Returns the run's id.
+        """Replay the plan's latest recorded turns with the code in its folder, without any effects. Returns the run's id.
 
         Args:
-            since_s: The age in seconds of the oldest turn to take; by default seven days.
-            budget: As in a plan: `{"usd": 3}`. Each other unit has the plan's limit, or that of its day or month.
+            since_s: The age in seconds of the oldest turn to replay; by default seven days.
+            budget: As in a plan: `{"usd": 3}`. Other units get the plan's overall, daily or monthly limit.
             agent: Only the turns of this agent of the plan.
             rating: Only the turns that were rated `good`, or `bad`.
-            limit: The most turns to take, the latest first.
-            noise: So many turns also run with the unchanged version.
-            rules_only: Models answer from the record. So they do if only `rules.yaml` has changed.
-            allow_side_effects: The code runs in no sandbox, so all that it does outside of tools and effects happens.
+            limit: The maximum number of turns to replay, latest first.
+            noise: The number of turns that also run with the unchanged version, as a control.
+            rules_only: Use the recorded model answers. This is automatic if only `rules.yaml` has changed.
+            allow_side_effects: Run the code without a sandbox, so whatever it does outside of tools and effects really happens.
 
         Raises:
-            NotFound: No recorded turn fits.
+            NotFound: No recorded turn matches.
         """
         chosen = {"since_s": since_s, "agent": agent, "rating": rating, "limit": limit, "noise": noise}
         options = {**chosen, "budget": dict(budget or {}), "rules_only": rules_only}
         options |= (
             {"allow_side_effects": True} if allow_side_effects else {}
-        )  # An older gateway refuses the key.
+        )  # Send the option only when it is set, because an older gateway refuses it.
         return self._rehearse(Path(plan_path), inputs, options)
 
     def _rehearse(self, plan_path: Path, inputs: Json | None, options: Json) -> str: ...
 
     def rehearsal_cases(self, run_id: str) -> list[RehearsalCase]:
-        """The cases of a rehearsal, as far as it has come."""
+        """Return the cases of a rehearsal, with the outcomes recorded so far."""
 
     def result(self, run_id: str, *, result_type: type[R] | UnionType | None = None) -> R:
         """Wait for a run as `watch` does, and return its outputs. A failed run raises its own error.
@@ -363,7 +363,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         self._act(run_id, "cancel", by, reason=reason)
 
     def pause(self, run_id: str, by: str = "") -> None:
-        """Start no new work; attempts that are running finish."""
+        """Pause a run: it starts no new work, but running attempts finish."""
         self._act(run_id, "pause", by)
 
     def resume(
@@ -392,19 +392,19 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         id: str = "",
         limit: int | None = None,
     ) -> list[ApprovalRow]:
-        """This person's open approvals and questions (docs/guides/approvals.md).
+        """List this person's open approvals and questions (docs/guides/approvals.md).
 
         Args:
-            all: List those that other people have to decide, too.
-            failed: Whether a row follows for each of `failed_messages`.
-            kinds: Only rows of these kinds, such as `approval`, `login` or `event`. Waits for events are listed only so.
+            all: Also list the rows that other people have to decide.
+            failed: Also list a row for each entry of `failed_messages`.
+            kinds: Only rows of these kinds, such as `approval`, `login` or `event`. Waits for events are listed only on request.
             agent: Only the rows of this agent.
             id: Only the row with this id, or the rows of this message.
-            limit: Only the first so many.
+            limit: The maximum number of rows.
         """
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
-        """Say of an effect in doubt that it `happened`, with this `result`, or did not. Work that waits for it goes on."""
+        """Record whether an effect in doubt `happened`, and with which `result`. Work that waits for the effect continues."""
 
     def decide_restored(
         self, action: str, ids: Sequence[str] = (), *, all: bool = False, comment: str = ""
@@ -412,7 +412,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """Decide on work that is held after a restore, which `approvals(kinds=["restored"])` lists.
 
         Args:
-            action: `release` lets it go on, `resolve` ends it since the original has done it, and `cancel` cancels it.
+            action: `release` resumes the work, `resolve` ends it as done by the original platform, and `cancel` cancels it.
             ids: The ids of its rows, messages or runs.
             all: Whether to decide on all such work, in place of `ids`.
             comment: A comment, for the audit log.
@@ -428,24 +428,24 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         arguments: Json | None = None,
         totals: Sequence[Mapping[str, Any]] | None = None,
     ) -> Decided:
-        """Approve or deny what waits for a person, or answer its question.
+        """Approve or deny a pending approval, or answer a pending question.
 
         Args:
             id: The `id` of a row of `approvals`.
-            arguments: Corrected arguments. The call is approved with these in place of all that it had.
+            arguments: Corrected arguments. The call is approved with these in place of all its original arguments.
             totals: The `totals` of the row that the person saw. The call asks again if a sum has grown beyond these.
                 Without them, it does so if a sum that `is_binding` has grown since the call has asked.
 
         Raises:
             InvalidPayload: The `arguments` are invalid. The approval stays open.
-            Denied: This person is no approver, or a rule denies the `arguments`.
+            Denied: This person is not an approver, or a rule denies the `arguments`.
             UserError: Nothing waits under this id, or `answer` is missing or unwanted.
         """
 
     def retry_effects(
         self, run_id: str, task: str, *, all: bool = False, fresh: bool = False
     ) -> RetryEffects:
-        """The effects that were made already, and that `retry` with these arguments may repeat. This changes nothing.
+        """List the effects already performed that `retry` with these arguments may repeat. This changes nothing.
 
         Args:
             task: The task's name in the plan.
@@ -464,7 +464,9 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         fresh: bool = False,
         keep: bool = False,
     ) -> RetryEffects:
-        """Run a task again, and all tasks that depend on it. Returns the effects that it repeats, or with `keep` keeps.
+        """Run a task again, with all tasks that depend on it.
+
+        Returns the effects that the retry repeats or, with `keep`, keeps.
 
         Under `aip/v2` only `fresh` repeats an effect. Under `aip/v1` a retry without `keep` does, and the logger `aip.retry`
         gets a warning that lists the effects.
@@ -474,62 +476,64 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
             all: Run every item of a `for_each` again. Without it only unfinished items run, or every item if all have finished.
             current_code: Let the agents use the code that is in the plan's folder now. A gateway refuses this.
             fresh: Repeat the effects, also of work that has failed with `steps.diverged`, which otherwise keeps its records.
-            keep: Let the task go on from its records, with its keys and approvals, so that it repeats no effect.
+            keep: Let the task continue from its records, with its keys and approvals, so that it repeats no effect.
 
         Raises:
-            UsageError: The task has not ended, or `keep` is impossible, for the `why_not_kept` of `retry_effects`.
+            UsageError: The task has not ended, or `keep` is impossible (see `why_not_kept` in `retry_effects`).
         """
         if keep and fresh:
             raise UsageError(
                 "a retry cannot both keep its records and start fresh", hint="give only one of the two"
             )
         try:
-            made = self.retry_effects(run_id, task, all=all, fresh=fresh)
-        except NotFound:  # An older gateway cannot list them. An unknown run or task is refused below.
-            made = {"effects": [], "total": 0, "why_not_kept": ""}
-        keep = keep or is_kept_by_default(made, fresh)
-        if keep and made["why_not_kept"]:
+            effects = self.retry_effects(run_id, task, all=all, fresh=fresh)
+        except NotFound:  # An older gateway cannot list effects. An unknown run or task is refused below.
+            effects = {"effects": [], "total": 0, "why_not_kept": ""}
+        keep = keep or is_kept_by_default(effects, fresh)
+        if keep and effects["why_not_kept"]:
             raise UsageError(
-                f"the retry cannot keep the records: {made['why_not_kept']}",
+                f"the retry cannot keep the records: {effects['why_not_kept']}",
                 hint=f"`aip retry {run_id}/{task} --fresh` starts anew, and repeats the effects",
             )
         self._act(run_id, "retry", by, current_code=current_code, task=task, all=all, fresh=fresh, keep=keep)
-        if made["total"] and not (keep or fresh):
-            self._warn([_repetition_warning(made)], "aip.retry")
-        return made
+        if effects["total"] and not (keep or fresh):
+            self._warn([_repetition_warning(effects)], "aip.retry")
+        return effects
 
     def types(self, *, schemas: bool = False) -> list[TypeRow]:
-        """Every deployed agent type, with the names of its `capabilities`. `schemas` adds their descriptions, by name."""
+        """List every deployed agent type with the names of its `capabilities`. `schemas` adds each capability's description."""
 
     def reputations(self) -> list[ReputationRow]:
-        """The reputation of each agent of the project, with its capabilities."""
+        """List the reputation and capabilities of each agent in the project."""
 
     def reputation(self, name: str) -> ReputationView:
-        """The reputation of a type of agents or of a standing agent, with the runs that count against it."""
+        """Return the reputation of an agent type or of an agent outside of runs, with the runs that count against it."""
 
     def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[FoundAgent]:
-        """Own and external agents with this capability, ranked by words, reputation and liveness (docs/advanced/acp-anp.md)."""
+        """Find local and external agents with a capability, ranked by `words`, reputation and liveness
+        (docs/advanced/acp-anp.md).
+        """
 
     def announce(self, card: Mapping[str, Any]) -> Announced:
-        """Enter the signed card of an external agent, which is found as long as its heartbeats come. Raises `ProofRefused`."""
+        """Register an external agent's signed card. The agent is listed as long as it sends heartbeats. Raises `ProofRefused`."""
 
     def heartbeat(self, agent: str) -> Announced:
-        """Keep an external agent alive. `agent` is its DID. Raises `NotFound` for one that has to be announced again."""
+        """Keep an external agent listed. `agent` is its DID. Raises `NotFound` if the agent has to be announced again."""
 
     def withdraw(self, agent: str) -> None:
         """Remove an external agent from the registry. `agent` is its DID."""
 
     def outside_card(self, agent: str) -> SignedCard:
-        """The card of an external agent, as it was announced."""
+        """Return the card of an external agent, as it was announced."""
 
     def agents(self, run: str | None = None) -> list[AgentView]:
-        """The agents in memory, or those of one run."""
+        """List the agents in memory, optionally only those of one run."""
 
     def agent(self, address: str) -> AgentView:
-        """The state, cell and mailbox of an agent. Raises `NotFound` if it is not in memory."""
+        """Return the state, cell and mailbox of an agent. Raises `NotFound` if the agent is not in memory."""
 
     def card(self, address: str) -> SignedCard:
-        """The signed card of an agent: what third parties may know of it (docs/advanced/identity.md)."""
+        """Return an agent's signed card, which describes the agent to third parties (docs/advanced/identity.md)."""
 
     def call(
         self,
@@ -543,11 +547,11 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         on_question: OnQuestion | None = None,
         result_type: type[R] | UnionType | None = None,
     ) -> R:
-        """Call an agent, and return its answer. It raises the errors of `Context.call` too.
+        """Call an agent and return its answer. This also raises the errors of `Context.call`.
 
         Args:
             target: `type/key`, or locally `module:Class[/key]` of the current folder, which is deployed first.
-            timeout_s: Seconds until the deadline, which begins anew after each question.
+            timeout_s: Seconds until the deadline, which restarts after each question.
             idempotency_key: The agent's `ctx.idempotency_key`, under which its effects are recorded. Keep it in a retry.
             answers: Answers to the agent's questions (`ctx.question`), by their ids or names.
             on_question: Gets each open question (`id`, `kind`, `name`, `text`, `schema`). Returns the answer, or None to decline.
@@ -582,14 +586,14 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         on_question: OnQuestion | None = None,
         result_type: type[R] | UnionType | None = None,
     ) -> Generator[R, None, None]:
-        """The parts of an agent's answer as they come, otherwise as `call`. Closing the generator cancels the call."""
+        """Call an agent like `call`, and yield the parts of its answer as they arrive. Closing the generator cancels the call."""
         call = Call(
             target, capability, arguments, timeout_s, idempotency_key, answers, on_question, result_type
         )
         return self._all_parts(*self._prepared(call))
 
     def _all_parts(self, call: Call, convert: Callable[[Any], R]) -> Generator[R, None, None]:
-        while True:  # After a question the agent begins again, and so do its parts.
+        while True:  # After a question the agent restarts from the beginning, so its parts are yielded again.
             try:
                 with closing(self._parts(call)) as parts:
                     yield from map(convert, parts)
@@ -619,7 +623,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
         Args:
             message: The arguments by name, or a text for the capability's one text parameter.
-            capability: By default the agent's only one, else `ask`.
+            capability: By default the agent's only capability, or else `ask`.
             idempotency_key: A repeated send with this key returns the first message's id.
 
         Raises:
@@ -628,7 +632,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         return self._send(Sent(target, message, capability, idempotency_key))
 
     def send_event(self, name: str, data: Any = None, *, idempotency_key: str = "") -> str:
-        """Deliver an outside event to one wait of `ctx.wait_for_event`, and return its id once it is on disk.
+        """Deliver an external event to one `ctx.wait_for_event` call, and return the event's id once it is on disk.
 
         The wait may also begin within the next seven days (docs/guides/durable.md).
 
@@ -642,44 +646,46 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def _send(self, sent: Sent) -> str: ...
 
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
-        """Send messages together, each a map with the arguments of `send`: their ids, or the errors that refuse them.
+        """Send a batch of messages, each a map of the arguments of `send`.
 
-        That is many times faster than one after the other. They are accepted in their order.
+        Returns each message's id, or the error that refused it.
+
+        This is many times faster than sending the messages one by one. They are accepted in order.
         """
 
     def messages(self, state: str = "") -> list[MessageRow]:
-        """The newest messages first, or those in one state."""
+        """List messages, newest first, optionally only those in one state."""
 
     def message(self, id: str) -> MessageView:
-        """One message, with its arguments and the agent's answer, question or error."""
+        """Return one message, with its arguments and the agent's answer, question or error."""
 
     def cancel_message(self, id: str) -> MessageView:
-        """Cancel a message, and its agent's work on it. Raises `UsageError` if it has ended otherwise."""
+        """Cancel a message and the agent's work on it. Raises `UsageError` if the message has already ended in another way."""
 
     def retry_message(self, id: str, *, fresh: bool = False) -> MessageView:
-        """Resend a message that ended without an answer, as a new one. Its effects stay done, unless it starts `fresh`."""
+        """Resend a message that ended without an answer, as a new message. Its effects are not repeated unless `fresh` is set."""
 
     def failed_messages(
         self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
     ) -> list[FailureRow]:
-        """The dead letters, and the messages that have stalled for ten minutes, by cause and agent.
+        """List the dead letters and the messages that have stalled for ten minutes, grouped by cause and agent.
 
         Args:
-            cause: An error's code or its beginning, such as `model`; of stalled messages `outage`, `key`, `budget` or `pause`.
+            cause: An error code or its prefix, such as `model`; for stalled messages `outage`, `key`, `budget` or `pause`.
             agent: `SERVICE.AGENT`, or `SERVICE` for all its agents.
-            since_s: Only those that have failed from this Unix time on.
-            until_s: Only those that have failed up to this time.
+            since_s: Only messages that failed at or after this Unix time.
+            until_s: Only messages that failed up to this time.
         """
 
     def retry_messages(
         self, *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
     ) -> Retried:
-        """Resend the dead letters that `failed_messages` selects, from their records, and wake the stalled ones."""
+        """Retry the dead letters that `failed_messages` selects from their recorded steps, and wake the stalled messages."""
 
     def dismiss_messages(
         self, id: str = "", *, cause: str = "", agent: str = "", since_s: float = 0.0, until_s: float = 0.0
     ) -> int:
-        """Give up the dead letters that `failed_messages` selects, or only the one with this `id`: how many there were."""
+        """Dismiss the dead letters that `failed_messages` selects, or only the message `id`. Returns the number dismissed."""
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
         """Answer the questions of a message's agent, by their ids or names."""
@@ -689,38 +695,41 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
         Args:
             queue: Its address, `queue/NAME`.
-            count: The most messages to take. One request gives at most 100.
+            count: The maximum number of messages. One request returns at most 100.
             lease_s: Seconds for which they are reserved, at most 43,200.
         """
 
     def settle_message(self, id: str, lease: str, error: str = "") -> MessageView:
-        """End a lease: the message is done, or with an `error` waits for another consumer. Raises `LeaseEnded`."""
+        """End a lease: mark the message as done or, with an `error`, release it to another consumer. Raises `LeaseEnded`."""
 
     def subscribe(self, topic: str, to: str, capability: str = "") -> SubscriptionView:
         """Subscribe an agent, a queue or a URL to a topic."""
 
     def unsubscribe(self, topic: str, to: str) -> None:
-        """End the subscription of `to`, which is written as for `subscribe`."""
+        """Remove the subscription of `to`, which has the same form as in `subscribe`."""
 
     def subscriptions(self, topic: str = "") -> list[SubscriptionView]:
-        """The subscribers of one topic, or of all."""
+        """List the subscriptions to one topic, or to all topics."""
 
     def councils(self) -> list[CouncilRow]:
-        """Councils with their members and public keys (docs/advanced/councils.md)."""
+        """List the councils with their members and public keys (docs/advanced/councils.md)."""
 
     def council(self, name: str) -> CouncilView:
-        """The replicas, questions and votes of a council."""
+        """Return the replicas, questions and votes of a council."""
 
     def council_vote(
         self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
     ) -> QuestionRow:
-        """Give a member's vote, and return the question once it is counted. At a gateway the member is the key's project."""
+        """Cast a member's vote, and return the question once the vote is counted.
+
+        At a gateway, the member is the key's project.
+        """
 
     def council_decision(self, name: str, number: int) -> DecisionView:
-        """The decision of a question, with the signatures of f + 1 replicas or more."""
+        """Return a council's decision on a question, with the signatures of at least f + 1 replicas."""
 
     def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Statement:
-        """The balance of a project, and what it has paid and received, by day (docs/advanced/economy.md)."""
+        """Return a project's balance, and the amounts that it has paid and received each day (docs/advanced/economy.md)."""
 
 
 class KillSwitch(Protocol):
@@ -729,47 +738,47 @@ class KillSwitch(Protocol):
     def kill(
         self, target: str, reason: str, level: str = "terminate", rate: float = 0.0, *, local: bool = False
     ) -> KillReport:
-        """Issue a kill order, which is durable and in force on return. `local` also ends processes of the target with SIGKILL."""
+        """Issue a kill order, which is durable and in force on return. `local` also sends SIGKILL to the target's processes."""
 
     def lift(self, target: str, reason: str, operator: str) -> OrderView:
         """Revoke a kill order, if one signature is enough. Raises `ResetRefused` if several are needed."""
 
     def orders(self) -> list[OrderView]:
-        """The orders in force."""
+        """List the kill orders in force."""
 
     def kill_status(self) -> KillStatus:
-        """Orders in force, nodes that do not answer, and effects whose outcome is unknown."""
+        """Return the kill orders in force, the nodes that do not respond, and the effects whose outcome is unknown."""
 
     def reset_of(
         self, target: str, reason: str, life_s: int = 3_600, level: str | None = None, rate: int = 0
     ) -> ResetView:
-        """The document that lowers an order, for operators to sign.
+        """Return the reset document that operators sign to lower or revoke a kill order.
 
         Args:
             reason: Why the order is lowered. It is signed and recorded.
             life_s: Seconds for which the document can be submitted, at most 86,400.
             level: The milder level that remains, such as `pause`. None revokes the order.
-            rate: Turns a second, if `throttle` remains.
+            rate: Turns per second, if `level` is `throttle`.
         """
 
     def submit_reset(self, signed: SignedReset) -> OrderView:
-        """Lower an order by a signed document."""
+        """Lower or revoke a kill order by submitting a signed reset document."""
 
 
 def forwarded(method: Callable[Concatenate[Any, P], T], part: str) -> Callable[Concatenate[Any, P], T]:
-    """A method with the signature of `method`, which calls its namesake on the attribute `part`."""
+    """Return a method with the signature of `method` that delegates to the same-named method of the attribute `part`."""
     find = attrgetter(f"{part}.{method.__name__}")
     return wraps(method)(lambda self, /, *args, **named: find(self)(*args, **named))
 
 
 def _answered(call: Call, needed: InputNeeded) -> Call:
     ask, questions = questions_for(call, needed)
-    return call.repeated(needed, {one.id: ask(one) for one in questions})
+    return call.repeated(needed, {question.id: ask(question) for question in questions})
 
 
 def questions_for(call: Call, needed: InputNeeded) -> tuple[OnQuestion, Iterable[Question]]:
-    """The caller's function, and the questions for it. Raises `needed` if they cannot be asked."""
-    from ..runtime.guard.question import questions_in  # Few agents ask.
+    """Return the caller's `on_question` callback and the open questions. Raises `needed` if either is missing."""
+    from ..runtime.guard.question import questions_in  # Imported here because few agents ask questions.
 
     questions = questions_in(needed)
     if call.on_question is None or not questions:
@@ -778,14 +787,14 @@ def questions_for(call: Call, needed: InputNeeded) -> tuple[OnQuestion, Iterable
 
 
 def whoami() -> str:
-    """The person who acts, by the name of the operating system's account."""
+    """Return the current person as `user:NAME`, where NAME is the operating system's account name."""
     import getpass
 
     return f"user:{getpass.getuser()}"
 
 
 def effect_lines(made: RetryEffects) -> list[str]:
-    """A line for each of the first effects, and one that counts the others."""
+    """Format the first effects as one line each, followed by a line that counts the rest."""
     lines = [
         f"  {effect['task']}: {effect['effect']} ({effect['state']}), key {effect['key']}"
         for effect in made["effects"][:EFFECT_LINES_MAX]
@@ -794,7 +803,7 @@ def effect_lines(made: RetryEffects) -> list[str]:
 
 
 def is_kept_by_default(made: RetryEffects, fresh: bool) -> bool:
-    """Whether a retry has to keep its records without being told. One that has no effect to repeat may start anew."""
+    """Return whether a retry keeps its records even without `keep`. A retry with no effect to repeat may start fresh."""
     return (
         made.get("keeps_by_default", False) and not fresh and bool(made["total"] or not made["why_not_kept"])
     )

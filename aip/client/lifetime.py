@@ -1,9 +1,10 @@
-"""Time limits and forks: what every client needs to live in a web server or a task queue.
+"""Time limits and fork safety, which every client needs in order to run in a web server or a task queue.
 
-A time limit covers all requests of one method together. It is a context variable, so the layers between need no argument.
+A time limit covers all requests of one method together. It is a context variable, so intermediate layers need no argument for
+it.
 
-A forked worker inherits a client's sockets, but not its threads. Two processes on one socket would read each other's answers.
-So a client forgets its connections in the child, and opens its own with the next request.
+A forked worker inherits a client's sockets but not its threads, and two processes on one socket would read each other's
+responses. A client therefore drops its connections in the child, and opens new ones with the next request.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from ..errors import DeadlineExceeded
 
 # The platform reports a missed deadline with more detail, so the client waits this much longer for that report.
 GRACE_S = 3.0
-HEARTBEAT_S = 15.0  # A stream without news still gets a sign of life this often.
+HEARTBEAT_S = 15.0  # An idle stream still gets a heartbeat this often.
 
 _deadline_s: ContextVar[float | None] = ContextVar("aip_client_deadline", default=None)
 
@@ -37,7 +38,7 @@ def time_limit(seconds: float) -> Iterator[None]:
 
 
 def remaining_s() -> float | None:
-    """Return the rest of the current time limit, or None outside of one."""
+    """Return the seconds left of the current time limit, or None if there is no limit."""
     deadline_s = _deadline_s.get()
     return None if deadline_s is None else max(0.0, deadline_s - time.monotonic())
 
@@ -63,7 +64,7 @@ async def within(seconds: float | None) -> AsyncIterator[None]:
 
 class Forkable(Protocol):
     def _forget_connections(self) -> None:
-        """Replace threads, locks and sockets, without closing the former ones or starting new ones."""
+        """Reset threads, locks and sockets after a fork, without closing the inherited ones or starting new ones."""
 
 
 _clients: WeakSet[Forkable] = WeakSet()

@@ -1,14 +1,14 @@
 """The client on the platform's own machine: `connect()` starts or finds the platform, `Platform` talks to it.
 
-The methods are synchronous. An event loop in a thread of its own sends the requests, over the platform's Unix sockets, so a
-client does not import Ray. Most methods are one request, and `PlatformAPI` describes them. The others have parts:
+The methods are synchronous. An event loop in a separate thread sends the requests over the platform's Unix sockets, so a client
+does not import Ray. Most methods are a single request, and `PlatformAPI` documents them. The rest delegate to these modules:
 
     local_connection  sends the requests, and follows the platform across restarts
     local_runs        reads, follows and controls runs
     local_calls       calls agents and sends messages, from a cell of its own
-    monitoring        asks all cells, or all nodes
+    monitoring        queries all cells, or all nodes
 
-Every command waits for the imports of this module. So methods import what only they need.
+Every command waits for this module's imports, so a module that only one method needs is imported inside that method.
 """
 
 from __future__ import annotations
@@ -155,14 +155,14 @@ def connect(
                 platform.close()
                 raise
     elif start:
-        platform.get(platform.orchestrator.expect())  # Its idle timer may be about to expire.
+        platform.get(platform.orchestrator.expect())  # The platform's idle timer may be about to expire.
     if start:
         _await_audit_log(platform, is_new=is_new)
     return platform
 
 
 def _await_audit_log(platform: Platform, *, is_new: bool) -> None:
-    """Raise `PlatformUnavailable` if the audit log cannot start. A platform that was started for this is ended again."""
+    """Raise `PlatformUnavailable` if the audit log cannot start, and stop the platform if it was just started."""
     try:
         platform.get(platform.orchestrator.audited())
     except PlatformUnavailable:
@@ -175,7 +175,7 @@ def _await_audit_log(platform: Platform, *, is_new: bool) -> None:
 
 
 class Platform(LocalConnection, PlatformAPI):
-    """The platform of this machine. Use it as a context manager, or `close()` it; the platform itself stays up.
+    """A client of the platform on this machine. Use it as a context manager, or `close()` it; the platform itself stays up.
 
     One client serves all threads of a program. It keeps working after a restart of the platform, and in a forked process.
     """
@@ -184,8 +184,9 @@ class Platform(LocalConnection, PlatformAPI):
 
     def __init__(self, home: Home, record: PlatformRecord | None) -> None:
         super().__init__(home, record)
-        self.is_bound = False  # Whether quotas of projects apply: to a gateway, which acts for others.
-        self.watches_updates = True  # Not under `aip dev`, where the code in the editor is the one to run.
+        # Whether project quotas apply. They do for a gateway, which acts for other people.
+        self.is_bound = False
+        self.watches_updates = True  # False under `aip dev`, which must always run the code being edited.
 
     # Requests -------------------------------------------------------------------------------------------------------
 
@@ -236,7 +237,7 @@ class Platform(LocalConnection, PlatformAPI):
         return RuleMemoryClient(self.peers)
 
     def ask(self, name: str, method: str, timeout_s: float = TIMEOUT_S, /, **arguments: Any) -> Any:
-        """Call a method of one of the platform's own actors by name, unchecked. For earlier programs: AIP uses `get`."""
+        """Call a method of a platform actor by name, without type checks. Kept for older programs; AIP itself uses `get`."""
         payload = msgspec.msgpack.encode(arguments)
         answer = self.get(self.peers.request_with_retry(name, method, payload, timeout_s))
         return msgspec.msgpack.decode(answer or b"\xc0")
@@ -263,23 +264,23 @@ class Platform(LocalConnection, PlatformAPI):
         return self._monitor.agents(run or "")
 
     def breakers(self) -> list[BreakerView]:
-        """Every circuit breaker that is not closed, with its cell."""
+        """List every circuit breaker that is not closed, with its cell."""
         return self._monitor.breakers()
 
     def metrics(self) -> dict[str, list[Measure]]:
-        """Every series as (name, value, label value), by node (docs/reference/metrics.md)."""
+        """Return each node's metric series as (name, value, label value) (docs/reference/metrics.md)."""
         from ..telemetry.metrics import Measure
 
         reports = self._monitor.node_reports()
-        return {node: [Measure(*one) for one in report["series"]] for node, report in reports}
+        return {node: [Measure(*series) for series in report["series"]] for node, report in reports}
 
     def processes(self) -> list[ProcessRow]:
-        """The actors of every node, with their memory and CPU time. `status` has Ray's own processes, of this machine only."""
+        """List every node's actors with their memory and CPU time. `status` shows Ray's own processes, on this machine only."""
         reports = self._monitor.node_reports()
-        return [{**one, "node": node} for node, report in reports for one in report["processes"]]
+        return [{**process, "node": node} for node, report in reports for process in report["processes"]]
 
     def exporters(self) -> dict[str, str]:
-        """The `host:port` at which Prometheus scrapes each node."""
+        """Return the `host:port` at which Prometheus scrapes each node."""
         return {node: report["exporter"] for node, report in self._monitor.node_reports()}
 
     # The registry ---------------------------------------------------------------------------------------------------
@@ -287,12 +288,12 @@ class Platform(LocalConnection, PlatformAPI):
     def card(self, address: str) -> SignedCard:
         from aip.actors.serving.issuer import issuer_of
 
-        return cast("SignedCard", issuer_of(self.home).card(address))  # Signed as JSON.
+        return cast("SignedCard", issuer_of(self.home).card(address))  # The card is signed as JSON.
 
     def types(self, *, schemas: bool = False) -> list[TypeRow]:
         return self.get(self.registry.types(schemas=schemas))
 
-    # The project and the person are those for whom a gateway asks; by default the platform's owner.
+    # A gateway passes the `project` and `person` on whose behalf it asks. The default is the platform's owner.
 
     def reputations(self, project: str = "", person: str = "") -> list[ReputationRow]:
         return self.get(self.registry.reputations(project=project, person=person))
@@ -301,7 +302,7 @@ class Platform(LocalConnection, PlatformAPI):
         return self.get(self.registry.reputation(agent=self._newest(name), person=person))
 
     def rebuild_reputations(self) -> int:
-        """Read the evidence of all ended runs again from their journals. Returns their number."""
+        """Rebuild reputations from the journals of all finished runs. Returns the number of runs."""
         return self.get(self.registry.rebuild())
 
     def find_agents(
@@ -323,13 +324,13 @@ class Platform(LocalConnection, PlatformAPI):
         return card
 
     def _newest(self, name: str) -> str:
-        """A type or an address with its code digest: that of the newest version, if none was given."""
+        """Qualify a type or an address with the code digest of its newest version, unless it already has a digest."""
         from aip.actors.records.name_resolution import resolve
 
         return name if "@" in name else resolve(name, self.types())
 
     def _full(self, address: str) -> str:
-        """The same for an address, whose key may have an `@`."""
+        """Qualify an address with the code digest of its newest version. An `@` in the key does not count as a digest."""
         kind, _, key = address.partition("/")
         if "@" in kind or not key:
             return address
@@ -374,7 +375,7 @@ class Platform(LocalConnection, PlatformAPI):
             return first_run(self.home, spec, self.submit_spec(spec))
 
     def submit_spec(self, spec: RunSpec, *, update: bool = False, of_others: bool = True) -> str:
-        """Submit a prepared run. Without `of_others`, an update is limited to services of the same person."""
+        """Submit a prepared run. If `of_others` is false, an update can replace only a service of the same person."""
         if update and self.watches_updates:
             self._check_update(spec)
         if not spec.rehearsal and (spec.plans or any(not use.spec.code_root for use in spec.pools)):
@@ -400,7 +401,7 @@ class Platform(LocalConnection, PlatformAPI):
 
     @property
     def _run_list(self) -> RunList:
-        """Pages and counts of runs, which do not read them all. Others get it by `stored_runs.listing.run_list`."""
+        """Pages and counts runs without reading them all. Other modules get this through `stored_runs.listing.run_list`."""
         return self._runs._run_list
 
     run = forwarded(PlatformAPI.run, "_runs")
@@ -413,11 +414,11 @@ class Platform(LocalConnection, PlatformAPI):
     transcript = forwarded(TranscriptSource.transcript, "_runs")
 
     def runs(self, only: Callable[[str], bool] = lambda run: True) -> list[RunRow]:
-        """A short view of each run, newest first. An active run's comes from its process."""
+        """Return a summary of each run, newest first. The summary of an active run comes from the run's process."""
         return self._runs.runs(only)
 
     def views(self, run_id: str) -> Iterator[RunView | None]:
-        """Like `watch`, but never ends by itself: the run may wait for a person, or end and be retried.
+        """Yield views of a run like `watch`, but without end, since the run may wait for a person, or finish and be retried.
 
         Yields None after a while without changes, so that the reader can stop.
         """
@@ -514,7 +515,10 @@ class Platform(LocalConnection, PlatformAPI):
     def create_schedule(
         self, plan_path: Path | str, inputs: Json, schedule: Schedule, *, by: str = ""
     ) -> ScheduleView:
-        """Check a plan and ship its code now; the schedule submits it. Raises `PlanInvalid`, `UsageError`."""
+        """Create a schedule that submits a plan.
+
+        The plan is checked and its code shipped now. Raises `PlanInvalid`, `UsageError`.
+        """
         from .deployment.build import prepare_schedule
 
         density = self.record.in_force.density
@@ -524,33 +528,36 @@ class Platform(LocalConnection, PlatformAPI):
         return self.get(self.orchestrator.schedule_create(declared, spec))
 
     def schedules(self) -> list[ScheduleView]:
-        """All schedules, with their next times (docs/reference/plans.md)."""
+        """List all schedules with their next run times (docs/reference/plans.md)."""
         return self.get(self.orchestrator.schedules())
 
     def schedule(self, name: str) -> ScheduleView:
-        """One schedule, with its next times and its runs."""
+        """Return one schedule, with its next run times and its runs."""
         return self.get(self.orchestrator.schedule_show(name))
 
     def pause_schedule(self, name: str) -> ScheduleView:
-        """Start no runs until `resume_schedule`. Running ones continue."""
+        """Pause a schedule, so that it starts no runs until `resume_schedule`. Runs in progress continue."""
         return self.get(self.orchestrator.schedule_pause(name))
 
     def resume_schedule(self, name: str) -> ScheduleView:
-        """Continue with the next time. Times that passed during the pause are skipped."""
+        """Resume a schedule at its next run time. Times that passed during the pause are skipped."""
         return self.get(self.orchestrator.schedule_resume(name))
 
     def remove_schedule(self, name: str) -> ScheduleView:
-        """Remove a schedule. Its runs are kept, and running ones continue."""
+        """Remove a schedule. Its runs are kept, and runs in progress continue."""
         return self.get(self.orchestrator.schedule_remove(name))
 
     def run_schedule(self, name: str) -> str:
-        """Start one run of a schedule now; the run's id. A request that is repeated after a lost answer starts no second run."""
+        """Start a run of a schedule now, and return the run's id. A request resent after a lost response starts no second run."""
         return self.get(self.orchestrator.schedule_run(name, round(time.time(), 3)))
 
     # Published plans ------------------------------------------------------------------------------------------------
 
     def publish_plan(self, plan_path: Path | str, *, by: str = "") -> PublishedRow:
-        """Check a plan and ship its code now; clients call it as an agent. Raises `PlanInvalid`, `UsageError`."""
+        """Check a plan, ship its code, and publish it so that clients can call it as an agent.
+
+        Raises `PlanInvalid`, `UsageError`.
+        """
         from .deployment.publish import publish
 
         return publish(self, Path(plan_path), by or whoami(), self.record.in_force.density)
@@ -562,7 +569,7 @@ class Platform(LocalConnection, PlatformAPI):
         return unpublish(self, name)
 
     def published_plans(self) -> list[PublishedRow]:
-        """The published plans, with the schemas of their inputs."""
+        """List the published plans with the schemas of their inputs."""
         from .deployment.publish import published
 
         return published(self)
@@ -579,11 +586,11 @@ class Platform(LocalConnection, PlatformAPI):
         return caller
 
     def _prepared(self, call: Call) -> tuple[Call, Callable[[Any], Any]]:
-        if call.deploys:  # An installation may take minutes, and is not part of the call's time.
+        if call.deploys:  # Deploying may take minutes, and does not count against the call's timeout.
             call, convert = super()._prepared(call)
             return replace(call, began_s=time.monotonic()), convert
         with time_limit(call.remaining_s + GRACE_S):
-            self._await_takeover(of_draining=True)  # Cells that drain refuse new calls.
+            self._await_takeover(of_draining=True)  # Draining cells refuse new calls.
             return super()._prepared(call)
 
     def _address(self, target: str) -> str:
@@ -627,7 +634,7 @@ class Platform(LocalConnection, PlatformAPI):
         return self._across_takeover(send)
 
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
-        return self._calls.send([Sent(**one) for one in messages])
+        return self._calls.send([Sent(**fields) for fields in messages])
 
     def messages(self, state: str = "") -> list[MessageRow]:
         return self.get(self.broker.messages(state=state))
@@ -672,7 +679,10 @@ class Platform(LocalConnection, PlatformAPI):
     def waiting_messages(
         self, by: str = "", role: str = "", project: str | None = None
     ) -> list[WaitingMessage]:
-        """The approvals and questions for which messages and calls wait, the oldest first. `mine`: this person is asked."""
+        """List the approvals and questions that messages and calls wait for, oldest first.
+
+        `mine` marks those put to this person.
+        """
         if not stores.has_messages(self.home):
             return []
         return self.get(self.broker.waiting(by or whoami(), role, project))
@@ -690,7 +700,7 @@ class Platform(LocalConnection, PlatformAPI):
     ) -> MessageDecision:
         """Approve or deny the `approval` that `waiting_messages` names for a message. `role` is as in `decide`.
 
-        Raises `Denied` for a person who is no approver, and `UsageError` for a decision that is late or repeated.
+        Raises `Denied` if the person is not an approver, and `UsageError` if the decision is late or repeated.
         """
         return self.get(
             self.broker.decide(id, approval, approve, by or whoami(), role, comment, None, arguments)
@@ -738,7 +748,7 @@ class Platform(LocalConnection, PlatformAPI):
     def councils(self) -> list[CouncilRow]:
         from ..consensus.council.store import CouncilStore
 
-        return [msgspec.to_builtins(one) for one in CouncilStore(self.home).all()]
+        return [msgspec.to_builtins(council) for council in CouncilStore(self.home).all()]
 
     def council(self, name: str) -> CouncilView:
         return self.get(self.orchestrator.council_show(name))
@@ -784,10 +794,10 @@ class Platform(LocalConnection, PlatformAPI):
         state: Literal["now", "before"] = "now",
         project: str = "",
     ) -> list[UpgradeRow]:
-        """Move agents outside of runs to the code that is in a folder now.
+        """Move agents outside of runs to the current code in a folder.
 
-        One row for each class: `agent`, `from` (older versions), `to`, `share`, `moved` (agents), `kept` (agents that already had
-        a state in the new version), `at_work` (agents that move after their turn).
+        Returns one row per class: `agent`, `from` (older versions), `to`, `share`, `moved` (agents), `kept` (agents that
+        already had a state in the new version), `at_work` (agents that move after their turn).
 
         Args:
             folder: The folder with the new code, or the URL of a repository, which gives its current signed release.
@@ -818,10 +828,11 @@ class Platform(LocalConnection, PlatformAPI):
             )
 
     def trial(self, version: str) -> TrialView:
-        """The status of a canary (`to` of an upgrade).
+        """Return the status of a canary. `version` is the `to` of an upgrade.
 
-        `state`: `watched` (`until_s`), `all` if it got all agents, `back` if it was rolled back, `stays` if a person decides.
-        `new` and `before` have the `turns` and `failures` of both versions, `verdict` the reason for the end.
+        `state` is `watched` (until `until_s`), `all` if the canary got all agents, `back` if it was rolled back, or `stays` if
+        a person must decide. `new` and `before` hold each version's `turns` and `failures`, and `verdict` is the reason why the
+        watch ended.
         """
         return self.get(self.shard.trial(version))
 
@@ -835,15 +846,15 @@ class Platform(LocalConnection, PlatformAPI):
         Args:
             target: As for `aip kill`.
             level: From mild to strict: `throttle`, `pause`, `quarantine`, `drain`, `terminate`, `revoke`, `lockdown`.
-            rate: Turns a second, for `throttle`.
+            rate: Turns per second, for `throttle`.
         """
         from ..governance.kill import Level, operations
 
         meant = operations.meant(self.home, target)
-        made = operations.raise_order(
+        issued = operations.raise_order(
             self.home, meant, reason, by or whoami(), time.time(), Level(level), rate
         )
-        order: OrderView = msgspec.to_builtins(made)
+        order: OrderView = msgspec.to_builtins(issued)
         return order
 
     def lift(self, target: str, by: str = "") -> OrderView:

@@ -1,12 +1,12 @@
-"""The agents of this machine's platform, for an MCP server in this process: called as the account that runs it.
+"""Offers the agents of this machine's platform to an MCP server in this process. Calls are made as the account that runs it.
 
     the platform      lists                       calls
     runs              from the registry           at once
     does not run      from the registry's files   start one, and wait for it
     was restarted     as before                   join the new one
 
-While this process is joined, the platform does not end itself as idle. It is started right away, not by the first call; one that
-was ended meanwhile is started again by the next call only.
+The platform does not stop for idleness while this process is connected. It is started at once, not by the first call. If it is
+stopped later, only the next call starts it again.
 """
 
 from __future__ import annotations
@@ -41,23 +41,25 @@ if TYPE_CHECKING:
 
     from ..protocols.mcp.questions import Answers
 
-# The client decides how long it waits, and cancels. This only bounds what was never cancelled.
+# The MCP client decides how long to wait, and cancels the call. This limit only bounds calls that are never cancelled.
 CALL_TIMEOUT_S = 86_400.0
-LEAVE_TIMEOUT_S = 0.5  # The client waits for the end of this process.
+LEAVE_TIMEOUT_S = 0.5  # Keep this short, because the MCP client waits for this process to exit.
 
 
 class LocalAgents:
-    """Use it as a context manager: it joins the platform, and leaves it."""
+    """The agents that a local MCP server offers. As a context manager, it joins the platform on entry and leaves it on exit."""
 
     scope = project = ""
 
     def __init__(self, home: Home, folder: Path | None, chosen: Sequence[str]) -> None:
-        """Offer the `chosen` agents: classes (`module:Class`) of a folder, or names of deployed ones. Without any, all classes of
-        the folder; without a folder either, everything that is deployed. Raises `UserError` for what does not exist.
+        """Offer the `chosen` agents: classes (`module:Class`) in a folder, or names of deployed agents.
+
+        If none is chosen, offer all classes in the folder or, without a folder, every deployed agent. Raises `UserError` for an
+        agent that does not exist.
         """
         self._home = home
-        self._names = [one for one in chosen if ":" not in one]
-        entries = [one for one in chosen if ":" in one]
+        self._names = [name for name in chosen if ":" not in name]
+        entries = [name for name in chosen if ":" in name]
         if folder is not None and not chosen:
             entries = _entries_of(folder)
         place = folder or Path.cwd()
@@ -69,7 +71,7 @@ class LocalAgents:
         self._person: Claims | None = None
         self._joining: asyncio.Task[ClientCell] | None = None
         self._revision = 0
-        self._types: dict[str, str] = {}  # The whole type of each agent that was last listed.
+        self._types: dict[str, str] = {}  # Maps each agent in the latest listing to its full type name.
 
     async def __aenter__(self) -> Self:
         self._joining = asyncio.ensure_future(self._join())
@@ -96,8 +98,8 @@ class LocalAgents:
 
     async def manifests(self) -> Mapping[str, Mapping[str, Any]]:
         offered = await self._offered()
-        self._types = {name: one.name for name, one in offered.items()}
-        return {name: one.manifest for name, one in offered.items()}
+        self._types = {name: record.name for name, record in offered.items()}
+        return {name: record.manifest for name, record in offered.items()}
 
     async def call(
         self,
@@ -126,18 +128,18 @@ class LocalAgents:
     # The agents -----------------------------------------------------------------------------------------------------
 
     async def _offered(self) -> dict[str, TypeRecord]:
-        found = {
+        classes = {
             base_type(kind): TypeRecord(kind, spec.pool, manifest, 0.0)
             for spec, manifests in self._pools
             for kind, manifest in manifests.items()
         }
-        if found and not self._names:
-            return found
+        if classes and not self._names:
+            return classes
         if (cell := self._joined()) is not None:
             with contextlib.suppress(PlatformUnavailable):
                 types = await cell.registry.manifests()
-                return {**self._deployed(types), **found}
-        return {**self._deployed(await asyncio.to_thread(self._stored)), **found}
+                return {**self._deployed(types), **classes}
+        return {**self._deployed(await asyncio.to_thread(self._stored)), **classes}
 
     def _deployed(self, types: Sequence[TypeRecord]) -> dict[str, TypeRecord]:
         return current_types(types, names=self._names)
@@ -148,7 +150,7 @@ class LocalAgents:
     # The platform ---------------------------------------------------------------------------------------------------
 
     def _joined(self) -> ClientCell | None:
-        """The cell, if the platform that it joined still runs."""
+        """Return this process's cell, or None unless the platform that it joined is still running."""
         if self._cell is None or self._record is None:
             return None
         running = launcher.find(self._home)
@@ -156,7 +158,7 @@ class LocalAgents:
         return self._cell if is_same else None
 
     async def _reach(self) -> ClientCell:
-        """Join the platform; start it if none runs. Callers that come meanwhile wait for the same outcome."""
+        """Join the platform, starting it if necessary. Concurrent callers wait for the same attempt."""
         if self._joining is None or self._joining.done():
             self._joining = asyncio.ensure_future(self._join())
         return await asyncio.shield(self._joining)
@@ -173,13 +175,13 @@ class LocalAgents:
         if record is None:
             raise PlatformUnavailable(f"the platform in {self._home.root} has ended again")
         check_client_version(record)
-        # Named, so that the audit log has the name.
+        # Name the owner explicitly, so that the audit log records the name.
         self._person = Claims(credentials_of(self._home).owner, (OWNER_ROLE,))
         cell = await join_cell(self._home, record, "client-mcp")
         self._cell, self._record = cell, None
         for spec, manifests in self._pools:
             await cell.orchestrator.declare_pool(spec, manifests)
-        self._record = record  # Not before: a call that comes after a refusal tries all of it again.
+        self._record = record  # Set this last, so that after a refusal the next call repeats the entire join.
         return cell
 
     async def _leave(self) -> None:
@@ -193,19 +195,19 @@ class LocalAgents:
 def _entries_of(folder: Path) -> list[str]:
     if not folder.is_dir():
         raise UsageError(f"there is no folder {folder}", hint="write its whole path, or begin it with ~")
-    found = find_entries(folder)
-    if not found:
+    entries = find_entries(folder)
+    if not entries:
         raise UsageError(
             f"no class in {folder} has a capability",
             hint="mark a method with @aip.capability, or name the class: module:Class",
         )
-    return found
+    return entries
 
 
 def _prepared(
     home: Home, folder: Path, entry: str, is_named: bool
 ) -> tuple[PoolSpec, dict[str, dict[str, Any]]]:
-    """The pool of a class, which is inspected here: an error in its module is reported before anything starts."""
+    """Inspect a class and return its pool and manifests, so that an error in its module is reported before anything starts."""
     module = entry.partition(":")[0].replace(".", "/")
     files = (folder / top / f"{module}{end}" for top in ("", "src") for end in (".py", "/__init__.py"))
     if not is_named and not any(file.is_file() for file in files):
@@ -213,7 +215,7 @@ def _prepared(
             f"there is no {Path(module).name}.py in {folder}",
             hint="name the folder: --folder DIR, such as ~/hello",
         )
-    # Imported late: a client waits for each import, and most name no class.
+    # Imported here because the MCP client waits for each import, and most clients name no class.
     from ..orchestration.plan import Isolation
     from .deployment.build import single
 
@@ -222,6 +224,6 @@ def _prepared(
 
 
 def _report(joining: asyncio.Task[ClientCell]) -> None:
-    """Print why the platform could not be joined; the first call tries again, and tells its client."""
+    """Print why the platform could not be joined. The first call tries again, and reports any error to the MCP client."""
     if not joining.cancelled() and isinstance(error := joining.exception(), AIPError):
         print(f"{error.message}\n{error.hint}".strip(), file=sys.stderr, flush=True)

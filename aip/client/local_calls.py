@@ -1,4 +1,7 @@
-"""A program's calls and messages. They come from a cell of its own, as `client/…`, and pass the same guard as an agent's."""
+"""Sends a program's calls and messages.
+
+They come from the program's own cell, as `client/…`, and pass the guard like an agent's.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ if TYPE_CHECKING:
 
 
 async def join_cell(home: Home, record: PlatformRecord, prefix: str = "client") -> ClientCell:
-    """A new cell for this process, which has joined the platform."""
+    """Create a cell for this process and join it to the platform."""
     name = f"{prefix}-{os.getpid()}-{random.getrandbits(24):06x}"
     fence = Fence(stores.KILL.at(home))
     peers = ProgramPeers(home, record)
@@ -48,7 +51,7 @@ async def join_cell(home: Home, record: PlatformRecord, prefix: str = "client") 
 
 
 class Caller:
-    """Calls the agents of one start of the platform. Its cell joins with the first message."""
+    """Calls agents during one start of the platform. Its cell joins the platform when the first message is sent."""
 
     def __init__(self, platform: Connection, record: PlatformRecord) -> None:
         self._platform = platform
@@ -71,7 +74,7 @@ class Caller:
         if self._cell is not None and self._cell.peers.has_platform_ended():
             await self._cell.end_lost_calls(has_ended(self._platform.home))
         elif self._cell is not None:
-            for task in self._waiting:  # The cell can still tell their agents.
+            for task in self._waiting:  # Cancel pending calls while the cell can still notify their agents.
                 task.cancel()
             await asyncio.gather(*self._waiting, return_exceptions=True)
         if self._cell is not None:
@@ -83,7 +86,8 @@ class Caller:
             return await _start((await self.joined()).call, call)
 
     async def stream(self, call: Call) -> AsyncGenerator[Any, None]:
-        call = replace(call, began_s=time.monotonic())  # A stream begins when it is first read.
+        # The timeout of a stream starts when the stream is first read.
+        call = replace(call, began_s=time.monotonic())
         async with within(call.remaining_s + GRACE_S):
             cell = await self.joined()
         async with aclosing(_start(cell.stream, call)) as parts:
@@ -98,7 +102,7 @@ class Caller:
         from .chat_client import ChatClient
 
         cell = await self.joined()
-        # Not `whoami()`: turns are sent as the platform's owner, and LOGNAME may name another account, as after `su`.
+        # Do not use `whoami()`: turns are sent as the platform's owner, and LOGNAME may name another account, as after `su`.
         try:
             self._owner = self._owner or await cell.registry.owner()
         except NotFound:  # The platform still runs an earlier version of AIP, which has no such request.
@@ -106,13 +110,15 @@ class Caller:
         return ChatClient(cell, self._owner)
 
     def send(self, messages: Sequence[Sent]) -> list[str | AIPError]:
-        found = {target: self._addressed(target) for target in dict.fromkeys(one.target for one in messages)}
+        resolved = {
+            target: self._addressed(target) for target in dict.fromkeys(sent.target for sent in messages)
+        }
         by = whoami()
 
         def made(cell: ClientCell, one: Sent) -> NewMessage | AIPError:
-            if isinstance(known := found[one.target], AIPError):
-                return known
-            address, rights = known
+            if isinstance(target_or_error := resolved[one.target], AIPError):
+                return target_or_error
+            address, rights = target_or_error
             try:
                 return cell.new_message(
                     address, one.message, one.capability, by=by, key=one.idempotency_key, **rights
@@ -122,12 +128,12 @@ class Caller:
 
         async def send() -> list[str | AIPError]:
             cell = await self.joined()
-            return await cell.broker.submit_all(made(cell, one) for one in messages)
+            return await cell.broker.submit_all(made(cell, sent) for sent in messages)
 
         return self._platform.get(send())
 
     def _addressed(self, target: str) -> tuple[str, Rights] | AIPError:
-        """The address of a target and the rights of messages to it, or the error that refuses them."""
+        """Return a target's address and the rights for messages to it, or the error that refuses such messages."""
         try:
             address = target if is_channel(target) else self._platform._address(target)
             return address, _as_owner(address)
@@ -141,6 +147,6 @@ def _start(method: Callable[..., Any], call: Call) -> Any:
 
 
 def _as_owner(address: str) -> Rights:
-    """The owner of the home acts as an owner of each of its projects. In the home's own one no claims are needed."""
+    """Return the rights of the platform's owner, who acts as owner of every project. The default project needs no claims."""
     tenant = project_of(address)
     return {"person": Claims(whoami(), (OWNER_ROLE,), project=tenant) if tenant else None, "tenant": tenant}

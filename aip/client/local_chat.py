@@ -1,4 +1,4 @@
-"""`Platform.chat`: conversations on the platform's own machine. The platform may restart between two requests."""
+"""Implements `Platform.chat` on the platform's own machine. The platform may restart between two requests."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# A reader of events waits this long for a platform that has ended, as it does for a gateway.
+# An event reader waits this long for a stopped platform to return, the same time as it waits for a gateway.
 RECONNECT_S = 20.0
 PAUSE_S = 0.5
 
 
 def _waited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
-    """Return a method of `ChatAPI` that waits for its namesake in `ChatClient`."""
+    """Return a blocking `ChatAPI` method that runs the same-named coroutine of `ChatClient`."""
     signature = inspect.signature(method)
 
     def request(self: LocalChat, /, *args: Any, **named: Any) -> Any:
@@ -52,7 +52,7 @@ def _waited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
 
 
 class LocalChat(ChatAPI):
-    """The conversations of the person for whom `client` makes a client. Each view and event passes `shown`."""
+    """The conversations of one person. `client` returns that person's chat client, and `shown` filters each view and event."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class LocalChat(ChatAPI):
             nonlocal broken_at_s
             asking = asyncio.ensure_future(client.news(conversation, turn, wait, after, told, ticket))
             try:
-                # A busy broker may hold this request for minutes, so another one shows whether it still answers.
+                # A busy broker may hold this request for minutes, so send a second request to check that it still responds.
                 while not (await asyncio.wait([asking], timeout=HEARTBEAT_S))[0]:
                     async with within(limit_s):
                         await client.conversation(conversation, 0)

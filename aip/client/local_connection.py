@@ -1,7 +1,8 @@
-"""The connection of a local client, which follows its data directory from one start of the platform to the next.
+"""The connection of a local client, which reconnects when the platform in its data directory is restarted.
 
-Each start has its own sockets, and writes a new record. The client looks at that file before a request, and then makes anew
-all that is `per_start`. While no platform runs, a request fails at once. The client repeats no request across a restart.
+Each start of the platform has its own sockets and writes a new record file. The client checks that file before a request and,
+after a restart, recomputes all `per_start` properties. While no platform runs, a request fails at once. The client never
+repeats a request across a restart.
 """
 
 from __future__ import annotations
@@ -28,17 +29,18 @@ from .lifetime import remaining_s, survive_forks, timed_out
 
 T = TypeVar("T")
 
-# This limits a request to an actor. Calls to agents are messages, with deadlines of their own.
+# The timeout of a request to a platform actor. Calls to agents are messages, which have their own deadlines.
 ANSWER_TIMEOUT_S = 120.0
-LEAVE_TIMEOUT_S = 15.0  # A client that closes sends its last audit entries, unless the platform is frozen.
-TAKEOVER_S = 60.0  # This covers the drain of one worker and the start of the next.
+# How long a closing client may take to send its last audit entries to a frozen platform.
+LEAVE_TIMEOUT_S = 15.0
+TAKEOVER_S = 60.0  # Long enough for one worker to drain and the next worker to start.
 TAKEOVER_LOOK_S = 0.05
 
 _record_path = lru_cache(record_path)
 
 
 class ProgramPeers(Peers):
-    """A program's connections: it waits neither for a process that hangs, nor for a platform that has ended."""
+    """A program's connections to the platform, which fail instead of waiting for a hung process or a stopped platform."""
 
     def __init__(self, home: Home, record: PlatformRecord) -> None:
         super().__init__(sockets_of(record))
@@ -95,7 +97,8 @@ else:
                 return self
             client._await_takeover()
             parts = client._current().parts
-            if self.attrname not in parts:  # Of two threads that get here, both return the first value.
+            # If two threads get here, `setdefault` makes both return the first value.
+            if self.attrname not in parts:
                 parts.setdefault(self.attrname, self.func(client))
             return parts[self.attrname]
 
@@ -104,11 +107,12 @@ __all__ = ["LocalConnection", "ProgramPeers", "close_parts", "has_ended", "next_
 
 
 class LocalConnection:
-    """Sends requests from an event loop in a thread of its own. Without a `record`, the first request finds the platform."""
+    """Sends requests from an event loop in a separate thread. Without a `record`, the first request finds the platform."""
 
     _start: Start | None
 
-    test_home: ClassVar[Home | None] = None  # `aip.testing.application` turns all clients to its platform.
+    # `aip.testing.application` sets this to redirect all clients to its platform.
+    test_home: ClassVar[Home | None] = None
     _is_of_default_home = False
 
     def __init__(self, home: Home, record: PlatformRecord | None) -> None:
@@ -120,7 +124,7 @@ class LocalConnection:
 
     @property
     def home(self) -> Home:
-        """The data directory. A lazy client that names none has that of `aip.embed`, even if it was made earlier."""
+        """The data directory. A lazy client created without one uses the directory of `aip.embed`, even of a later call."""
         return self.test_home or (Home.embedded if self._is_of_default_home else None) or self._home
 
     @home.setter
@@ -131,10 +135,11 @@ class LocalConnection:
         self._changing = threading.RLock()
         self._running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
         self._start = None
-        self._record_stamp = (0, 0)  # The inode and time of the record's file, when it was last read.
+        # The inode and modification time of the record file when it was last read.
+        self._record_stamp = (0, 0)
 
     def _current(self) -> Start:
-        """Return the newest start that this client has seen. Raises `PlatformUnavailable` if it has seen none."""
+        """Return the state for the platform's latest start. Raises `PlatformUnavailable` if no platform has been seen."""
         with self._changing:
             with contextlib.suppress(FileNotFoundError):
                 status = _record_path(self.home).stat()
@@ -148,7 +153,7 @@ class LocalConnection:
             return self._start
 
     def _await_takeover(self, *, of_draining: bool = False) -> None:
-        """In a worker of an application that embeds the platform, wait while it passes from one worker to the next."""
+        """In an application that embeds the platform, wait while the platform is handed over to another worker."""
         if self.home != Home.embedded or asyncio._get_running_loop() is not None:
             return
         from aip.actors.launch.drain import was_asked
@@ -168,7 +173,7 @@ class LocalConnection:
             time.sleep(TAKEOVER_LOOK_S)
 
     def _across_takeover(self, repeatable: Callable[[], T]) -> T:
-        """Make a request that is safe to repeat. A worker repeats it if the holder of its platform has ended meanwhile."""
+        """Make a request that is safe to repeat. In an embedding application, repeat it if the holding worker exits meanwhile."""
         self._await_takeover()
         try:
             return repeatable()
@@ -218,7 +223,7 @@ class LocalConnection:
     async def _leave(self) -> None:
         if self._start is not None:
             await self._start.leave()
-        # Other threads may wait for answers, and would wait for ever for those of a loop that has stopped.
+        # Cancel pending requests, or the threads that wait for them would hang once the loop has stopped.
         waiting = asyncio.all_tasks() - {asyncio.current_task()}
         for task in waiting:
             task.cancel()
@@ -227,7 +232,7 @@ class LocalConnection:
             self._start.peers.close()
 
     def get(self, request: Coroutine[Any, Any, T]) -> T:
-        """Wait for a request of one of the internal clients: `platform.get(platform.broker.cancel(id))`."""
+        """Run a request of an internal client and return its result, as in `platform.get(platform.broker.cancel(id))`."""
         future = self._begin(request)
         try:
             return future.result(remaining_s())
@@ -245,7 +250,8 @@ class LocalConnection:
                 request.close()
                 raise PlatformUnavailable("this client is closed", hint="open another with `aip.connect()`")
             context = copy_context()
-            context.run(OWNER.set, None)  # A client that an agent uses outlasts that agent's cell.
+            # Detach the request from the current cell, since a client that an agent uses outlives that cell.
+            context.run(OWNER.set, None)
             return context.run(asyncio.run_coroutine_threadsafe, request, self._loop)
 
     def _each(self, parts: AsyncGenerator[T, None]) -> Generator[T, None, None]:
@@ -265,5 +271,6 @@ async def next_part(parts: AsyncGenerator[T, None]) -> list[T]:
 
 
 async def close_parts(parts: AsyncGenerator[Any, None]) -> None:
-    with contextlib.suppress(RuntimeError):  # It still runs if its reader has just been cancelled.
+    # The generator is still running if its reader has just been cancelled.
+    with contextlib.suppress(RuntimeError):
         await parts.aclose()

@@ -1,4 +1,4 @@
-"""The runs of this machine's home. Those that have a process are asked; the others are read from their files."""
+"""Reads the runs in a local data directory: from a run's process if it has one, or else from its files."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ if TYPE_CHECKING:
 
 LONG_POLL_S = 10.0
 FOLLOW_EVERY_S = 0.2
-STARTING_POLL_S = 0.02  # Until a run's process has a socket. Each poll looks for two files.
-CHANGES_PAUSE_S = 0.25  # A person reads no faster.
-LEAVE_S = 1.0  # A reader of `views` who has left is noticed after it.
-# These wait for a person or for calls; after a while such a run has no process.
+STARTING_POLL_S = 0.02  # The poll interval until a run's process has a socket. Each poll checks two files.
+CHANGES_PAUSE_S = 0.25  # The pause between two updates, since a person cannot read them faster.
+LEAVE_S = 1.0  # The longest time until `views` notices that its reader has disconnected.
+# In these states a run waits for a person or for calls, and its process exits after a while.
 WAITING = frozenset({"held", "paused", "serving"})
 
 
 class StoredRuns(TaskReader):
-    """The runs of a home, read from their files. Nothing is followed: without a platform no run goes on."""
+    """Reads runs from the files in a data directory. `follow` is ignored, because no run advances without a platform."""
 
     def __init__(self, home: Home) -> None:
         self._home = home
@@ -106,10 +106,10 @@ class _Details(TypedDict, total=False):
 
 
 class LiveRuns(StoredRuns):
-    """The runs of a running platform."""
+    """Reads, follows and controls the runs of a running platform."""
 
     def __init__(self, platform: Connection, *, blocks: bool = True) -> None:
-        """Without `blocks`, `watch`, `events` and `logs` never wait: they yield the seconds that their reader is to pause."""
+        """If `blocks` is false, `watch`, `events` and `logs` yield the seconds to pause instead of sleeping."""
         super().__init__(platform.home)
         self._platform = platform
         self._get = platform.get
@@ -123,7 +123,7 @@ class LiveRuns(StoredRuns):
         if self._blocks:
             time.sleep(seconds)
         else:
-            yield FOLLOW_EVERY_S  # Hundreds may follow at once.
+            yield FOLLOW_EVERY_S  # Use a longer pause, since hundreds of readers may be polling at once.
 
     def run(self, run_id: str) -> RunView:
         view = self._live(run_id, -1, 0.0) or stored_run(self._home, run_id)
@@ -131,7 +131,7 @@ class LiveRuns(StoredRuns):
             return view
         from aip.actors.records.run_spec import ownership
 
-        # Few runs wait for, or pay on, nodes of a kind.
+        # Request slots only for the few runs that wait or pay for nodes of a specific kind.
         kinds = ownership(self._home, run_id).demand.kinds
         slots = self._get(self._orchestrator.slots_of(run_id)) if kinds else None
         return {**view, "slots": slots} if slots else view
@@ -142,7 +142,7 @@ class LiveRuns(StoredRuns):
     def _view_from(
         self, run_id: str, ask: Callable[[RunClient], Coroutine[Any, Any, RunView]]
     ) -> RunView | None:
-        """The answer of the run's own process; None if it has no process."""
+        """Request a view from the run's process. Return None if the run has no process."""
         from aip.actors.clients.run import RunClient
 
         run = RunClient(self._platform.peers, run_id, timeout_s=0.0)
@@ -192,11 +192,13 @@ class LiveRuns(StoredRuns):
                         f"the platform in {self._home.root} has ended",
                         hint=f"run {run_id} continues when it starts again: aip up",
                     )
-                if last is not None and last.get("wakes_at_s") is not None:  # It sleeps, without a process.
+                # The run is sleeping and has no process.
+                if last is not None and last.get("wakes_at_s") is not None:
                     if not is_asleep:
                         yield last
                     version, waiting_since, is_asleep = -1, now, True
-                    self._get(self._orchestrator.expect())  # Keeps the platform up for a waiting program.
+                    # Keep the platform from stopping as idle while a program waits.
+                    self._get(self._orchestrator.expect())
                     yield from self._pause(CHANGES_PAUSE_S)
                     continue
                 if not has_begun(self._home, run_id) and self._is_queued(run_id):
@@ -207,7 +209,8 @@ class LiveRuns(StoredRuns):
                 continue
             waiting_since, is_asleep = now, False
             is_last = view["state"] in ENDED | WAITING
-            if view["version"] != version or is_last:  # A run counts its versions anew after a restart.
+            # Versions restart from zero when a run's process restarts.
+            if view["version"] != version or is_last:
                 version = view["version"]
                 yield view
             if is_last:
@@ -215,7 +218,8 @@ class LiveRuns(StoredRuns):
             yield from self._pause(0.0)
 
     def views(self, run_id: str) -> Iterator[RunView | None]:
-        version, written = -1, -1  # Of the process's view, and of the last view that it left.
+        # The version of the process's view, and the time when the stored view was written.
+        version, written = -1, -1
         while True:
             view = self._live(run_id, version, LEAVE_S)
             if view is not None:
@@ -231,7 +235,7 @@ class LiveRuns(StoredRuns):
             time.sleep(CHANGES_PAUSE_S)
 
     def _is_queued(self, run_id: str) -> bool:
-        """Whether a run without a process may be waiting for slots (`actors/root/run_queue.py`)."""
+        """Return whether a run without a process may be waiting for slots (`actors/root/run_queue.py`)."""
         from aip.actors.records.run_spec import ownership
 
         return bool(ownership(self._home, run_id).demand.slots)
@@ -261,13 +265,13 @@ class LiveRuns(StoredRuns):
     def act(
         self, run_id: str, verb: str, by: str, *, current_code: bool = False, **details: Unpack[_Details]
     ) -> None:
-        """Send a person's action to the run's process, which is started again if the run has ended."""
+        """Send a person's action to the run's process, starting that process first if necessary."""
         from aip.actors.clients.run import AWAKE_S, RunClient
         from aip.actors.ipc.peers import NotOpen
 
         from ..runtime.ports import CellLost, NotSent
 
-        stored_run(self._home, run_id)  # Raises `NotFound`.
+        stored_run(self._home, run_id)  # This call raises `NotFound` for an unknown run.
         view = self.run(run_id)
         if view["state"] in ENDED and verb != "retry":
             hint = f"run a task again: aip retry {run_id}/TASK"
@@ -297,7 +301,7 @@ class LiveRuns(StoredRuns):
                 self._get(act(verb, by, **details))
                 return
             except PlatformUnavailable as error:
-                # It has begun to rest since `_revive`, or is being restarted.
+                # The run's process may have been passivated since `_revive`, or may be restarting.
                 is_away = isinstance(error, NotOpen) or isinstance(error.__cause__, NotSent | CellLost)
                 if not is_away or time.monotonic() > deadline:
                     raise
@@ -305,7 +309,7 @@ class LiveRuns(StoredRuns):
             self._revive(run_id, verb, usd_micro)
 
     def _revive(self, run_id: str, verb: str, usd_micro: int | None) -> None:
-        """Start the run's process if it has none. It may have to wait in the queue for slots."""
+        """Start the run's process if it has none. The run may have to wait in the queue for slots."""
         from ..governance.projects import RunQueued
 
         deadline, is_bound = time.monotonic() + TIMEOUT_S, self._platform.is_bound

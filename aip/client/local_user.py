@@ -1,4 +1,4 @@
-"""The requests of an application's user on the platform's own machine, with the rights that a gateway would give them.
+"""Sends the requests of an application's user on the platform's own machine, with the rights that a gateway would grant.
 
 A program that can open the data directory is the platform's owner. It therefore needs no grant to name users or offer agents.
 """
@@ -51,11 +51,12 @@ class LocalUser:
         return ChatClient(cell, self._person, self._role, person=claims, budget=payer)
 
     def approvals(self, *, limit: int | None = None, **wanted: Any) -> list[ApprovalRow]:
-        _ = self._platform.record  # Without a platform, the list would be empty and not an error.
+        _ = self._platform.record  # Raise if no platform runs; otherwise the list would simply be empty.
         return approvals.listed(self._platform, self._reader, limit, **wanted)
 
     def decide_approval(self, id: str, approve: bool, **details: Any) -> Decided:
-        self._platform._await_takeover(of_draining=True)  # A decision cannot be repeated at the next worker.
+        # Wait for the next worker first, because a decision cannot be repeated.
+        self._platform._await_takeover(of_draining=True)
         self._wait(id, all=True)
         return approvals.decide(
             self._platform, id, approve, by=self._person, role=self._role, project="", **details

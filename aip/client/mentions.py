@@ -1,7 +1,7 @@
-"""Finds a person in what belongs to others, such as a customer in the event of a webhook, and erases that on request.
+"""Finds and, on request, erases mentions of a person in other people's data, such as a customer in a webhook event.
 
-A mention is that of `aip/memory/persons.py`: an address, a telephone number, a code, or an id with its kind. The record around it
-may be about further people and may be needed, so `aip erase` only reports it, unless it is given `--mentions`.
+`aip/memory/persons.py` defines a mention: an address, a telephone number, a code, or an id with its kind. The record that
+contains it may concern other people and may still be needed, so `aip erase` only reports it unless `--mentions` is given.
 
 The search has no index: it reads all messages, conversations, transcripts, services' logs and the audit log.
 """
@@ -39,31 +39,35 @@ from .conversations import tenants_with_messages
 if TYPE_CHECKING:
     from .local import Platform
 
-NAMED_MAX = 5  # Ids in one line of a report.
-_EVENT_KEY = re.compile(r"[/:](event-[0-9a-f]{24})\Z")  # Of the agent that a trigger makes for one event.
+NAMED_MAX = 5  # The most ids that one line of a report lists.
+# Matches the key of the agent that a trigger creates for one event.
+_EVENT_KEY = re.compile(r"[/:](event-[0-9a-f]{24})\Z")
 
-Kept = tuple[str, str]  # The record that stays, and the remedy.
+Kept = tuple[str, str]  # A description of a record that is not erased, and the remedy.
 
 
 class Mentioned:
-    """The records of others that name a person, as they are now. `runs` are the person's own; `services` have logs."""
+    """A snapshot of other people's records that mention a person.
+
+    `runs` are the person's own runs, which are skipped. `services` are the services whose logs are searched.
+    """
 
     def __init__(
         self, platform: Platform, person: str, runs: Collection[str], services: Collection[str]
     ) -> None:
         self._platform, self._person, self._mentions = platform, person, Mentions(person)
         self._services = services
-        self._messages: list[tuple[str, Naming]] = []  # With their tenants.
+        self._messages: list[tuple[str, Naming]] = []  # Pairs of a tenant and a message.
         self._chats: list[tuple[str, Naming]] = []
         broker = platform.broker
         for tenant in tenants_with_messages(platform.home):
             self._messages += [
-                (tenant, one) for one in platform.get(broker.messages_naming(person, tenant, [*runs]))
+                (tenant, naming) for naming in platform.get(broker.messages_naming(person, tenant, [*runs]))
             ]
             for other in platform.get(broker.chat_people(tenant, math.inf)):
                 if not is_same(other, person):
-                    found = platform.get(broker.conversations_naming(person, tenant, other))
-                    self._chats += [(tenant, one) for one in found]
+                    namings = platform.get(broker.conversations_naming(person, tenant, other))
+                    self._chats += [(tenant, naming) for naming in namings]
         self._damaged: list[str] = []  # Transcripts that could not be searched.
         self._transcripts = [
             Naming(log.work.id, log.work.person, log.work.agent, self._is_open(log))
@@ -75,34 +79,36 @@ class Mentioned:
 
     def _is_open(self, log: Log) -> bool:
         if log.state != "succeeded" and (message := log.work.labels.get("message")):
-            with suppress(NotFound):  # A failed attempt may have a next one.
+            with suppress(NotFound):  # A failed attempt may still be retried, so check the message's state.
                 return self._platform.message(message)["state"] not in ENDED
         return not lifetime.has_ended(log)
 
     def _lines(self, run: str, *, dry_run: bool) -> int:
-        own = {"person": self._person, "owner": owner_name(self._person)}.items()
+        identity = {"person": self._person, "owner": owner_name(self._person)}.items()
 
         def is_meant(line: Mapping[str, object]) -> bool:
-            return all(line.get(field) != name for field, name in own) and self._mentions.are_in(line)
+            return all(line.get(field) != name for field, name in identity) and self._mentions.are_in(line)
 
         return remove_lines(self._platform.home.runs, run, is_meant, dry_run=dry_run)
 
     def kept(self) -> Iterator[Kept]:
         erase = f"aip erase {shlex.quote(self._person)} --mentions"
         groups: dict[tuple[str, bool], list[str]] = {}
-        for kind, one in (
-            *(("events" if _is_event(one) else "messages", one) for _, one in self._messages),
-            *(("conversations", one) for _, one in self._chats),
-            *(("transcripts", one) for one in self._transcripts),
+        for kind, naming in (
+            *(("events" if _is_event(naming) else "messages", naming) for _, naming in self._messages),
+            *(("conversations", naming) for _, naming in self._chats),
+            *(("transcripts", naming) for naming in self._transcripts),
         ):
-            groups.setdefault((f"{kind} of {one.sender or 'the platform'}", one.is_open), []).append(one.id)
+            groups.setdefault((f"{kind} of {naming.sender or 'the platform'}", naming.is_open), []).append(
+                naming.id
+            )
         for (what, is_open), ids in groups.items():
-            some = _some(ids)
+            listed = _some(ids)
             if is_open:
                 remedy = f"let that work end, or stop it (aip messages cancel, aip cancel); then {erase}"
-                yield f"unfinished {what} that name them: {some}", remedy
+                yield f"unfinished {what} that name them: {listed}", remedy
             else:
-                yield f"{what} that name them: {some}", erase
+                yield f"{what} that name them: {listed}", erase
         if self._damaged:
             files = f"{stores.TRANSCRIPTS.at(self._platform.home)}/*/ID*"
             yield (
@@ -114,30 +120,30 @@ class Mentioned:
                 yield f"lines of others in the log of {run} that name them ({count})", erase
 
     def erase(self, by: str) -> Counter[str]:
-        """Erase those that have ended. What leads to the rest goes last, so that a repetition completes it."""
+        """Erase the records of finished work. Records that lead to others go last, so that a retry can finish the job."""
         platform, erased = self._platform, Counter[str]()
-        work = [*(one for _, one in self._messages), *self._transcripts]
-        busy = {one.recipient.rpartition("event-")[2] for one in work if one.is_open}
+        work = [*(item for _, item in self._messages), *self._transcripts]
+        busy = {item.recipient.rpartition("event-")[2] for item in work if item.is_open}
         keys = {
             found[1]
-            for one in work
-            if kind_of(one.sender) == "trigger" and (found := _EVENT_KEY.search(one.recipient))
+            for item in work
+            if kind_of(item.sender) == "trigger" and (found := _EVENT_KEY.search(item.recipient))
         }
         events = sorted(key for key in keys if key.removeprefix("event-") not in busy)
-        ids = [one.id for one in self._transcripts if not one.is_open]
+        ids = [item.id for item in self._transcripts if not item.is_open]
         if ids or events:
             erased["transcripts"], erased["agents"] = platform.get(platform.shard.erase_work(ids, events, by))
         for tenant, chat in self._chats:
             if not chat.is_open:
                 erased += self._delete(Who(tenant, chat.sender, ""), chat, by)
         for tenant in {tenant for tenant, _ in self._messages}:
-            ids = [one.id for of, one in self._messages if of == tenant]
+            ids = [item.id for of, item in self._messages if of == tenant]
             erased["messages"] += platform.get(platform.broker.erase_ended(ids, tenant))
         erased["log_lines"] += sum(self._lines(run, dry_run=False) for run in self._services)
         return erased
 
     def _delete(self, who: Who, chat: Naming, by: str) -> Counter[str]:
-        """Delete a whole conversation, as its person can: each turn has those before it as its history."""
+        """Delete an entire conversation, as its owner could, because each turn contains the earlier turns as its history."""
         get, broker, shard = self._platform.get, self._platform.broker, self._platform.shard
         turns, mark = get(broker.chat_turns(who, chat.id)), chat.recipient.rpartition("+")[2]
         agents, _ = get(shard.erase_conversations(who.person, who.tenant, by, mark))
@@ -157,7 +163,10 @@ def _is_event(message: Naming) -> bool:
 def in_audit_log(
     platform: Platform, vault: Vault, person: str, submitters: Mapping[str, str]
 ) -> Iterator[Kept]:
-    """The content under others' keys that names a person. A key is destroyed only whole, so no erasure does that by itself."""
+    """Yield the audit content that mentions a person but is encrypted with other people's keys.
+
+    Such content is never erased automatically, because destroying a key erases everything that it encrypts.
+    """
     mentions, counts = Mentions(person), Counter[str]()
 
     def submitter(run: str) -> str:
@@ -177,10 +186,11 @@ def in_audit_log(
             counts[
                 ANYBODY if is_unknown else holder_of(entry["kind"], entry["subject"], detail, submitter)
             ] += 1
-        if (told := vault.opened(entry, PERSONAL)) and mentions.are_in(told["values"]):
-            counts[told["of"]] += 1
+        if (personal := vault.opened(entry, PERSONAL)) and mentions.are_in(personal["values"]):
+            counts[personal["of"]] += 1
     for index, line in cut:
-        if line in lines(log, max(0, index - 1)):  # Otherwise it was just being written.
+        # If the line has changed since, it was merely being written.
+        if line in lines(log, max(0, index - 1)):
             yield (
                 f"the audit entry {index}, which is cut off, was not searched and may name them",
                 "aip audit verify; restore its file from a backup, or run aip audit retain once it is old enough",

@@ -1,4 +1,4 @@
-"""Reports of this machine's platform: its status, and the answers of all cells and all nodes."""
+"""Collects reports from this machine's platform: its status, and data from all cells and all nodes."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CELL_TIMEOUT_S = 2.0
-NODE_TIMEOUT_S = 5.0  # A busy node answers within it; a frozen or unreachable one delays an answer no longer.
+# Long enough for a busy node to answer, and the longest that a frozen or unreachable node delays a report.
+NODE_TIMEOUT_S = 5.0
 
 
 class Monitor:
-    """Cells and nodes that do not answer are left out."""
+    """Queries the platform's cells and nodes. Cells and nodes that do not answer are omitted from the results."""
 
     def __init__(self, platform: Connection) -> None:
         self._platform = platform
@@ -61,36 +62,37 @@ class Monitor:
         }
 
     def agents(self, run: str) -> list[AgentView]:
-        return [agent for found in self._each_cell(lambda cell: cell.agents(run)) for agent in found]
+        return [agent for agents in self._each_cell(lambda cell: cell.agents(run)) for agent in agents]
 
     def agent(self, address: str) -> AgentView:
         full = address
         with suppress(NotFound):  # A client's own agent has no deployed type.
             full = self._platform._full(address)
-        # It may be on trial with a newer version.
+        # The agent may have moved to the canary of a newer version.
         full = self._get(self._platform.shard.successor(full)) or full
-        for found in self._each_cell(lambda cell: cell.agent(full)):
-            if found is not None:
-                return found
+        for view in self._each_cell(lambda cell: cell.agent(full)):
+            if view is not None:
+                return view
         hint = "the first message to an agent activates it; see `aip agents list`"
         raise NotFound(f"{address} is not in memory", hint=hint)
 
     def breakers(self) -> list[BreakerView]:
-        return [circuit for found in self._each_cell(lambda cell: cell.breakers()) for circuit in found]
+        return [circuit for circuits in self._each_cell(lambda cell: cell.breakers()) for circuit in circuits]
 
     def _each_cell(self, ask: Callable[[CellClient], Coroutine[Any, Any, T]]) -> Iterator[T]:
-        """The answers of all cells, and of clients that host agents."""
+        """Send a request to every cell, and to every client that hosts agents, and yield the responses."""
         from aip.actors.clients.cell import CellClient
 
         pools = self._get(self._orchestrator.membership()).pools
         members = [cell.cell_id for pool in pools.values() for cell in pool]
-        cells = [name for name in members if name.startswith("cell-")]  # Not the runs that serve calls.
+        # Skip the members that are runs serving calls.
+        cells = [name for name in members if name.startswith("cell-")]
         for name in (*cells, *self._get(self._orchestrator.client_cells())):
             with suppress(PlatformUnavailable):
                 yield self._get(ask(CellClient(self._platform.peers, name, timeout_s=CELL_TIMEOUT_S)))
 
     def node_reports(self) -> list[tuple[str, NodeTotals]]:
-        """Ask all nodes at once."""
+        """Request the metrics of all nodes concurrently, and return them with the nodes' names."""
         from aip.actors.clients.node import NodeClient
 
         async def report_of(name: str) -> NodeTotals | None:
@@ -103,6 +105,8 @@ class Monitor:
             return await asyncio.gather(*map(report_of, names))
 
         supervisors = self._get(self._orchestrator.status())["tree"]["children"]
-        names = [node["name"] for one in supervisors if one["name"] == "nodes" for node in one["children"]]
-        found = zip(names, self._get(reports()), strict=True)
-        return [(name, report) for name, report in found if report is not None]
+        names = [
+            node["name"] for group in supervisors if group["name"] == "nodes" for node in group["children"]
+        ]
+        pairs = zip(names, self._get(reports()), strict=True)
+        return [(name, report) for name, report in pairs if report is not None]

@@ -1,7 +1,7 @@
-"""Finds people whose ids differ only in capitals, such as `user:app/shop/aB` and `user:app/shop/ab`.
+"""Finds people whose ids differ only in case, such as `user:app/shop/aB` and `user:app/shop/ab`.
 
-An erasure in all projects does not tell their transcripts, memories and audit keys apart, so it asks first. An erasure in one
-project (`conversations.py`) matches the exact id, and needs no such check.
+An erasure across all projects cannot distinguish their transcripts, memories and audit keys, so it needs confirmation. An
+erasure in one project (`conversations.py`) matches the exact id, and needs no such check.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 def known_people(home: Home, platform: Platform | None) -> Iterator[str]:
-    """The people with a valid key, a role, a run or a conversation. Without a platform, the broker's journals are read."""
+    """Yield the people with a valid key, a role, a run or a conversation. Without a platform, read the broker's journals."""
     page = ProjectStore(home).page()
     yield from (key.person for key in page.keys.values() if key.state(time.time()) == "good")
     for project in page.projects.values():
@@ -39,18 +39,22 @@ def known_people(home: Home, platform: Platform | None) -> Iterator[str]:
             yield from platform.get(platform.broker.chat_people(tenant, math.inf))
         else:
             replay(open_copy(messages.folder(home, tenant), messages.FORM), stored := messages.Messages())
-            yield from (name_of_key(one.removeprefix("client/")) for one in stored.chats.senders(math.inf))
+            yield from (
+                name_of_key(sender.removeprefix("client/")) for sender in stored.chats.senders(math.inf)
+            )
 
 
 def namesakes_of(home: Home, person: str, known: Iterable[str]) -> list[str]:
-    """The other people that an erasure of `person` would reach. Empty if the name fits one person only, in whatever capitals."""
+    """Return the other people whose data an erasure of `person` would remove; none if only one person has that name in any
+    case.
+    """
     names = {*known, *TranscriptReader(home.state).people_like(person)}
     alike = {_id(name) for name in names if person_name(name) == person_name(person)}
     return sorted(alike - {_id(person)}) if len(alike) > 1 else []
 
 
 def refusal(shared: str, person: str) -> Denied:
-    """The error for an erasure that would also take `shared`, the data of namesakes."""
+    """Return the error for an erasure that would also remove `shared`, the data of people with the same name."""
     return Denied(
         f"nothing was erased: {shared} are stored under one name with those of {person}, and would go too",
         hint="add --namesakes if that is acceptable, or if it is the same person",

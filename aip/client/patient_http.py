@@ -1,7 +1,6 @@
-"""HTTP clients that wait while a gateway is beyond a limit.
+"""HTTP clients that wait and retry when a gateway refuses a request because a limit is exceeded.
 
-A gateway marks the refusal of a request of which it has done nothing. Only then is the request sent again here,
-whatever its method.
+A gateway marks a refusal if it has not started to handle the request. Only such requests are resent, whatever their method.
 """
 
 from __future__ import annotations
@@ -17,18 +16,18 @@ import httpx2
 from .http_values import UNHANDLED
 from .lifetime import survive_forks
 
-CONNECTIONS_MAX = 1_000  # Further requests wait for a connection.
-WAIT_S_MAX = 120.0  # For one request. Then the caller gets the refusal.
-WITHIN_S = "aip_within_s"  # The extension of a request with a shorter limit: the time-out of a call.
+CONNECTIONS_MAX = 1_000  # Requests beyond this limit wait for a free connection.
+WAIT_S_MAX = 120.0  # The longest total wait for one request, after which the caller gets the refusal.
+WITHIN_S = "aip_within_s"  # The request extension that sets a shorter limit, such as the timeout of a call.
 
 
 def pause_s(request: httpx2.Request, answer: httpx2.Response, began: float) -> float | None:
-    """The time until the next attempt, spread so that refused clients do not return together. None: there is none."""
-    asked = answer.headers.get("retry-after", "")
-    if UNHANDLED not in answer.headers or not asked.isdecimal():
+    """Return the delay before the next attempt, or None to stop retrying. Jitter keeps refused clients from retrying together."""
+    retry_after = answer.headers.get("retry-after", "")
+    if UNHANDLED not in answer.headers or not retry_after.isdecimal():
         return None
     waited_s = time.monotonic() - began
-    pause = (int(asked) + waited_s / 10) * random.uniform(1.0, 1.5)
+    pause = (int(retry_after) + waited_s / 10) * random.uniform(1.0, 1.5)
     return (
         pause if waited_s + pause <= min(WAIT_S_MAX, request.extensions.get(WITHIN_S, WAIT_S_MAX)) else None
     )
@@ -55,7 +54,7 @@ class AsyncClient(httpx2.AsyncClient):
 
 
 class Pools:
-    """The connections of one client to a gateway. Each process has its own, and so has each event loop."""
+    """A client's connection pools for one gateway: one per process for blocking requests, and one per event loop."""
 
     def __init__(self, options: dict[str, Any], transport: httpx2.BaseTransport | None) -> None:
         self._options = {
@@ -65,7 +64,7 @@ class Pools:
         self._transport = transport
         self.is_closed = False
         self._forget_connections()
-        self.blocking()  # Invalid options are refused at once.
+        self.blocking()  # Create the client now, so that invalid options fail at once.
         survive_forks(self)
 
     def _forget_connections(self) -> None:

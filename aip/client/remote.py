@@ -4,8 +4,8 @@
         run = platform.submit(Path("plan.yaml"), {"name": "Ada"})
 
 An error that the platform raised is raised here as the same class, with the same code, hint and details. A request that gets no
-answer raises `GatewayUnreachable`. Requests that can be repeated (reads, and submissions, which have an idempotency key) are
-retried first. A stream of a run that breaks continues where it broke.
+response raises `GatewayUnreachable`. Requests that are safe to repeat (reads, and submissions, which have an idempotency key)
+are retried first. A run's stream resumes where it broke off.
 """
 
 # The gateway is trusted to answer as its routes say, so decoded JSON is returned as the declared result.
@@ -64,15 +64,16 @@ if TYPE_CHECKING:
     from .users import NamedUser
 
 CONNECT_S = 10.0
-ANSWER_S = 150.0  # Before a submission is answered, the plan's code is imported in a sandbox.
-SUBMIT = httpx2.Timeout(1_800.0, connect=CONNECT_S)  # Dependencies are installed, on several nodes.
-SILENCE_S = 45.0  # A stream sends a heartbeat every 15 s.
+ANSWER_S = 150.0  # Long enough for the gateway to import a submitted plan's code in a sandbox.
+SUBMIT = httpx2.Timeout(1_800.0, connect=CONNECT_S)  # A submission may install dependencies on several nodes.
+SILENCE_S = 45.0  # The read timeout of a stream, which sends a heartbeat every 15 s.
 AGAIN_S = 20.0
 PAUSE_S = 0.5
 EVENTS = "text/event-stream"
 CUT_OFF = "it has closed the stream before its end"
-PART_BYTES_MAX = 64 * 2**20  # A part has 8 MiB, and JSON may write a byte as six.
-PORTION_BYTES = 2**20  # Of messages that are sent together. A gateway takes 8 MiB, or what its owner has set.
+PART_BYTES_MAX = 64 * 2**20  # A part has up to 8 MiB, and JSON may escape one byte as six.
+# The size of one batch of messages. A gateway accepts 8 MiB unless its owner sets another limit.
+PORTION_BYTES = 2**20
 
 
 class GatewayUnreachable(Undelivered):
@@ -84,7 +85,7 @@ class GatewayUnreachable(Undelivered):
 
 
 class Outage:
-    """Measures how long a stream has been broken. `limit_s` is the time limit of a named user, if the stream has one."""
+    """Measures how long a stream has been broken. `limit_s` is the timeout of an `as_user` client, if the stream has one."""
 
     def __init__(self, limit_s: float | None) -> None:
         self._limit_s = limit_s
@@ -102,12 +103,12 @@ class Outage:
 
 
 class RemotePlatform(PlatformAPI):
-    """A platform behind a gateway. The methods that only work on the platform's own machine raise `Unavailable`."""
+    """A client of a platform behind a gateway. Methods that work only on the platform's own machine raise `Unavailable`."""
 
     def __init__(
         self, place: Place, transport: httpx2.BaseTransport | None = None, *, as_json: bool = False
     ) -> None:
-        """With `as_json`, results have only JSON's types, as for any other HTTP client."""
+        """If `as_json` is set, results contain only JSON types, as they do for any other HTTP client."""
         headers = {"Authorization": f"Bearer {place.key}"} if place.key else {}
         if place.project:
             headers["AIP-Project"] = place.project
@@ -138,7 +139,7 @@ class RemotePlatform(PlatformAPI):
     # Requests -------------------------------------------------------------------------------------------------------
 
     def _request(self, method: str, path: str, *, again: bool | None = None, **sent: Any) -> Any:
-        """Send a request and return the decoded answer. `again`: whether it may be repeated (default: only if it is a GET)."""
+        """Send a request and return the decoded response. `again` allows retries; by default only a GET is retried."""
         sent = _with_body(**sent) if "body" in sent else sent
         sent["headers"] = {**sent.get("headers", {}), **self._user_headers}
         again_s = AGAIN_S if (method == "GET" if again is None else again) else 0.0
@@ -181,7 +182,7 @@ class RemotePlatform(PlatformAPI):
     def _stream(
         self, path: str, after: int | str = 0, last: str = "", **parameters: Any
     ) -> Generator[Any, None, None]:
-        """The events behind the id `after`, until the end or one of the type `last`. Reconnects if the connection breaks."""
+        """Yield the events after the id `after`, up to the end or an event of type `last`. Reconnects if necessary."""
         limit_s = remaining_s()
         options: Json = {"headers": self._user_headers, "timeout": SILENCE_S}
         if limit_s is not None:
@@ -219,7 +220,7 @@ class RemotePlatform(PlatformAPI):
         return RemoteChat(self._request, self._stream)
 
     def about(self) -> About:
-        """The versions of the platform, and the person, role and project of this key."""
+        """Return the platform's versions, and the person, role and project of this client's key."""
         return self._get("/about")
 
     def status(self) -> ProjectStatus:
@@ -285,11 +286,11 @@ class RemotePlatform(PlatformAPI):
         return self._get(f"/agents/{_path(address)}/card")
 
     def exchange(self, presentation: Mapping[str, Any]) -> IssuedKey:
-        """A short-lived key for the presentation of a credential. It needs no key."""
+        """Exchange the presentation of a credential for a short-lived key. This request needs no key."""
         return self._post("/keys", presentation)
 
     def set_secret(self, name: str, value: str) -> None:
-        """Store a secret of the project, with a deploy key. It cannot be read back."""
+        """Store a secret for the project. This needs a deploy key, and the secret cannot be read back."""
         self._post(f"/secrets/{_part(name)}", {"value": value}, again=True)
 
     def remove_secret(self, name: str) -> None:
@@ -302,7 +303,7 @@ class RemotePlatform(PlatformAPI):
         return self._get("/schedules")
 
     def console_code(self) -> str:
-        """A one-time code with which a browser opens the console as you."""
+        """Return a one-time code with which a browser opens the console as this key's person."""
         return str(self._request("POST", "/console/codes")["code"])
 
     def _address(self, target: str) -> str:
@@ -353,16 +354,16 @@ class RemotePlatform(PlatformAPI):
 
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
         answers: list[str | AIPError] = []
-        encoded = [_encoded(Sent(**one)) for one in messages]
-        for some in _portions([one for one in encoded if isinstance(one, bytes)]):
-            body = b"[%s]" % b",".join(some)
+        encoded = [_encoded(Sent(**fields)) for fields in messages]
+        for batch in _portions([item for item in encoded if isinstance(item, bytes)]):
+            body = b"[%s]" % b",".join(batch)
             try:
-                found = self._request("POST", self._channels, again=True, content=body)
-                answers += [_error(one["error"]) if "error" in one else one["message"] for one in found]
+                rows = self._request("POST", self._channels, again=True, content=body)
+                answers += [_error(row["error"]) if "error" in row else row["message"] for row in rows]
             except AIPError as error:
-                answers += [error] * len(some)
+                answers += [error] * len(batch)
         sent = iter(answers)
-        return [next(sent) if isinstance(one, bytes) else one for one in encoded]
+        return [next(sent) if isinstance(item, bytes) else item for item in encoded]
 
     def messages(self, state: str = "") -> list[MessageRow]:
         return self._get("/messages", state=state)
@@ -467,9 +468,9 @@ class RemotePlatform(PlatformAPI):
         return self._stored_events(run_id, after)
 
     def _stored_events(self, run_id: str, after: int) -> Iterator[RunEvent]:
-        while found := self._get(f"/runs/{run_id}/events", after=after):
-            yield from found
-            after = found[-1]["index"]
+        while page := self._get(f"/runs/{run_id}/events", after=after):
+            yield from page
+            after = page[-1]["index"]
 
     def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[LogLine]:
         if follow:
@@ -517,9 +518,9 @@ class RemotePlatform(PlatformAPI):
     def decide(
         self, run_id: str, task: str, approve: bool, by: str = "", comment: str = "", *, answer: Any = None
     ) -> None:
-        # `answer` is sent only if there is one: an older gateway refuses it.
-        given = {} if answer is None else {"answer": answer}
-        self._act(run_id, "approve", by, task=task, approve=approve, comment=comment, **given)
+        # Send `answer` only if it is set, because an older gateway refuses the field.
+        extra = {} if answer is None else {"answer": answer}
+        self._act(run_id, "approve", by, task=task, approve=approve, comment=comment, **extra)
 
     def approvals(
         self,
@@ -577,7 +578,8 @@ class RemotePlatform(PlatformAPI):
     ) -> Decided:
         work, _, name = id.partition("/")
         body = {"approve": approve, "comment": comment, "answer": answer}
-        body |= {} if arguments is None else {"arguments": arguments}  # An older gateway refuses the key.
+        # Send the field only if it is set, because an older gateway refuses it.
+        body |= {} if arguments is None else {"arguments": arguments}
         body |= {"totals": totals} if totals else {}
         return self._post(f"/approvals/{_part(work)}/{_part(name)}", body)
 
@@ -588,7 +590,9 @@ class RemotePlatform(PlatformAPI):
                 hint="submit the plan again",
             )
         # These flags are sent only if they are set: an older gateway refuses them.
-        body = {name: one for name, one in details.items() if one or name not in ("all", "fresh", "keep")}
+        body = {
+            name: value for name, value in details.items() if value or name not in ("all", "fresh", "keep")
+        }
         self._post(f"/runs/{run_id}/{verb}", body)
 
     # Kill orders ----------------------------------------------------------------------------------------------------
@@ -603,14 +607,14 @@ class RemotePlatform(PlatformAPI):
         by: str = "",
         local: bool = False,
     ) -> KillReport:
-        """Raise an order, as an admin of the project `default`. Retried if there is no answer: raising an order is idempotent."""
+        """Issue a kill order, as an admin of the project `default`. The request is idempotent, so it is retried if unanswered."""
         if local:
             raise _works_locally("--local")
         body = {"target": target, "reason": reason, "level": str(level), "rate": rate}
         return self._post("/kill", body, again=True)
 
     def lift(self, target: str, reason: str = "lifted", operator: str = "", *, by: str = "") -> OrderView:
-        """Lower an order for which one signature is enough: the gateway signs."""
+        """Revoke a kill order for which one signature is enough. The gateway provides the signature."""
         return self._post("/kill/lift", {"target": target, "reason": reason})
 
     def kill_status(self) -> KillStatus:
@@ -667,7 +671,7 @@ def _path(address: str) -> str:
 
 
 def value_of(answer: httpx2.Response) -> Any:
-    """The decoded answer. Raises the error that the platform raised."""
+    """Return the decoded value of a response, or raise the error that the response carries."""
     if answer.status_code == 204:
         return None
     if answer.is_success and answer.headers.get("content-type") == MSGPACK:
@@ -695,8 +699,9 @@ def event_value(event: httpx2.ServerSentEvent) -> Any:
 
 
 def _encoded(sent: Sent) -> bytes | AIPError:
-    """A message as `/acp/messages` takes it, or the error that refuses it."""
-    key = sent.idempotency_key or secrets.token_hex(16)  # The request may be repeated.
+    """Encode a message for `/acp/messages`. If it cannot be encoded, return the error."""
+    # Always set a key, because the request may be retried.
+    key = sent.idempotency_key or secrets.token_hex(16)
     body = {"to": sent.target, "message": sent.message, "capability": sent.capability, "key": key}
     try:
         content, media_type = encode_body(body)
@@ -706,20 +711,20 @@ def _encoded(sent: Sent) -> bytes | AIPError:
 
 
 def _portions(messages: Sequence[bytes]) -> Iterator[list[bytes]]:
-    """Messages by the request that has room for them."""
-    some, size_bytes = list[bytes](), 0
-    for one in messages:
-        if some and (len(some) == REQUESTS_MAX or size_bytes + len(one) > PORTION_BYTES):
-            yield some
-            some, size_bytes = [], 0
-        some.append(one)
-        size_bytes += len(one)
-    if some:
-        yield some
+    """Split encoded messages into batches that each fit one request."""
+    batch, size_bytes = list[bytes](), 0
+    for message in messages:
+        if batch and (len(batch) == REQUESTS_MAX or size_bytes + len(message) > PORTION_BYTES):
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(message)
+        size_bytes += len(message)
+    if batch:
+        yield batch
 
 
 def _error(value: Any) -> AIPError:
-    # ACP has a form of its own around it.
+    # ACP wraps the problem in its own envelope, under `data`.
     problem = value.get("data", value) if isinstance(value, dict) else {}
     return from_record(
         ErrorRecord(

@@ -1,4 +1,4 @@
-"""`RemotePlatform.chat`: conversations over HTTP. Each request can be repeated, so a gateway that restarts loses none."""
+"""Implements `RemotePlatform.chat` over HTTP. Every request is safe to retry, so none is lost when a gateway restarts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CONVERSATIONS = "/chat/conversations"
 
 
 class RemoteChat(ChatAPI):
-    """`request` and `stream` are those of `RemotePlatform`."""
+    """The chat API over HTTP. It uses the `request` and `stream` functions of a `RemotePlatform`."""
 
     def __init__(
         self, request: Callable[..., Any], stream: Callable[..., Generator[Any, None, None]]

@@ -1,6 +1,6 @@
-"""Lists the runs and firings that are held after a restore, and ends the hold of any work (`restore_note.py`).
+"""Lists the runs and schedule firings that are held after a restore, and ends holds on any work (`restore_note.py`).
 
-The rows are part of the list of all that waits (`approvals.py`), to which the broker adds those of its messages.
+The rows are part of the list of waiting work (`approvals.py`). The broker adds the rows for held messages.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from ..results.runs import RunRow
 
 T = TypeVar("T")
-FIRING = "schedule/"  # Begins the id of a held time of a schedule.
-MESSAGES_AT_ONCE = 1_000  # Their ids fit one entry of the audit log.
+FIRING = "schedule/"  # The id prefix of a schedule's held firing.
+MESSAGES_AT_ONCE = 1_000  # The ids of this many messages fit into one audit entry.
 
 
 class HoldSource(Protocol):
-    """The `Platform` of `local.py`, as far as restored work is listed and decided through it."""
+    """The part of `Platform` (`local.py`) that is needed to list restored work and decide on it."""
 
     home: Home
 
@@ -58,20 +58,20 @@ def held_rows(
     warning = restore.error().message
     for run in runs:
         if (inputs := _inputs_of_held(platform.home, restore, run)) is not None:
-            told = f"{warning} It is a run of {run['plan']}, with {run['tasks_done']} of {run['tasks']} tasks done."
-            known: dict[str, Any] = {
+            question = f"{warning} It is a run of {run['plan']}, with {run['tasks_done']} of {run['tasks']} tasks done."
+            fields: dict[str, Any] = {
                 "run": run["run"],
                 "plan": run["plan"],
                 "requested_by": run["submitted_by"],
             }
-            known |= {"question": told, "arguments": inputs, "since_s": restore.taken_at_s}
-            yield _row(run["run"], run["project"] or "", known, is_approver)
+            fields |= {"question": question, "arguments": inputs, "since_s": restore.taken_at_s}
+            yield _row(run["run"], run["project"] or "", fields, is_approver)
     for schedule in platform.get(platform.orchestrator.schedules(project)):
         for stamp in schedule.get("held", ()):
-            told = f"{warning} It is the firing of {schedule['name']} at {stamp}."
-            known = {"question": told, "plan": schedule["plan"], "requested_by": schedule["created_by"]}
-            known["since_s"] = datetime.fromisoformat(stamp).timestamp()
-            yield _row(f"{FIRING}{schedule['name']}/{stamp}", schedule["project"], known, is_approver)
+            question = f"{warning} It is the firing of {schedule['name']} at {stamp}."
+            fields = {"question": question, "plan": schedule["plan"], "requested_by": schedule["created_by"]}
+            fields["since_s"] = datetime.fromisoformat(stamp).timestamp()
+            yield _row(f"{FIRING}{schedule['name']}/{stamp}", schedule["project"], fields, is_approver)
 
 
 def _inputs_of_held(home: Home, restore: Restore, run: RunRow) -> Any:
@@ -92,23 +92,23 @@ def _row(work: str, project: str, known: dict[str, Any], is_approver: IsApprover
 
 
 def checked(action: str, ids: Sequence[str], is_all: bool) -> Action:
-    """Return the action of a valid request. Raises `UsageError`."""
+    """Validate a request about restored work and return its action. Raises `UsageError`."""
     if isinstance(ids, str) or bool(ids) == is_all:
         raise UsageError(
             "name the restored work by a list of ids, or all of it, and not both",
             hint="`aip restored list` has the ids",
         )
-    for known in ACTIONS:
-        if action == known:
-            return known
+    for valid in ACTIONS:
+        if action == valid:
+            return valid
     raise UsageError(f"there is no action {action!r:.80}", hint=f"it is one of {', '.join(ACTIONS)}")
 
 
 def chosen(rows: Sequence[ApprovalRow], ids: Sequence[str]) -> list[ApprovalRow]:
-    """Return the rows with these ids; without ids, all that their reader may decide. Raises `NotFound` and `Denied`."""
+    """Return the rows with these ids or, without ids, all rows that the reader may decide. Raises `NotFound` or `Denied`."""
     if not ids:
         return [row for row in rows if row["mine"]]
-    by_work, found = {work_of(row): row for row in rows}, []
+    by_work, selected = {work_of(row): row for row in rows}, []
     for work in dict.fromkeys(id.removesuffix(f"/{RESTORED}") for id in ids):
         if (row := by_work.get(work)) is None:
             raise NotFound(
@@ -117,8 +117,8 @@ def chosen(rows: Sequence[ApprovalRow], ids: Sequence[str]) -> list[ApprovalRow]
             )
         if not row["mine"]:
             raise Denied(f"only an operator may decide on {work}, so nothing was changed")
-        found.append(row)
-    return found
+        selected.append(row)
+    return selected
 
 
 def end_holds(
@@ -129,9 +129,9 @@ def end_holds(
     comment: str = "",
     until_s: float = 0.0,
 ) -> HoldsEnded:
-    """Decide on the work of these rows. A resolved timer skips its times up to `until_s`, or else up to now."""
+    """Apply an action to the held work in these rows. A resolved timer skips its firings up to `until_s`, by default now."""
     ended: HoldsEnded = {"action": action, "ended": [], "failed": {}}
-    # Messages go first, so that a run finds the events for which it waits.
+    # Handle messages first, so that a released run finds the events that it waits for.
     messages = [row["message"] for row in rows if row["message"]]
     for start in range(0, len(messages), MESSAGES_AT_ONCE):
         batch = messages[start : start + MESSAGES_AT_ONCE]

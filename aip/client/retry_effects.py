@@ -1,8 +1,8 @@
 """Finds the effects that a person's retry of a task may repeat, from the run's journal and the audit log (semantics R3).
 
-An effect belongs to the task and the item that its idempotency key names. If its key names none, it is listed if it began while
-a task that runs again was at work: a retry repeats it if it then gets another key. The effects of a task that runs another plan
-are those of its child runs. This needs no running platform.
+An effect belongs to the task and item that its idempotency key names. If the key names none, the effect is listed if it began
+while a task to be retried was running, because the retry repeats it if it gets a different key. The effects of a task that runs
+another plan are the effects of its child runs. No running platform is needed.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from ..orchestration.task_detail import task_of
 from ..results.runs import MadeEffect, RetryEffects
 from ..storage.settings import Home
 
-LISTED_MAX = 1_000  # `total` counts the further ones too.
-# The id of a single message (`Cell.new_id`). It is the key of a call that has none, so each attempt has another.
+LISTED_MAX = 1_000  # The most effects that are listed. `total` counts all of them.
+# Matches a message id (`Cell.new_id`). A call without an idempotency key uses this id, which differs in each attempt.
 _MESSAGE_ID = re.compile(r"\.[0-9]+\.[0-9a-f]{10}\.[0-9a-f]+")
 
 
 def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool) -> RetryEffects:
-    """Raises `NotFound` for an unknown run or task."""
-    read_spec(home, run_id)  # Raises `NotFound`.
+    """Return the effects that a retry of the task may repeat. Raises `NotFound` for an unknown run or task."""
+    read_spec(home, run_id)  # This call raises `NotFound` for an unknown run.
     run, starts = _journal(home, run_id)
     named = task_of(run, task)
     only_failed = not all and run.can_keep_items(task)
@@ -44,18 +44,18 @@ def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool)
         if not (effect["task"] == task and effect["unit"] in finished)
     ]
     why_not_kept = run.why_not_continued(task, only_failed) or next(_repeated_anyway(task, effects), "")
-    made: RetryEffects = {
+    result: RetryEffects = {
         "effects": effects[:LISTED_MAX],
         "total": len(effects),
         "why_not_kept": why_not_kept,
     }
     if run.plan.is_explicit:
-        made["keeps_by_default"] = True
-    return made
+        result["keeps_by_default"] = True
+    return result
 
 
 def _repeated_anyway(task: str, effects: list[MadeEffect]) -> Iterator[str]:
-    """The reason for each effect that the records of this task would not keep from being repeated."""
+    """Yield a reason for each effect that a retry would repeat even if it kept the task's records."""
     for effect in effects:
         if effect["task"] != task:
             yield f"{effect['task']} has made effects too, and a retry of {task} runs it anew"
@@ -70,7 +70,7 @@ def _journal(home: Home, run_id: str) -> tuple[Run, list[ev.AttemptStarted]]:
 
 
 def _effects_of(home: Home, run: Run, starts: list[ev.AttemptStarted]) -> Iterator[MadeEffect]:
-    """The effects of the tasks that have made these attempts."""
+    """Yield the effects of the tasks to which the attempts in `starts` belong."""
     began_s = {start.task: start.at_s for start in reversed(starts)}
     work_key = re.compile(rf"{re.escape(run.id)}/([^/]+)/([0-9]+)")
     for entry, state in _made(about_run(log_path(home.audit), run.id) if starts else (), run.id):
@@ -100,28 +100,28 @@ def _ended_s(run: Run, name: str) -> float:
 
 
 def _made(entries: Iterable[dict[str, Any]], run_id: str) -> Iterable[tuple[dict[str, Any], str]]:
-    """An entry of each effect that has not certainly failed, with its state."""
-    made: dict[tuple[str, str], tuple[dict[str, Any], str]] = {}
+    """Return the first audit entry and the state of each effect, except for effects that certainly failed."""
+    effects: dict[tuple[str, str], tuple[dict[str, Any], str]] = {}
     for entry in entries:
         kind, detail = entry["kind"], entry["detail"]
         if not kind.startswith("effect.") or detail.get("run") != run_id or "key" not in detail:
             continue
-        first, state = made.get(effect := (entry["subject"], detail["key"]), (entry, "unknown"))
+        first, state = effects.get(effect := (entry["subject"], detail["key"]), (entry, "unknown"))
         if kind == "effect.begun":
-            made[effect] = first, "unknown"
+            effects[effect] = first, "unknown"
         elif kind in ("effect.done", "effect.kept"):
-            made[effect] = first, kind.removeprefix("effect.")
+            effects[effect] = first, kind.removeprefix("effect.")
         elif detail.get("may_have_acted"):
-            made[effect] = first, "raised"
+            effects[effect] = first, "raised"
         elif kind in ("effect.failed", "effect.refused") and state == "unknown":
-            made.pop(effect, None)
-    return made.values()
+            effects.pop(effect, None)
+    return effects.values()
 
 
 def _children(
     home: Home, run: Run, starts: list[ev.AttemptStarted]
 ) -> Iterator[tuple[ev.AttemptStarted, str]]:
-    """The runs that these attempts have started. A task with a key of its own finds them again, and repeats nothing."""
+    """Yield the child runs that these attempts started. A task with its own key reuses its child runs, so it is omitted."""
     children = {
         child_id(run.id, f"{default_key(run.id, task.name, start.unit, generation)}#{start.attempt}"): start
         for start in starts

@@ -1,6 +1,6 @@
-"""One task of a run as its files show it: attempts, input, output, and the source of its error.
+"""Reads one task of a run from the run's files: its attempts, input, output, and the source code of its error.
 
-This needs no running platform. The run may be going on.
+No running platform is needed, and the run may still be in progress.
 """
 
 from __future__ import annotations
@@ -19,41 +19,41 @@ from ..storage.settings import Home
 
 Json = dict[str, Any]
 
-LINES_AROUND = 3  # Before and after the line that raised an error.
+LINES_AROUND = 3  # The number of source lines shown before and after the line that raised an error.
 SOURCE_BYTES_MAX = 2**20
 LINE_CHARS_MAX = 400
 
 
 def stored_task(home: Home, run: str, task: str, unit: int | None = None) -> TaskDetail:
-    """The task in detail. Raises `NotFound`."""
-    found = journaled_task(_begun(home, run), home.artifacts, task, unit)
-    failed = (one["error"]["location"] for one in found["attempts"] if one["error"])
+    """Return the details of a task. Raises `NotFound`."""
+    detail = journaled_task(_begun(home, run), home.artifacts, task, unit)
+    failed = (attempt["error"]["location"] for attempt in detail["attempts"] if attempt["error"])
     location = next(filter(None, failed), "")
-    return {**found, "source": source_of(home, run, str(location))}
+    return {**detail, "source": source_of(home, run, str(location))}
 
 
 def stored_values(home: Home, run: str, task: str, unit: int = 0) -> TaskValues:
-    """The whole input and output of one unit of a task. Raises `NotFound`."""
+    """Return the complete input and output of one unit of a task. Raises `NotFound`."""
     return journaled_values(_begun(home, run), home.artifacts, task, unit)
 
 
 def stored_drawing(home: Home, run: str) -> Json:
-    """The boxes and lines of a run's graph (`aip/orchestration/drawing.py`)."""
-    read_spec(home, run)  # Raises `NotFound`.
+    """Return the boxes and lines of a run's graph (`aip/orchestration/drawing.py`)."""
+    read_spec(home, run)  # This call raises `NotFound` for an unknown run.
     if not has_begun(home, run):
         return {"boxes": [], "lines": [], "tasks": 0}
     return journaled_drawing(folder(home, run), home.artifacts)
 
 
 def _begun(home: Home, run: str) -> Path:
-    read_spec(home, run)  # Raises `NotFound`.
+    read_spec(home, run)  # This call raises `NotFound` for an unknown run.
     return folder(home, run)
 
 
 def source_of(home: Home, run: str, location: str) -> Json | None:
-    """The lines around `FILE:LINE` in the run's own code; None for any other place.
+    """Return the source lines around `FILE:LINE` in the run's own code, or None for any other location.
 
-    An agent can name any place in its errors, so only files of the run's bundles are read.
+    An agent can put any location in its errors, so only files in the run's bundles are read.
     """
     name, _, number = location.rpartition(":")
     if not name or not number.isdecimal() or len(number) > 9:
@@ -74,9 +74,9 @@ def source_of(home: Home, run: str, location: str) -> Json | None:
 
 
 def _bundles(home: Home, run: str) -> Iterator[Path]:
-    """The folders of the run's code. A specification names them by their former place, from which the home may have moved."""
+    """Yield the folders of the run's code. The paths in a spec may be stale, since the data directory may have moved."""
     spec = read_spec(home, run)
-    for one in (spec, *spec.plans.values()):
-        for root in dict.fromkeys(use.spec.code_root for use in one.pools if use.spec.code_root):
+    for plan in (spec, *spec.plans.values()):
+        for root in dict.fromkeys(use.spec.code_root for use in plan.pools if use.spec.code_root):
             if (home.code / Path(root).name).is_dir():
                 yield home.code / Path(root).name

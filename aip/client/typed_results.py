@@ -1,4 +1,4 @@
-"""Results as the caller's own types: answers of agents, and outputs of runs."""
+"""Converts agents' answers and runs' outputs to the caller's own types."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ PROBLEMS_SHOWN = 5
 
 
 def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any], Any]:
-    """A function that validates results of `source`. Raises `UsageError` for an unusable type, before any work is done."""
+    """Return a function that validates results of `source` as `kind`. Raises `UsageError` at once for an unusable type."""
     if kind is None:
         return lambda value: value
     from pydantic import TypeAdapter, ValidationError
@@ -19,20 +19,22 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
     name = kind.__name__ if isinstance(kind, type) else repr(kind)
     try:
         adapter = TypeAdapter(kind)
-        adapter.rebuild()  # Raises for a name that is not defined.
+        adapter.rebuild()  # This raises if the type refers to an undefined name.
         needs_bytes = is_json and "'format': 'binary'" in repr(adapter.json_schema())
-    except Exception as error:  # Pydantic has no common class for these.
+    except Exception as error:  # Pydantic's schema errors have no common base class.
         hint = "pass a type that pydantic validates, such as a model, a dataclass or list[int]"
         raise UsageError(f"{name} cannot be a result_type", hint=hint) from error
-    if needs_bytes:  # They would silently be the text.
+    if needs_bytes:  # A `bytes` field would silently get the base64 text instead of the data.
         raise UsageError(f"{source} has its bytes in base64", hint="declare them as pydantic.Base64UrlBytes")
 
     def convert(value: Any) -> Any:
-        try:  # Decimals and dates travel as text, and fields under their names.
+        try:  # Decimals and dates arrive as text, and fields arrive under their names, not their aliases.
             return adapter.validate_python(value, strict=False, by_name=True)
         except ValidationError as error:
-            found = error.errors()[:PROBLEMS_SHOWN]
-            problems = "; ".join(f"{'.'.join(map(str, one['loc'])) or name}: {one['msg']}" for one in found)
+            faults = error.errors()[:PROBLEMS_SHOWN]
+            problems = "; ".join(
+                f"{'.'.join(map(str, fault['loc'])) or name}: {fault['msg']}" for fault in faults
+            )
             raise InvalidPayload(
                 f"the result of {source} does not fit {name}: {problems}",
                 hint="correct result_type; the work was done, and `details` has its result",
@@ -43,15 +45,15 @@ def converter(kind: Any, source: str, *, is_json: bool = False) -> Callable[[Any
 
 
 def outputs_of(run: str, view: Mapping[str, Any]) -> Any:
-    """The outputs in the last view of `watch`. Raises the run's error, or `Refused` if it waits for an approval."""
+    """Return the outputs in a run's last view. Raises the run's error, or `Refused` if the run waits for an approval."""
     state = view["state"]
     if state == "succeeded":
         return view["outputs"]
     failed = [task["error"] for task in view["tasks"].values() if task.get("error")]
     error = view.get("error") or (failed[0] if failed else None)
     if error is not None:
-        known = {field: error[field] for field in ErrorRecord.__struct_fields__ if field in error}
-        raise from_record(ErrorRecord(**known))
+        fields = {field: error[field] for field in ErrorRecord.__struct_fields__ if field in error}
+        raise from_record(ErrorRecord(**fields))
     if state == "held":
         raise Refused(f"run {run} waits for a person's approval", hint=f"aip approve {run}")
     if state == "cancelled":

@@ -3,8 +3,8 @@
     customer = platform.as_user(user.id, app="shop")
     manager = platform.as_user(user.id, app="shop", role="approver")
 
-Both are the person `user:app/shop/ID`, on the platform's machine and through a gateway. They have the rights of their role,
-and none of the client's other methods. `local_user.py` and `remote.py` send their requests.
+Both clients act as the person `user:app/shop/ID`, locally and through a gateway. They have only the rights of their role, and
+none of the platform client's other methods. `local_user.py` and `remote.py` send their requests.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class NamedUser:
 
 
 def _limited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
-    """Return a method that calls its namesake in `_requests`, within the user's time limit."""
+    """Return a method that calls the same-named method of `_requests` within the user's time limit."""
 
     def request(self: UserClient | _UserChat, /, *args: Any, **named: Any) -> Any:
         with time_limit(self._timeout_s):
@@ -72,7 +72,7 @@ def _limited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[A
 
 
 class UserClient:
-    """The platform as one user of an application sees it. It shares the connections of its client, and needs no closing.
+    """A client that acts as one user of an application. It shares its parent client's connections, so it needs no closing.
 
     Attributes:
         person: The user's id in AIP, such as `user:app/shop/7`.
@@ -94,7 +94,7 @@ class UserClient:
             all: For the role `user`, also list those in the user's conversations that wait for other people.
             agent: Only the rows of this agent.
             id: Only the row with this id, or the rows of this message.
-            limit: Only the first so many.
+            limit: The maximum number of rows.
         """
         with time_limit(self._timeout_s):
             rows: list[ApprovalRow] = self._requests.approvals(all=all, agent=agent, id=id, limit=limit)
@@ -110,21 +110,21 @@ class UserClient:
         arguments: dict[str, Any] | None = None,
         totals: Sequence[Mapping[str, Any]] | None = None,
     ) -> Decided:
-        """Decide as `Platform.decide_approval` does. The receipt names this user.
+        """Decide an approval as `Platform.decide_approval` does. The receipt names this user.
 
         Args:
             id: The `id` of a row of `approvals`.
             approve: False denies the request.
             comment: The reason, for the audit log.
             answer: The answer to a question.
-            arguments: Corrected arguments. The call is approved with these in place of all that it had.
+            arguments: Corrected arguments. The call is approved with these in place of all its original arguments.
             totals: The `totals` of the row that this user saw.
 
         Raises:
             NotFound: The approval no longer waits, or is not among this user's `approvals(all=True)`.
             Denied: The approval waits for another person.
         """
-        if type(approve) is not bool:  # The text "false" of a form would approve.
+        if type(approve) is not bool:  # The string "false" from a web form is truthy, and would approve.
             raise UsageError(f"`approve` must be True or False, not {approve!r:.80}")
         with time_limit(self._timeout_s):
             decided: Decided = self._requests.decide_approval(

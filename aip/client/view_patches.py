@@ -1,4 +1,4 @@
-"""Views of a run as patches: after the first one only changed tasks are sent, since the view of a large run is large."""
+"""Sends the views of a run as patches. A large run has a large view, so only changed tasks are sent after the first view."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class ViewPatches:
         self._tasks: dict[str, TaskView] = {}
 
     def patch(self, view: RunView) -> Patch:
-        """The view with only the tasks that changed since the last one."""
+        """Return the view with only the tasks that have changed since the previous view."""
         tasks = view.get("tasks") or {}
         changed = {name: task for name, task in tasks.items() if self._tasks.get(name) != task}
         gone = [name for name in self._tasks if name not in tasks]
@@ -31,6 +31,6 @@ class ViewPatches:
     def whole(self, patch: Patch) -> RunView:
         whole = patch.copy()
         gone = whole.pop("gone", ())
-        kept = {name: task for name, task in self._tasks.items() if name not in gone}
-        whole["tasks"] = self._tasks = {**kept, **patch["tasks"]}
+        remaining = {name: task for name, task in self._tasks.items() if name not in gone}
+        whole["tasks"] = self._tasks = {**remaining, **patch["tasks"]}
         return whole

@@ -1,16 +1,17 @@
-"""Bundles: the code beside a plan, stored by the digest of its content, and as a zip file on its way to a gateway.
+"""Bundles: the code beside a plan, stored under the digest of its content, or zipped for upload to a gateway.
 
-`pack(folder)` copies a bundle into `code/DIGEST/`, from where cells import it. So an edit after `aip submit` changes no running
-agent, and an edited agent has another digest: another pool, other processes.
+`pack(folder)` copies a bundle into `code/DIGEST/`, from which cells import it. An edit after `aip submit` therefore changes no
+running agent, and edited code gets a new digest, a new pool and new processes.
 
-A bundle has every file below the folder except hidden ones, caches, virtual environments, links, and those that an `.aipignore`
-names. Its digest covers paths and contents in sorted order, so the same code has the same digest wherever it lies.
-On the platform's own machine, a folder of `knowledge` for which a bundle has no room is left out of it, and read in place.
+A bundle contains every file under the folder except hidden files, caches, virtual environments, links, and files that an
+`.aipignore` names. Its digest covers paths and contents in sorted order, so it does not depend on the folder's location. On the
+platform's own machine, a `knowledge` folder that does not fit into the bundle is left out and read in place.
 
-Bundles are not sealed, and go to other nodes and gateways. So they also leave out AIP's own secrets that lie beside a plan:
-homes, the shares and replicas of nodes, and people's signing keys and recovery shares. Other private keys may be those of the
-agents: they are copied, with a warning that names them. So are files that git ignores, which may be generated code.
-In an encrypted home the documents of `knowledge` count for the digest, and lie sealed beside the bundle (`knowledge.py`).
+Bundles are not encrypted, and are sent to other nodes and gateways. They therefore also omit AIP's own secrets beside a plan:
+data directories, nodes' shares and replicas, and people's signing keys and recovery shares. Other private keys may belong to
+the agents, so they are copied, with a warning that names them. So are files that git ignores, which may be generated code. In
+an encrypted data directory, `knowledge` documents count towards the digest but are stored encrypted beside the bundle
+(`knowledge.py`).
 """
 
 from __future__ import annotations
@@ -41,18 +42,20 @@ if TYPE_CHECKING:
     from .ignore import IgnoreFile
 
 IGNORE_FILE = ".aipignore"
-# This file of a stored bundle has its `Origin`. Its time is 0 until a run or a second submission uses the bundle.
+# This file holds a stored bundle's `Origin`. Its modification time is 0 until a run or a second submission uses the bundle.
 ORIGIN_FILE = ".aip-origin"
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
-_BUILT = ("build", "dist")  # Within `knowledge` and `skills` these are names like any other.
+_BUILT = ("build", "dist")  # These folders are not skipped inside `knowledge` and `skills` folders.
 FILES_MAX = 20_000
-LOOKED_AT_MAX = 120_000  # With the files of a folder of `knowledge` that is read in place.
-KEYS_NAMED_MAX = 10  # In one warning.
-WARNINGS_MAX = 100  # The latest ones are not repeated: one command may pack a folder several times.
-SEARCHED_BYTES_MAX = 64 << 10  # The digests of 1,024 bundles that were searched for private keys.
-# A folder with such a file is a virtual environment, a home, or the shares of a node.
+# The most files that are scanned, including those of a `knowledge` folder that is read in place.
+LOOKED_AT_MAX = 120_000
+KEYS_NAMED_MAX = 10  # The most file names that one warning lists.
+# This many recent warnings are not repeated, since one command may pack a folder several times.
+WARNINGS_MAX = 100
+SEARCHED_BYTES_MAX = 64 << 10  # Room for the digests of 1,024 bundles that were searched for private keys.
+# A folder that contains one of these files is a virtual environment, a data directory, or a node's shares.
 _MARKS = ("pyvenv.cfg", "platform/effects.key", "holder.key")
-# Where the plan lies in the home itself.
+# The subfolders to skip if the plan is in the data directory itself.
 _OF_HOME = (
     "artifacts",
     "audit",
@@ -68,26 +71,30 @@ _OF_HOME = (
 )
 _REPLICA = re.compile(r"replica-[0-9a-f]{16}")
 _RECOVERY_SHARE = b"AIP RECOVERY SHARE"
-_HEAD_BYTES = 4_096  # A share's file has its mark behind the names of 16 people at most.
-_KEY_BYTES_MAX = 1_024  # An encrypted Ed25519 key takes 350.
+_HEAD_BYTES = 4_096  # In a share's file, the marker comes after the names of at most 16 people.
+_KEY_BYTES_MAX = 1_024  # An encrypted Ed25519 key takes 350 bytes.
 
 _without_keys: SizedCache[str, bool] = SizedCache(SEARCHED_BYTES_MAX)
 
 
-class _Chosen(NamedTuple):
+class _BundleFiles(NamedTuple):
     files: list[Path]
-    in_place: list[Path]  # Folders of `knowledge` for which there is no room.
-    passed: list[Path]  # Links, and folders that are left out for their names.
+    in_place: list[Path]  # The `knowledge` folders that do not fit into the bundle.
+    passed: list[Path]  # The links, and the folders skipped because of their names.
 
 
 class Origin(NamedTuple):
-    """The project of a bundle. The bundle's folder does not tell it, since that also gets scratch files."""
+    """The project folder and files from which a bundle was copied.
 
-    folder: str  # Of the latest submission on this machine; "" for an upload.
-    paths: frozenset[str]  # Digests of the copied files' and folders' names, since documents may be sealed.
+    The bundle itself cannot show this, since it also gets scratch files.
+    """
+
+    folder: str  # The folder of the latest local submission, or "" for an upload.
+    # The names of the copied files and folders, hashed because documents may be encrypted.
+    paths: frozenset[str]
 
     def has(self, name: str) -> bool:
-        """The project's folder also has the files that were left out of the copy, or made after it."""
+        """Return whether the project has this file, even if it was left out of the copy or created later."""
         return _name_digest(name) in self.paths or bool(
             self.folder and os.path.isfile(os.path.join(self.folder, name))
         )
@@ -98,7 +105,7 @@ def _name_digest(name: str | Path) -> str:
 
 
 def origin_of(bundle: Path) -> Origin | None:
-    """None for a bundle of an earlier release, and for any other folder."""
+    """Return a bundle's origin, or None for a bundle from an earlier release or a folder that is not a bundle."""
     try:
         folder, paths = json.loads((bundle / ORIGIN_FILE).read_text())
     except (FileNotFoundError, ValueError, TypeError):
@@ -115,7 +122,7 @@ def _write_origin(bundle: Path, folder: str, files: list[Path]) -> None:
 
 
 def files_with_ignored(folder: Path) -> list[Path]:
-    """The first `FILES_MAX` files that a bundle would have without `.aipignore`."""
+    """Return the first `FILES_MAX` files that a bundle would contain without `.aipignore`."""
     root, files = folder.resolve(), []
     with contextlib.suppress(OSError):  # An ignored folder may be unreadable.
         for path in islice(_walk(root, Home.find().root.resolve(), "", None, []), FILES_MAX):
@@ -125,7 +132,7 @@ def files_with_ignored(folder: Path) -> list[Path]:
 
 @contextlib.contextmanager
 def temporary_copy(folder: Path) -> Iterator[Path]:
-    """A bundle for a check, which thus sees what agents will. A folder that cannot be submitted is checked in place."""
+    """Yield a temporary bundle, so that a check sees the same files as agents. If bundling fails, yield `folder` itself."""
     with tempfile.TemporaryDirectory(prefix="aip-check-") as scratch:
         copy = Path(scratch).resolve()
         try:
@@ -139,18 +146,18 @@ def temporary_copy(folder: Path) -> Iterator[Path]:
 
 
 def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS, ignore_file: str = IGNORE_FILE) -> list[Path]:
-    """The files of a bundle, relative, sorted. Raises `UsageError` that names the largest where it is too big."""
+    """Return the sorted relative paths of a bundle's files. Raises `UsageError` if the bundle is too large."""
     return _choose(folder, limits, ignore_file, is_whole=False).files
 
 
-def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -> _Chosen:
-    """With `is_whole` no folder can be read in place."""
+def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -> _BundleFiles:
+    """Select a bundle's files. If `is_whole` is set, a `knowledge` folder that does not fit is an error, not read in place."""
     root, home = folder.resolve(), Home.find().root.resolve()
     passed: list[tuple[Path, IgnoreFile | None]] = []
 
     def sized(inside: Path, patterns: IgnoreFile | None = None) -> dict[Path, int]:
-        found = islice(_walk(inside, home, ignore_file, patterns, passed), LOOKED_AT_MAX + 1)
-        return {path.relative_to(root): path.stat().st_size for path in found}
+        paths = islice(_walk(inside, home, ignore_file, patterns, passed), LOOKED_AT_MAX + 1)
+        return {path.relative_to(root): path.stat().st_size for path in paths}
 
     def fits(sizes: Mapping[Path, int]) -> bool:
         return len(sizes) <= FILES_MAX and sum(sizes.values()) <= limits.bundle_bytes_max
@@ -161,13 +168,13 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
 
         folders = served_folders(root, [*sizes], [SETTING])
         within = {
-            one: [file for file in sizes if file.parts[: len(one.parts)] == one.parts]
-            for one in sorted(folders)
+            served: [file for file in sizes if file.parts[: len(served.parts)] == served.parts]
+            for served in sorted(folders)
         }
-        for one in sorted(within, key=lambda one: -sum(map(sizes.__getitem__, within[one]))):
-            if not fits(sizes) and any(map(sizes.__contains__, within[one])):
-                in_place.append(one)
-                for file in within[one]:
+        for served in sorted(within, key=lambda name: -sum(map(sizes.__getitem__, within[name]))):
+            if not fits(sizes) and any(map(sizes.__contains__, within[served])):
+                in_place.append(served)
+                for file in within[served]:
                     sizes.pop(file, None)
     if is_whole and in_place and fits(sizes):
         raise UsageError(
@@ -180,11 +187,11 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
         from .knowledge import served_folders
 
         folders = served_folders(root, [*sizes])
-        for path, patterns in passed:  # It grows.
+        for path, patterns in passed:  # `sized` appends to this list during the loop.
             above = set(path.relative_to(root).parents)
             is_served = not above.isdisjoint(folders) and above.isdisjoint(in_place)
             if is_served and path.name in _BUILT and _is_entered(path, home):
-                with contextlib.suppress(OSError):  # It is named as skipped.
+                with contextlib.suppress(OSError):  # An unreadable folder is reported as skipped.
                     sizes = more if fits(more := sizes | sized(path, patterns)) else sizes
     if len(sizes) > FILES_MAX:
         raise UsageError(
@@ -198,18 +205,18 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
             hint=f"the largest file is {largest} ({size >> 20} MiB); list it in {IGNORE_FILE}, "
             "or keep data outside and pass its path as an input",
         )
-    return _Chosen(sorted(sizes), in_place, [path.relative_to(root) for path, _ in passed])
+    return _BundleFiles(sorted(sizes), in_place, [path.relative_to(root) for path, _ in passed])
 
 
 def files_to_copy(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
-    """The files of a bundle that leaves its folder. Warns of private keys and ignored files among them, and of lost documents."""
+    """Return the files to send elsewhere as a bundle. Warns about private keys, git-ignored files and skipped documents."""
     files, _, passed = _choose(folder, limits, IGNORE_FILE, is_whole=True)
-    if nested := [one for one in passed if len(one.parts) > 1]:
+    if nested := [path for path in passed if len(path.parts) > 1]:
         from .knowledge import served_folders
 
         served = served_folders(folder, files)
-        entered = {up for one in files for up in one.parents}
-        if lost := [one for one in nested if one not in entered and not served.isdisjoint(one.parents)]:
+        entered = {up for file in files for up in file.parents}
+        if lost := [path for path in nested if path not in entered and not served.isdisjoint(path.parents)]:
             warn_once(
                 f"warning: these links and folders of `knowledge` or `skills` are skipped: {some_names(lost)}"
             )
@@ -218,7 +225,7 @@ def files_to_copy(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
     return files
 
 
-@lru_cache(1)  # A program that submits one folder again and again asks git once.
+@lru_cache(1)  # Run git only once for a program that submits the same folder repeatedly.
 def _warn_of_ignored(folder: Path, files: tuple[Path, ...]) -> None:
     if not any(
         map(os.path.exists, (folder / ".gitignore", *(up / ".git" for up in (folder, *folder.parents))))
@@ -227,7 +234,7 @@ def _warn_of_ignored(folder: Path, files: tuple[Path, ...]) -> None:
     from .ignore import ignored_by_git
 
     if (ignored := ignored_by_git(folder, files)) is None:
-        with contextlib.suppress(UsageError):  # A fault in git's file is no reason to refuse a plan.
+        with contextlib.suppress(UsageError):  # An error in `.gitignore` is no reason to refuse a plan.
             ignored = sorted(set(files) - set(files_of(folder, ignore_file=".gitignore")))
     if ignored:
         warn_once(
@@ -260,7 +267,8 @@ def _warn_of_keys(folder: Path, files: list[Path], digest: str) -> None:
 def warn_once(message: str) -> None:
     import logging
 
-    logging.getLogger("aip.bundle").warning(message)  # On stderr, unless the program has set up its logging.
+    # This prints to stderr unless the program has configured logging.
+    logging.getLogger("aip.bundle").warning(message)
 
 
 def _walk(
@@ -270,7 +278,7 @@ def _walk(
     patterns: IgnoreFile | None,
     passed: list[tuple[Path, IgnoreFile | None]],
 ) -> Iterator[Path]:
-    """`passed` gets the links, and what is left out for its name, each with the patterns that hold there."""
+    """Yield a bundle's files under `folder`. Links and folders skipped by name go to `passed`, with their ignore patterns."""
     if ignore_file and (folder / ignore_file).is_file():
         from .ignore import IgnoreFile
 
@@ -283,7 +291,7 @@ def _walk(
             continue
         if entry.is_symlink() or (
             entry.name in SKIPPED and not os.path.exists(path / "__init__.py")
-        ):  # `shop.build` is code.
+        ):  # A package such as `shop.build` is code, so it is kept.
             if entry.name != "__pycache__":
                 passed.append((path, patterns))
         elif entry.is_dir():
@@ -314,15 +322,15 @@ def _is_recovery_share(path: Path) -> bool:
 
 
 def digest_of(folder: Path, files: list[Path], apart: Mapping[str, bytes] | None = None) -> str:
-    """`apart` has the content of those files that are not in the folder."""
-    whole = hashlib.sha256()
+    """Return the digest of the files' names and contents. `apart` holds the contents of files that are not in the folder."""
+    digest = hashlib.sha256()
     for path in files:
         name = path.as_posix().encode()
         data = apart[path.as_posix()] if apart and path.as_posix() in apart else (folder / path).read_bytes()
-        whole.update(
+        digest.update(
             len(name).to_bytes(4, "big") + name + len(data).to_bytes(8, "big") + hashlib.sha256(data).digest()
         )
-    return whole.hexdigest()
+    return digest.hexdigest()
 
 
 def pack(
@@ -333,12 +341,12 @@ def pack(
     is_upload: bool = False,
     is_whole: bool = False,
 ) -> tuple[str, Path]:
-    """Digest and place of the bundle of `folder` in `store`; copied once, whole or not at all.
+    """Store `folder` as a bundle in `store`, and return the bundle's digest and path. The copy is made once, atomically.
 
-    With `is_whole` a folder of `knowledge` that does not fit is refused, and not left in place.
+    If `is_whole` is set, a `knowledge` folder that does not fit is an error, instead of being read in place.
     """
     root = folder.resolve()
-    # The sender of an upload has chosen its files, and neither its patterns nor its repository are trusted.
+    # The sender of an upload has already chosen its files, and neither its ignore patterns nor its git repository are trusted.
     files, in_place, _ = _choose(
         root, limits, "" if is_upload else IGNORE_FILE, is_whole=is_whole or is_upload
     )
@@ -349,7 +357,8 @@ def pack(
         )
     if not is_upload:
         _warn_of_ignored(root, tuple(files))
-    digest = digest_of(root, files)  # Each time: sizes and times do not show every edit.
+    # Always hash the contents, because sizes and times do not reveal every edit.
+    digest = digest_of(root, files)
     _warn_of_keys(root, files, digest)
     place, origin = store / digest, "" if is_upload else str(root)
     if renewed(place):
@@ -375,7 +384,8 @@ def pack(
             try:
                 fresh.rename(place)
             except OSError:
-                if not renewed(place):  # Another process packed the same code first.
+                # The rename also fails if another process packed the same code first, which is fine.
+                if not renewed(place):
                     raise
         finally:
             shutil.rmtree(fresh, ignore_errors=True)
@@ -383,19 +393,19 @@ def pack(
 
 
 def _documents_apart(root: Path, files: list[Path], place: Path) -> dict[str, bytes]:
-    """The documents of `knowledge`, if the bundle is for an encrypted home."""
+    """Return the `knowledge` documents to store apart from the bundle, if the data directory is encrypted."""
     from ..storage.at_rest import sealed_home_of
 
     if sealed_home_of(place) is None:
         return {}
-    from .knowledge import is_sealing, split  # Most homes are open.
+    from .knowledge import is_sealing, split  # Imported here because most data directories are not encrypted.
 
     chosen = split(root, files).documents if is_sealing(place) else ()
     return {path.as_posix(): (root / path).read_bytes() for path in chosen}
 
 
 def renewed(place: Path) -> bool:
-    """Whether the bundle is there. Its age then counts from now, so that retention leaves it (`actors/retention/code.py`)."""
+    """Reset a bundle's age so that retention keeps it (`actors/retention/code.py`). Return False if it does not exist."""
     from ..storage.at_rest import held
 
     try:
@@ -408,7 +418,7 @@ def renewed(place: Path) -> bool:
 
 
 def mark_used(place: Path) -> None:
-    """Keep a bundle even if the submission that has packed it fails."""
+    """Mark a bundle as used, so that it is kept even if the submission that packed it fails."""
     if _is_unused(place):
         os.utime(place / ORIGIN_FILE)
 
@@ -419,7 +429,7 @@ def _is_unused(place: Path) -> bool:
 
 @contextlib.contextmanager
 def removed_if_refused(home: Home, digest: str) -> Iterator[None]:
-    """Remove the bundle that a submission has just packed if that submission fails, unless another one uses it too."""
+    """If the block's submission fails, remove the bundle that it has just packed, unless another submission uses it too."""
     try:
         yield
     except Undelivered:  # The platform may have accepted the run.
@@ -440,7 +450,7 @@ def removed_if_refused(home: Home, digest: str) -> Iterator[None]:
 
 
 def make_readable(place: Path) -> None:
-    """Make the files readable for an agent in an image, which runs as another user. The store itself stays closed to others."""
+    """Make the files readable for an agent in an image, which runs as another user. The store itself stays private."""
     for folder, _, names in os.walk(place):
         os.chmod(folder, 0o755)  # noqa: S103 - that is the purpose
         for name in names:
@@ -450,12 +460,12 @@ def make_readable(place: Path) -> None:
 # As a zip file ----------------------------------------------------------------------------------------------------------
 
 
-NO_CODE = (".yaml", ".yml")  # Files that no interpreter imports.
+NO_CODE = (".yaml", ".yml")  # Files with these suffixes cannot be imported as code.
 _FIXED = (1980, 1, 1, 0, 0, 0)  # A fixed date, so that the same folder gives the same archive.
 
 
 def packed(folder: Path) -> bytes:
-    """The bundle of a folder as a zip file."""
+    """Return a folder's bundle as a zip file."""
     data = io.BytesIO()
     with zipfile.ZipFile(data, "w", zipfile.ZIP_DEFLATED) as archive:
         for path in files_to_copy(folder):
@@ -464,7 +474,7 @@ def packed(folder: Path) -> bytes:
 
 
 def unpack(data: bytes, folder: Path) -> bool:
-    """Write the files of an untrusted archive into an empty folder, and return whether there is code among them.
+    """Extract an untrusted archive into an empty folder, and return whether any of its files is code.
 
     Only plain files below the folder are written, within the limits of a bundle, whatever sizes the archive claims. Raises
     `InvalidPayload`.
@@ -474,7 +484,7 @@ def unpack(data: bytes, folder: Path) -> bool:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             entries = [entry for entry in archive.infolist() if not entry.is_dir()]
             if len(entries) > FILES_MAX:
-                raise InvalidPayload(f"a bundle of more than {FILES_MAX} files")
+                raise InvalidPayload(f"too many files: a bundle of more than {FILES_MAX} files")
             for entry in entries:
                 place = folder / _plain_name(entry.filename)
                 with archive.open(entry) as file:
@@ -496,5 +506,5 @@ def unpack(data: bytes, folder: Path) -> bool:
 def _plain_name(name: str) -> PurePosixPath:
     path = PurePosixPath(name)
     if path.is_absolute() or not path.parts or ".." in path.parts or "\\" in name or "\0" in name:
-        raise InvalidPayload(f"a bundle has no file {name[:200]!r}")
+        raise InvalidPayload(f"invalid path: a bundle has no file {name[:200]!r}")
     return path

@@ -1,4 +1,4 @@
-"""Keeps a write to the copy of a project from passing as a write to the project.
+"""Refuses or warns about writes to an agent's copy of its project, which would otherwise look like writes to the project.
 
 The rule covers the copy of the code, and the working folder of a process whose plan has no `workdir`:
 
@@ -8,13 +8,14 @@ The rule covers the copy of the code, and the working folder of a process whose 
     exists in the project; an effect writes     is refused    is refused
     is any other                                warns         is refused
 
-Released programs keep caches beside their code, which a local run has left in the project too. So `aip/v1` refuses only the
-write for which a receipt would say that the outside world has changed.
+Existing programs keep caches beside their code, and a local run leaves those caches in the project too. `aip/v1` therefore
+refuses only a write for which an effect's receipt would falsely claim that the outside world has changed.
 
-A bundle of an earlier release does not know its project, so all writes to it only warn, and its waiting work can finish.
+A bundle from an earlier release has no record of its project, so writes to it only warn, and its waiting work can finish.
 
-Permission bits do not stop root, so this is an audit hook of Python (PEP 578). SQLite writes from C, so `sqlite3.connect` opens a
-refused database read-only. Other libraries in C and child processes are not seen: this prevents mistakes, and confines nothing.
+Permission bits do not stop root, so the check is a Python audit hook (PEP 578). SQLite writes from C, so `sqlite3.connect`
+opens a refused database read-only. Other C libraries and child processes are not covered: this prevents mistakes, and is not a
+sandbox.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ from ..runtime.agent_error import COPY_HINT
 from ..runtime.current_turn import IS_IN_EFFECT
 from .bundle import origin_of
 
-WARNED_MAX = 100  # A process warns of this many files, once each.
+WARNED_MAX = 100  # A process warns about at most this many files, once each.
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-# For each path that an event changes: its place among the arguments, and that of its folder's descriptor.
+# For each audit event, the argument indexes of each changed path and of that path's directory descriptor.
 _CHANGED: dict[str, tuple[tuple[int, int | None], ...]] = {
     "open": ((0, None),),
     "os.truncate": ((0, None),),
@@ -48,13 +49,13 @@ _CHANGED: dict[str, tuple[tuple[int, int | None], ...]] = {
 }
 _LOG_WRITERS = ("logging", "logging.handlers", "loguru._file_sink")
 _CHANGES_ROWS = (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE)
-_URI_PLACE = 6  # Of `uri` among the arguments of `sqlite3.connect` after the database.
+_URI_PLACE = 6  # The index of `uri` among the arguments of `sqlite3.connect` that follow the database.
 
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 
 
 class CopyGuard:
-    """`warn` also gets each refusal, since the code may catch its error."""
+    """Checks this process's writes to the copy of its code. Refusals also go to `warn`, since the code may catch the error."""
 
     def __init__(
         self,
@@ -90,7 +91,8 @@ class CopyGuard:
             if not name:
                 return plain_connect(database, *args, **kwargs)
             if not uri:
-                # An effect may use this connection later, and SQLite authorizes a cached statement only once.
+                # Disable the statement cache: an effect may use this connection later, and SQLite authorizes a cached statement
+                # only once.
                 uncached: dict[str, Any] = {"cached_statements": 0} if len(args) < _URI_PLACE else {}
                 connection = plain_connect(database, *args, **{**kwargs, **uncached})
                 connection.set_authorizer(functools.partial(self._authorize, name))
@@ -103,7 +105,8 @@ class CopyGuard:
         sqlite3.connect = sqlite3.dbapi2.connect = connect
 
     def _check(self, event: str, arguments: tuple[Any, ...], is_log: bool) -> None:
-        if is_log and event != "open":  # A warning would enter the handler in the middle of its rotation.
+        # A warning here would re-enter the log handler in the middle of its rotation.
+        if is_log and event != "open":
             return
         for path_at, folder_at in _CHANGED[event]:
             if isinstance(arguments[path_at], int) or (folder_at and arguments[folder_at] not in (None, -1)):
@@ -111,7 +114,7 @@ class CopyGuard:
             path = os.fsdecode(arguments[path_at])
             if not (name := self._guarded_name(path)) or (event == "open" and os.path.isdir(path)):
                 continue
-            # The event of `os.open` lacks the descriptor to which its path may be relative.
+            # The audit event of `os.open` omits the directory descriptor to which the path may be relative.
             is_uncertain = event == "open" and arguments[1] is None and not os.path.isabs(path)
             if (is_uncertain or event in ("os.remove", "shutil.rmtree")) and not self._is_in_project(name):
                 continue
@@ -131,7 +134,10 @@ class CopyGuard:
         return sqlite3.SQLITE_OK
 
     def _guarded_database(self, database: str) -> tuple[str, str]:
-        """Return the guarded name of a database, and its read-only URI if it must not change. Raises if it is then missing."""
+        """Return a database's guarded name and, if writes are refused, its read-only URI.
+
+        Raises `sqlite3.OperationalError` if writes are refused and the database is not in the copy.
+        """
         path, options = database, {}
         if database.startswith("file:"):
             path, options = unquote(urlsplit(database).path), dict(parse_qsl(urlsplit(database).query))
@@ -142,7 +148,7 @@ class CopyGuard:
             if not os.path.exists(path):
                 self._warn_of_write(name)
             return name, ""
-        # Other plans share the working folder, so a database there is none of this project.
+        # Other plans share the working folder, so a database there does not belong to this project.
         if not (os.path.exists(path) and os.path.realpath(path).startswith(self._copy + os.sep)):
             raise sqlite3.OperationalError(self._refusal(name))
         return (
@@ -151,7 +157,7 @@ class CopyGuard:
         )
 
     def _guarded_name(self, path: str) -> str:
-        """The name that the file would have in the project; "" if the rule does not cover it."""
+        """Return the name that a file would have in the project, or "" if the file is not guarded."""
         real = os.path.realpath(path)
         if real.startswith(self._copy + os.sep):
             name = os.path.relpath(real, self._copy)
@@ -193,6 +199,6 @@ class CopyGuard:
 
 
 def _ignore_journal_mode(action: int, name: str | None, value: str | None, *_: str | None) -> int:
-    """Many programs set this pragma on each connection, also where they only read."""
+    """Make SQLite ignore `PRAGMA journal_mode`, which many programs set even on connections that only read."""
     is_setting = action == sqlite3.SQLITE_PRAGMA and value and (name or "").lower() == "journal_mode"
     return sqlite3.SQLITE_IGNORE if is_setting else sqlite3.SQLITE_OK

@@ -1,12 +1,12 @@
-"""The variables and the working folder that a plan gives to the processes of its own code.
+"""The environment variables and the working folder that a plan sets for the processes that run its code.
 
     in the plan           in the pool                                    the value is read
     env: {A: text}        the text
     env: {A: secret:B}    the reference                                  when a process starts
     env_file              the name of one secret with all its values     at the submission
 
-So no journal has a secret, a restart keeps the values of the submission, and a rollback brings back the earlier ones. Other
-values make another pool, and therefore new processes. The secret of an `env_file` is removed with its bundle.
+As a result, no journal contains a secret, a restart keeps the submitted values, and a rollback restores the earlier values.
+Different values give a different pool, and therefore new processes. The secret of an `env_file` is removed with its bundle.
 """
 
 from __future__ import annotations
@@ -23,21 +23,22 @@ from ..errors import NotFound
 from ..storage import stores
 from ..storage.settings import Home
 
-# This variable has an `Environment` as JSON, for a task of Ray that inspects code.
+# This environment variable passes an `Environment` as JSON to a Ray task that inspects code.
 OF_TASK = "AIP_PLAN_ENVIRONMENT"
 
 
 class Environment(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The form that is stored with a pool. It has no value of a secret."""
+    """A plan's environment as it is stored with a pool. It refers to secrets, but contains none of their values."""
 
     env: dict[str, str] = {}
     file_secret: str = ""
-    secrets_changed_ns: int = 0  # An update after `aip secret set` thus starts new processes.
+    # When a referenced secret last changed, so that an update after `aip secret set` starts new processes.
+    secrets_changed_ns: int = 0
     workdir: str = ""
     scratch_files: Sequence[str] = ()
 
     def variables(self, home: Home | None = None) -> dict[str, str]:
-        """Raises `NotFound` for a missing secret."""
+        """Return all variables, with secrets resolved. Raises `NotFound` for a missing secret."""
         try:
             stored = secret.resolve(secret.PREFIX + self.file_secret, home) if self.file_secret else "{}"
         except NotFound:
@@ -52,7 +53,7 @@ class Environment(msgspec.Struct, frozen=True, omit_defaults=True):
         return {**json.loads(stored), **declared}
 
     def enter(self, home: Home | None = None) -> None:
-        """Give this process the variables and the working folder. Raises `NotFound`."""
+        """Set this process's environment variables and working folder. Raises `NotFound`."""
         os.environ.update(self.variables(home))
         if self.workdir:
             try:
@@ -65,7 +66,7 @@ class Environment(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def store_values(home: Home, digest: str, values: Mapping[str, str]) -> str:
-    """The name of the secret with these values. It is random, since a digest would allow guesses at a password."""
+    """Store the values as a secret and return its name. The name is random, since a digest would allow password guessing."""
     text = json.dumps(values, sort_keys=True)
     for path in _secrets_of(home, digest):
         if secret.in_file(path.name, home) == text:

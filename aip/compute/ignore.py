@@ -1,4 +1,4 @@
-"""Ignore files in gitignore syntax: `.aipignore` keeps files out of a bundle, and git's own lead to a warning."""
+"""Reads ignore files in gitignore syntax. `.aipignore` keeps files out of a bundle; files that git ignores cause a warning."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ GIT_TIMEOUT_S = 10.0
 
 
 class IgnoreFile:
-    """The patterns of one folder, which override the `outer` ones of the folders above. Raises `UsageError`."""
+    """One folder's ignore patterns, which override the `outer` patterns of its parent folders. Raises `UsageError`."""
 
     def __init__(self, file: Path, outer: IgnoreFile | None) -> None:
         self._folder, self._outer = file.parent, outer
@@ -33,23 +33,24 @@ class IgnoreFile:
     def ignores(self, path: Path, is_folder: bool) -> bool:
         name = path.relative_to(self._folder).as_posix()
         for pattern, folders_only in self._patterns:
-            found = pattern.match_file(name) if is_folder or not folders_only else None
-            # pathspec also matches all below a folder. In git, `!data/` does not bring back an ignored `data/x.db`.
-            if found and not found.match.group().endswith("/"):
+            result = pattern.match_file(name) if is_folder or not folders_only else None
+            # pathspec also matches everything under a folder, so skip such matches: in git, `!data/` does not re-include an
+            # ignored `data/x.db`.
+            if result and not result.match.group().endswith("/"):
                 return bool(pattern.include)
         return bool(self._outer and self._outer.ignores(path, is_folder))
 
 
 def _pattern(line: str) -> tuple[GitIgnoreSpecPattern, bool]:
-    """The pattern of a line, and whether it is for folders only."""
+    """Return the pattern of a line, and whether it matches only folders."""
     line = line if line.endswith("\\ ") else line.rstrip()
     bare = line.removesuffix("/")
     return GitIgnoreSpecPattern(f"{bare}/*" if bare.endswith("/**") else bare), bare != line
 
 
 def ignored_by_git(folder: Path, files: Sequence[Path]) -> list[Path] | None:
-    """Those of the files that git ignores and does not track. None without git or a repository."""
-    # A repository's `fsmonitor` is a program, and the folder may be a stranger's.
+    """Return the files among `files` that git ignores and does not track, or None without git or a repository."""
+    # Disable `fsmonitor`, which runs a program that the repository names, because the folder may be untrusted.
     command = ["git", "-c", "core.fsmonitor=", "ls-files", "-z", "-oi", "--exclude-standard", "--directory"]
     try:
         done = subprocess.run(command, cwd=folder, capture_output=True, timeout=GIT_TIMEOUT_S, check=True)  # noqa: S603

@@ -18,18 +18,22 @@ from ..runtime.turns.frameworks import watch_imports
 
 @dataclass(frozen=True, slots=True)
 class ImportedCode:
-    """`bundle` is the stored copy of `folder`. It names the version, and Ray runs it if the data directory moves there."""
+    """The code that an embedding application has imported from `folder`.
+
+    `bundle` is the stored copy, which identifies the version and is run if the data directory moves to Ray.
+    """
 
     folder: Path
     digest: str
     bundle: Path
-    classes: Mapping[str, type[Agent]] = field(default_factory=dict)  # These were given, by `module:Class`.
+    # The classes that were passed directly, by `module:Class`.
+    classes: Mapping[str, type[Agent]] = field(default_factory=dict)
 
     def stored(self) -> tuple[str, Path]:
         return self.digest, self.bundle
 
     def load(self, entry: str) -> type[Agent]:
-        """Return the class `module:Class`. An error of the import reaches the application with its traceback."""
+        """Return the class `module:Class`. An import error propagates to the application with its traceback."""
         watch_imports()
         if entry in self.classes:
             return self.classes[entry]

@@ -1,8 +1,8 @@
-"""Manifests of agents, read in a child process: importing a module runs its code.
+"""Reads agents' manifests in a child process, because importing a module runs its code.
 
 `inspect_code(folder, entries)` starts `python -m aip.compute.inspection`, which imports each entry with `folder` first on the
-path and writes the manifests to a file. Output of the module is discarded. The manifests are kept beside the bundle, by digest,
-so the same code is inspected once.
+path and writes the manifests to a file. The module's output is discarded. The manifests are cached beside the bundle under its
+digest, so the same code is inspected only once.
 """
 
 from __future__ import annotations
@@ -24,13 +24,14 @@ from ..base.ids import OWN_CODE
 from ..base.system.private_file import write_private
 from ..errors import ErrorRecord, PlanInvalid, UsageError, from_record, to_record
 
-FILES_MAX = 1_000  # Files in which `find_entries` looks for agents.
-# Of manifests. The same code has other ones after a change of `aip.agent.manifest`, so caches of earlier versions are not used.
+FILES_MAX = 1_000  # The most files that `find_entries` searches for agents.
+# The version of the manifest format. Caches of other versions are ignored, since a change to `aip.agent.manifest` changes the
+# manifests.
 VERSION = 2
 _DIGEST_CHARS = 64
 _SETUP = "setup.json"
 _WARNINGS = "import_warnings"
-HIDDEN_CHARS_MIN = 8  # Shorter values, such as `1` or `true`, are parts of any text.
+HIDDEN_CHARS_MIN = 8  # Shorter values, such as `1` or `true`, occur in any text and are not redacted.
 CLEAN_VARIABLES = (
     "PATH",
     "HOME",
@@ -40,8 +41,8 @@ CLEAN_VARIABLES = (
     "PYTHONPATH",
     "PYTHONDONTWRITEBYTECODE",
 )
-TIMEOUT_S = 60.0  # Importing a large framework takes ten seconds on a slow disk; this is a hang.
-# Runs `main` with these arguments in a child of `inspection_server.py`, which starts sooner than an interpreter.
+TIMEOUT_S = 60.0  # Importing a large framework takes ten seconds on a slow disk, so a minute means a hang.
+# If set, this function runs `main` in a child of `inspection_server.py`, which starts faster than a new interpreter.
 SERVER: ContextVar[Callable[[Sequence[str]], None] | None] = ContextVar("aip_inspection_server", default=None)
 
 
@@ -53,50 +54,54 @@ class Setup(NamedTuple):
     variables: Mapping[str, str] = {}
     workdir: str = ""
     scratch_files: Sequence[str] = ()
-    is_clean: bool = False  # Of this process's variables, the code gets only `CLEAN_VARIABLES`.
+    is_clean: bool = False  # If true, the code inherits only `CLEAN_VARIABLES` from this process.
 
 
 def inspect_code(
     folder: Path, entries: Sequence[str], cache: Path | None = None, setup: Setup | None = None
 ) -> dict[str, dict[str, Any]]:
-    """entry ("module:Class") -> manifest. Raises `PlanInvalid` with the reason for each entry that cannot be loaded."""
+    """Return the manifest of each entry (`module:Class`).
+
+    Raises `PlanInvalid` with the reason for each entry that fails to load.
+    """
     return remembered(cache, entries, lambda missing: _inspected(folder, missing, setup))
 
 
 def remembered(
     cache: Path | None, entries: Sequence[str], find: Callable[[list[str]], Mapping[str, dict[str, Any]]]
 ) -> dict[str, dict[str, Any]]:
-    """The manifests of these entries: from the cache, or else from `find`, whose results are added to the cache."""
-    known: dict[str, dict[str, Any]] = {}
+    """Return the manifests of these entries from the cache. Missing ones come from `find`, and are added to the cache."""
+    manifests: dict[str, dict[str, Any]] = {}
     if cache is not None and cache.exists():
         stored = json.loads(cache.read_text())
-        known = stored if stored.pop("version", None) == VERSION else {}
-    missing = sorted(set(entries) - known.keys())
+        manifests = stored if stored.pop("version", None) == VERSION else {}
+    missing = sorted(set(entries) - manifests.keys())
     if missing:
-        known.update(find(missing))
+        manifests.update(find(missing))
         if cache is not None:
-            write_private(cache, json.dumps({**known, "version": VERSION}), replace=True, sync=False)
-    return {entry: known[entry] for entry in entries}
+            write_private(cache, json.dumps({**manifests, "version": VERSION}), replace=True, sync=False)
+    return {entry: manifests[entry] for entry in entries}
 
 
 def find_entries(folder: Path) -> list[str]:
-    """The `module:Class` of each class in the Python files of a folder that has a capability. Nothing is imported."""
-    found = []
+    """Return the `module:Class` of each class with a capability in a folder's Python files, without importing them."""
+    entries = []
     for file in sorted(folder.glob("*.py"))[:FILES_MAX]:
         try:
             tree = ast.parse(file.read_bytes())
         except (SyntaxError, ValueError):
-            continue  # No module of agents: one that is named is imported, and its error reported.
-        found += [
-            f"{file.stem}:{one.name}"
-            for one in tree.body
-            if isinstance(one, ast.ClassDef) and any(map(_is_capability, one.body))
+            # Skip an invalid file. If a user names it explicitly, it is imported and its error is reported.
+            continue
+        entries += [
+            f"{file.stem}:{node.name}"
+            for node in tree.body
+            if isinstance(node, ast.ClassDef) and any(map(_is_capability, node.body))
         ]
-    return found
+    return entries
 
 
 def _is_capability(member: ast.stmt) -> bool:
-    """Whether a member of a class is marked with `@aip.capability` or `@capability(…)`."""
+    """Return whether a class member is decorated with `@aip.capability` or `@capability(…)`."""
     marks = member.decorator_list if isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef) else []
     plain = [mark.func if isinstance(mark, ast.Call) else mark for mark in marks]
     return any(ast.unparse(mark).rpartition(".")[2] == "capability" for mark in plain)
@@ -104,42 +109,45 @@ def _is_capability(member: ast.stmt) -> bool:
 
 def _inspected(folder: Path, entries: Sequence[str], setup: Setup | None) -> dict[str, dict[str, Any]]:
     if len(folder.name) == _DIGEST_CHARS:
-        from .working_copy import working_copy  # Only for a bundle: `aip plan check` stays quick.
+        # Imported only for a bundle, so that `aip plan check` stays fast.
+        from .working_copy import working_copy
 
-        with working_copy(folder) as whole:
-            found = _run(whole, entries, setup)
+        with working_copy(folder) as complete:
+            results = _run(complete, entries, setup)
     elif setup is not None and not all(entry.startswith(OWN_CODE) for entry in entries):
         from .bundle import temporary_copy
 
         with temporary_copy(folder) as copy:
-            found = _run(copy, entries, setup)
+            results = _run(copy, entries, setup)
     else:
-        found = _run(folder, entries, setup)
-    broken = {entry: answer["error"] for entry, answer in found.items() if "error" in answer}
+        results = _run(folder, entries, setup)
+    broken = {entry: answer["error"] for entry, answer in results.items() if "error" in answer}
     for error in broken.values():
         error["message"] = _without_values(error["message"], setup)
     if broken:
-        said = {entry: error["message"] for entry, error in sorted(broken.items())}
-        problems = [text if text.startswith(entry) else f"{entry}: {text}" for entry, text in said.items()]
+        messages = {entry: error["message"] for entry, error in sorted(broken.items())}
+        problems = [
+            text if text.startswith(entry) else f"{entry}: {text}" for entry, text in messages.items()
+        ]
         first = next(iter(broken.values()))
         where = {"location": first["location"]} if "location" in first else {}
         raise PlanInvalid("; ".join(problems), hint=first["hint"], entries=broken, **where)
-    for answer in found.values():
+    for answer in results.values():
         for warning in answer.pop(_WARNINGS, ()):
             from .bundle import warn_once
 
             warn_once(f"warning: {warning}")
-    return found
+    return results
 
 
 def environment() -> dict[str, str]:
-    """The environment of an inspecting process."""
+    """Return the environment variables for the process that inspects code."""
     path = os.pathsep.join(p for p in sys.path if p)
     return {**os.environ, "PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": path}
 
 
 def _without_values(text: str, setup: Setup | None) -> str:
-    """An error's text with the names of the plan's variables in place of their values, which may be secrets."""
+    """Replace the values of the plan's variables in an error text with their names, since the values may be secrets."""
     for name, value in sorted(setup.variables.items() if setup else (), key=lambda item: -len(item[1])):
         if len(value) >= HIDDEN_CHARS_MIN:
             text = text.replace(value, f"${name}")
@@ -153,9 +161,9 @@ def _run(folder: Path, entries: Sequence[str], setup: Setup | None) -> dict[str,
     with tempfile.TemporaryDirectory(prefix="aip-inspect-") as scratch:
         answer = Path(scratch) / "manifests.json"
         arguments = [str(folder.resolve()), str(answer), *entries]
-        if setup is not None:  # The variables go through a pipe, and never to the disk.
+        if setup is not None:  # The variables are passed through a pipe, and never written to disk.
             answer.with_name(_SETUP).write_text(json.dumps(setup._replace(variables={})))
-        # With -P, a `types.py` beside the plan is not Python's own.
+        # -P keeps a file such as `types.py` beside the plan from shadowing a standard module.
         command = [sys.executable, "-P", "-m", "aip.compute.inspection", *arguments]
         try:
             if (server := SERVER.get()) is not None and not variables and not is_clean:
@@ -182,8 +190,8 @@ def _run(folder: Path, entries: Sequence[str], setup: Setup | None) -> dict[str,
             raise PlanInvalid(
                 f"importing {', '.join(entries)} ended the interpreter (exit {done.returncode}): {' | '.join(tail)}"
             )
-        found: dict[str, dict[str, Any]] = json.loads(answer.read_text())
-        return found
+        results: dict[str, dict[str, Any]] = json.loads(answer.read_text())
+        return results
 
 
 def _manifest(folder: Path, entry: str, setup: Setup) -> Mapping[str, Any]:
@@ -195,14 +203,14 @@ def _manifest(folder: Path, entry: str, setup: Setup) -> Mapping[str, Any]:
     option = "--clean-env " if setup.is_clean else ""
     command = f"aip plan check {option}{shlex.quote(setup.plan_file)}" if setup.plan_file else ""
     kind = AgentType(entry, entry, str(folder), reproduction=command).load()
-    # Here and not at its import, so that an agent which is deployed already keeps what it can do.
+    # Check here rather than at import, so that an agent that is already deployed keeps working.
     if (check := getattr(kind, "check_framework_agent", None)) is not None:
         check()
     return manifest(kind)
 
 
 def _location(error: Exception, folder: str) -> dict[str, str]:
-    """The line of the folder's code that raised, if one did."""
+    """Return the location in the folder's code that raised the error, if there is one."""
     from ..runtime.agent_error import own_line
 
     line = own_line(error.__cause__ or error, folder)
@@ -210,10 +218,11 @@ def _location(error: Exception, folder: str) -> dict[str, str]:
 
 
 def main() -> None:
-    """Entry of the inspecting process."""
+    """Inspect the entries on the command line. This is the entry point of the child process."""
     from .bundle import ORIGIN_FILE
 
-    gc.disable()  # Imports leave little garbage, and to look for it takes a fifth of this short life.
+    # Imports create little garbage, and collecting it takes a fifth of this short process's time.
+    gc.disable()
     folder, answer, *entries = sys.argv[1:]
     sys.path.insert(0, folder)
     setup, warnings = Setup(""), list[str]()
@@ -224,17 +233,17 @@ def main() -> None:
         from .copy_guard import CopyGuard
 
         CopyGuard(folder, setup.is_explicit, setup.workdir, setup.scratch_files, warnings.append).install()
-    found: dict[str, Any] = {}
+    results: dict[str, Any] = {}
     for entry in entries:
         try:
-            found[entry] = {**_manifest(Path(folder), entry, setup), _WARNINGS: warnings}
+            results[entry] = {**_manifest(Path(folder), entry, setup), _WARNINGS: warnings}
         except Exception as error:  # noqa: BLE001 - any exception of the user's module is the result
             record: ErrorRecord = to_record(error)
             text = from_record(record)
-            found[entry] = {"error": {"code": record.code, "message": text.message, "hint": record.hint}}
-            found[entry]["error"] |= _location(error, folder)
-    Path(answer).write_text(json.dumps(found))
-    gc.freeze()  # The interpreter collects once more when it ends.
+            results[entry] = {"error": {"code": record.code, "message": text.message, "hint": record.hint}}
+            results[entry]["error"] |= _location(error, folder)
+    Path(answer).write_text(json.dumps(results))
+    gc.freeze()  # Spare the interpreter its final garbage collection at exit.
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""A process that inspects code again and again, for `aip dev`: `python -m aip.compute.inspection_server`.
+"""A long-lived process that inspects code for `aip dev`: `python -m aip.compute.inspection_server`.
 
-Most of an inspection is the import of AIP itself. The server does that once, and forks a child for each request, so that no code
-of a plan runs in it. A request is a line of JSON with the arguments of `inspection.main`, its answer the child's exit code. The
-server ends when its input closes.
+Most of an inspection's time goes into importing AIP itself. The server imports it once and forks a child for each request, so
+no plan's code runs in the server. A request is a JSON line with the arguments of `inspection.main`, and the response is the
+child's exit code. The server exits when its input closes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ IMPORTED = (
 
 @contextlib.contextmanager
 def serving() -> Iterator[None]:
-    """Have a server do the inspections of this process meanwhile, one at a time."""
+    """Start an inspection server, which handles this process's inspections, one at a time, until the block ends."""
     if not is_linux():  # On macOS the imports of a plan may crash in a forked child.
         yield
         return
@@ -42,13 +42,13 @@ def serving() -> Iterator[None]:
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         bufsize=0,
-        start_new_session=True,  # A group with its child, which may hang in an import.
+        start_new_session=True,  # Its own process group lets us also kill a child that hangs in an import.
     )
 
     def inspect(arguments: Sequence[str]) -> None:
         assert server.stdin is not None
         assert server.stdout is not None
-        # Without an answer an interpreter of its own does the work.
+        # If the server has died, the caller falls back to a new interpreter.
         with contextlib.suppress(BrokenPipeError):
             server.stdin.write(json.dumps(arguments).encode() + b"\n")
             if server.stdout.readline().strip() == b"%d" % -signal.SIGALRM:
@@ -60,7 +60,7 @@ def serving() -> Iterator[None]:
             yield
         finally:
             inspection.SERVER.reset(token)
-            with contextlib.suppress(ProcessLookupError, PermissionError):  # It has ended.
+            with contextlib.suppress(ProcessLookupError, PermissionError):  # The server has already exited.
                 os.killpg(server.pid, signal.SIGKILL)
 
 

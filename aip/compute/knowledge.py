@@ -1,10 +1,11 @@
-"""Keeps the documents of `knowledge` out of the bundles of an encrypted home (`aip/documents/sealed.py`).
+"""Keeps `knowledge` documents out of the plaintext bundles of an encrypted data directory (`aip/documents/sealed.py`).
 
-The folders are read from the text of a bundle's plans and modules, since a bundle is stored before its code is imported, and also
-for a plan that has no use for them. A folder whose name is computed follows when the classes are known.
+The folders are found by parsing a bundle's plans and modules, because a bundle is stored before its code is imported, and even
+for a plan that does not use the folders. A folder whose name is computed is encrypted later, once the classes have been
+inspected.
 
-Code stays readable: modules, plans and skills within such a folder, and a whole folder that has a plan. Running code finds the
-documents in its working copy (`working_copy.py`).
+Code stays unencrypted: the modules, plans and skills inside such a folder, and any folder that contains a plan. Running code
+finds the documents in its working copy (`working_copy.py`).
 """
 
 from __future__ import annotations
@@ -35,54 +36,56 @@ IN_USE = (
 
 class Split(NamedTuple):
     documents: list[Path]
-    warnings: list[str]  # For the folders that stay plain.
+    warnings: list[str]  # One warning for each folder that stays unencrypted.
 
 
 def is_sealing(bundle: Path) -> bool:
-    """Whether this is a bundle of a home that seals what is written."""
+    """Return whether this is a bundle in a data directory that encrypts new files."""
     return bool(BUNDLE.match(bundle.name)) and cipher_at(file_of(bundle)) is not None
 
 
 def _plans(root: Path, files: list[Path]) -> dict[Path, dict[str, Any]]:
-    return {one: plan for one in files if one.suffix in (".yaml", ".yml") and (plan := _plan(root / one))}
+    return {file: plan for file in files if file.suffix in (".yaml", ".yml") and (plan := _plan(root / file))}
 
 
 def _named(
     root: Path, files: list[Path], plans: Mapping[Path, dict[str, Any]], setting: str
 ) -> Iterator[Path]:
-    places = {Path(), *(one.parent for one in plans)}
+    places = {Path(), *(file.parent for file in plans)}
     for file, plan in plans.items():
-        configs = [one.get("config") for one in _values(plan.get("agents")) if isinstance(one, dict)]
-        for config in (one for one in configs if isinstance(one, dict)):
+        configs = [agent.get("config") for agent in _values(plan.get("agents")) if isinstance(agent, dict)]
+        for config in (item for item in configs if isinstance(item, dict)):
             if isinstance(folder := config.get(setting), str) and folder:
                 yield file.parent / folder
-    for file in (one for one in files if one.suffix == ".py"):
+    for file in (path for path in files if path.suffix == ".py"):
         yield from (
-            place / one for one in _folders_in(root / file, setting) for place in (*places, file.parent)
+            place / name for name in _folders_in(root / file, setting) for place in (*places, file.parent)
         )
 
 
 def served_folders(root: Path, files: list[Path], settings: Iterable[str] = (SETTING, "skills")) -> set[Path]:
-    """The folders that the files of a bundle name in these settings, relative as they are. Those with a plan do not count."""
+    """Return the relative folders that a bundle's files name in these settings, except folders that contain a plan."""
     plans = _plans(root, files)
     named = {
-        Path(os.path.normpath(one)) for setting in settings for one in _named(root, files, plans, setting)
+        Path(os.path.normpath(folder))
+        for setting in settings
+        for folder in _named(root, files, plans, setting)
     }
-    return named - {Path(), *(folder for one in plans for folder in one.parents)}
+    return named - {Path(), *(folder for plan in plans for folder in plan.parents)}
 
 
 def split(root: Path, files: list[Path], named: Iterable[Path] = ()) -> Split:
-    """The documents among the files of a bundle. `named` are further folders, relative as the files are."""
-    plans, modules = _plans(root, files), [one for one in files if one.suffix == ".py"]
+    """Select the `knowledge` documents among a bundle's files. `named` adds more folders, relative to `root`."""
+    plans, modules = _plans(root, files), [file for file in files if file.suffix == ".py"]
     folders = {*named, *_named(root, files, plans, SETTING)}
-    places = {Path(), *(one.parent for one in plans)}
-    skills = {one.parent for one in files if one.name.lower() == "skill.md"}
+    places = {Path(), *(file.parent for file in plans)}
+    skills = {file.parent for file in files if file.name.lower() == "skill.md"}
     code, documents, plain = {*plans, *modules}, set[Path](), []
-    for folder in sorted({Path(os.path.normpath(one)) for one in folders}):
+    for folder in sorted({Path(os.path.normpath(path)) for path in folders}):
         below = [
-            one
-            for one in files
-            if folder in one.parents and one not in code and skills.isdisjoint(one.parents)
+            file
+            for file in files
+            if folder in file.parents and file not in code and skills.isdisjoint(file.parents)
         ]
         if not below:
             continue
@@ -99,8 +102,8 @@ def split(root: Path, files: list[Path], named: Iterable[Path] = ()) -> Split:
 def _plan(file: Path) -> dict[str, Any] | None:
     if file.stat().st_size <= DEFAULT_LIMITS.plan_bytes_max and b"Plan" in (text := file.read_bytes()):
         with contextlib.suppress(yaml.YAMLError, RecursionError):
-            found = yaml.load(text, yaml.BaseLoader)  # noqa: S506  It makes only texts, lists and maps.
-            return found if isinstance(found, dict) and found.get("kind") == "Plan" else None
+            data = yaml.load(text, yaml.BaseLoader)  # noqa: S506  It makes only texts, lists and maps.
+            return data if isinstance(data, dict) and data.get("kind") == "Plan" else None
     return None
 
 
@@ -109,7 +112,7 @@ def _values(value: object) -> list[Any]:
 
 
 def _folders_in(module: Path, setting: str) -> list[Path]:
-    """The folders that a module assigns to a setting."""
+    """Return the folders that a module's source assigns to a setting."""
     if setting.encode() not in (source := module.read_bytes()):
         return []
     try:
@@ -126,16 +129,19 @@ def _folders_in(module: Path, setting: str) -> list[Path]:
                 | ast.keyword(str(name), ast.expr() as value)
             ) if name == setting:
                 inner = ast.walk(value)
-                texts = [one for one in inner if isinstance(one, ast.Constant) and isinstance(one.value, str)]
-                texts.sort(key=lambda one: (one.lineno, one.col_offset))
-                if any(parts := [str(one.value) for one in texts]):
-                    folders.append(Path(*parts))  # Also for `HERE / "docs" / "staff"`.
+                texts = [
+                    part for part in inner if isinstance(part, ast.Constant) and isinstance(part.value, str)
+                ]
+                texts.sort(key=lambda part: (part.lineno, part.col_offset))
+                if any(parts := [str(part.value) for part in texts]):
+                    # Joining the strings also handles `HERE / "docs" / "staff"`.
+                    folders.append(Path(*parts))
     return folders
 
 
 @contextlib.contextmanager
 def running_in_place(bundle: Path) -> Iterator[None]:
-    """Keep all files in a bundle while code runs from the bundle itself. The lock is on `DIGEST.use`."""
+    """Keep documents from being moved out of a bundle while code runs from it, by a shared lock on `DIGEST.use`."""
     with contextlib.ExitStack() as stack:
         with held(bundle):
             fcntl.flock(stack.enter_context(_use_file(bundle).open("ab")), fcntl.LOCK_SH)
@@ -153,16 +159,16 @@ def _runs_in_place(bundle: Path) -> bool:
 
 
 def seal_documents(bundle: Path, named: Iterable[Path] = ()) -> Split:
-    """Move the plain documents of a stored bundle into its sealed file. A repetition completes it."""
+    """Move a stored bundle's plaintext documents into its encrypted file. Repeating the call completes an interrupted move."""
     if not is_sealing(bundle):
         return Split([], [])
     with held(bundle):
-        found = (Path(inside, name) for inside, _, names in os.walk(bundle) for name in names)
-        files = [one.relative_to(bundle) for one in found if "__pycache__" not in one.parts]
+        paths = (Path(inside, name) for inside, _, names in os.walk(bundle) for name in names)
+        files = [path.relative_to(bundle) for path in paths if "__pycache__" not in path.parts]
         if (chosen := split(bundle, files, named)).documents:
             if _runs_in_place(bundle):
                 return Split([], [*chosen.warnings, IN_USE])
-            more = {one.as_posix(): (bundle / one).read_bytes() for one in chosen.documents}
+            more = {file.as_posix(): (bundle / file).read_bytes() for file in chosen.documents}
             write_documents(bundle, read_documents(bundle) | more)
             with _keeping_age(bundle):
                 for file in chosen.documents:
@@ -170,14 +176,14 @@ def seal_documents(bundle: Path, named: Iterable[Path] = ()) -> Split:
                 for folder in sorted(
                     {up for file in chosen.documents for up in file.parents[:-1]}, reverse=True
                 ):
-                    with contextlib.suppress(OSError):  # It has code.
+                    with contextlib.suppress(OSError):  # A folder that still contains code is kept.
                         (bundle / folder).rmdir()
     return chosen
 
 
 @contextlib.contextmanager
 def _keeping_age(bundle: Path) -> Iterator[None]:
-    """Retention counts from a bundle's last submission."""
+    """Restore a bundle's modification time after the block, because retention treats it as the time of the last submission."""
     with held(bundle.parent):
         before = bundle.stat()
         yield
@@ -185,31 +191,32 @@ def _keeping_age(bundle: Path) -> Iterator[None]:
 
 
 def seal_all_documents(home: Home) -> Split:
-    """Seal those of the bundles from before a home was encrypted, and of earlier versions."""
-    bundles = (one for one in sorted(home.code.glob("*")) if BUNDLE.match(one.name))
-    done = [seal_known_documents(one) for one in bundles]
+    """Encrypt the documents of bundles that were stored before encryption was enabled, or by earlier versions."""
+    bundles = (path for path in sorted(home.code.glob("*")) if BUNDLE.match(path.name))
+    done = [seal_known_documents(bundle) for bundle in bundles]
     return Split(
-        [file for one in done for file in one.documents],
-        sorted({text for one in done for text in one.warnings}),
+        [file for result in done for file in result.documents],
+        sorted({text for result in done for text in result.warnings}),
     )
 
 
 def seal_known_documents(bundle: Path) -> Split:
-    """`seal_documents`, also for the folders of the classes that were inspected."""
+    """Run `seal_documents`, including the folders that the bundle's inspected classes name."""
     return seal_documents(bundle, _of_classes(bundle))
 
 
 def _of_classes(bundle: Path) -> Iterator[Path]:
-    """The folders in the manifests that are known of a bundle."""
+    """Yield the `knowledge` folders named in a bundle's cached manifests."""
     for file in bundle.parent.glob(f"{bundle.name}.*.json"):
-        with contextlib.suppress(ValueError, AttributeError):  # A damaged one is made again.
+        # Skip a damaged cache file, which will be recreated.
+        with contextlib.suppress(ValueError, AttributeError):
             for manifest in json.loads(file.read_bytes()).values():
                 if folder := manifest.get("folders", {}).get(SETTING):
                     yield Path(folder.rpartition(f"{bundle.name}/")[2])
 
 
 def restore_documents(home: Home) -> None:
-    """Put the documents back into their bundles, in a home that is no longer encrypted."""
+    """Move the documents back into their bundles, after a data directory has been decrypted."""
     for file in sorted(home.code.glob(f"*{SUFFIX}")):
         if (bundle := file.with_suffix("")).is_dir():
             with _keeping_age(bundle):
@@ -218,5 +225,5 @@ def restore_documents(home: Home) -> None:
                         (bundle / folder).mkdir(exist_ok=True)
                         (bundle / folder).chmod(0o755)
                     write_private(bundle / name, data, replace=True)
-                    (bundle / name).chmod(0o644)  # As `make_readable` does.
+                    (bundle / name).chmod(0o644)  # Use the same mode as `make_readable`.
         file.unlink()

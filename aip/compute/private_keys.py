@@ -1,7 +1,8 @@
-"""Recognises private keys among the files of a bundle, which is not sealed and goes to every node.
+"""Detects private keys among the files of a bundle, because a bundle is unencrypted and is copied to every node.
 
-Found anywhere in a file: PEM of any kind (also OpenSSH and PGP, inside JSON or code, or as a whole in base64), JSON Web Keys,
-and the keys of PuTTY, age and signed notes. Found as a whole file: DER and PKCS #12. Archives are not opened.
+These formats are detected anywhere in a file: any PEM key (including OpenSSH and PGP, inside JSON or code, or entirely in
+base64), JSON Web Keys, and the keys of PuTTY, age and signed notes. DER and PKCS #12 are detected only as entire files.
+Archives are not opened.
 """
 
 from __future__ import annotations
@@ -12,9 +13,11 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-# The body, after headers such as `Proc-Type`, tells a key from code that only mentions its first line. JSON may write `\/`.
+# Require a body, after any headers such as `Proc-Type`, so that code that only mentions a key's first line does not match. JSON
+# may escape a slash as `\/`.
 _PEM = rb"BEGIN [A-Z0-9 ]{0,40}PRIVATE KEY(?: BLOCK)? ?-{4}(?:(?!END ).){0,400}?[A-Za-z0-9+/\\]{40}"
-_DER = rb"\A\x30(?:\x82..|\x81.|[\x20-\x80])\x02\x01[\x00\x01\x03][\x02\x04\x30]"  # A sequence, with its version first.
+# A DER sequence that starts with a version number.
+_DER = rb"\A\x30(?:\x82..|\x81.|[\x20-\x80])\x02\x01[\x00\x01\x03][\x02\x04\x30]"
 _FORMS = tuple(
     re.compile(form, re.DOTALL)
     for form in (
@@ -25,7 +28,8 @@ _FORMS = tuple(
         rb"PRIVATE\+KEY\+[^\s+]{1,256}\+[0-9a-f]{8}\+",
     )
 )
-_PEM_IN_BASE64 = re.compile(rb"LS0tLS1CRUdJTi[A-Za-z0-9+/]{42}")  # `-----BEGIN ` and its label.
+# The base64 encoding of `-----BEGIN ` and the label.
+_PEM_IN_BASE64 = re.compile(rb"LS0tLS1CRUdJTi[A-Za-z0-9+/]{42}")
 _JWK_SECRET = re.compile(rb'"d"\s{0,8}:\s{0,8}"[A-Za-z0-9_-]{40}')
 
 
@@ -34,11 +38,11 @@ def has_private_key(data: bytes) -> bool:
         data = data.replace(b"\0", b"")
     return (
         any(form.search(data) for form in _FORMS)
-        or any(b"PRIVATE KEY" in base64.b64decode(found[0]) for found in _PEM_IN_BASE64.finditer(data))
+        or any(b"PRIVATE KEY" in base64.b64decode(match[0]) for match in _PEM_IN_BASE64.finditer(data))
         or (b'"kty"' in data and _JWK_SECRET.search(data) is not None)
     )
 
 
 def private_keys(folder: Path, files: Iterable[Path]) -> list[Path]:
-    """Those of the files, relative to the folder, that have a private key."""
+    """Return the files, given relative to `folder`, that contain a private key."""
     return [file for file in files if has_private_key((folder / file).read_bytes())]

@@ -1,17 +1,18 @@
-"""Gives running code the sealed documents of its bundle: it is imported from a working copy that has both, in memory.
+"""Gives running code access to its bundle's encrypted documents, through an in-memory working copy with code and documents.
 
     /dev/shm/aip-UID-code/     only for this user
         HASH/                  of the bundle's path; each process that uses the copy has a shared lock on it
             DIGEST/            code and documents as plain files
-            bundle             a link to the bundle, made last; its time is that of all files that were not written since
+            bundle             a link to the bundle, created last; files with its timestamp are unmodified
 
-The same folder among the temporary files takes a copy if there is no shared memory, if that is full, or if it is mounted `noexec`
-and the bundle has a library or a program. Docker's defaults lead to both.
+The copy goes to the same folder under the temporary directory instead if shared memory is missing or full, or if it is mounted
+`noexec` and the bundle contains a library or a program. Docker's defaults cause both of the latter.
 
-A copy without a lock is removed when a process ends its use of any copy or makes one, and when a platform starts or ends. So
-`kill -9` leaves one only until then. Files that the code has written there go into the bundle, as in an open home.
+Unlocked copies are removed whenever a process creates or releases any copy, and when a platform starts or stops, so a copy left
+by `kill -9` lasts only until then. Files that the code has written there are saved to the bundle, as in an unencrypted data
+directory.
 
-A copy is no larger than a bundle may be. Larger folders of `knowledge` are read in place, and never copied.
+A copy is no larger than the size limit of a bundle. Larger `knowledge` folders are read in place, and never copied.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ from ..storage.at_rest import held, sealed_home_of
 
 _LINK = "bundle"
 _EXECUTABLE = b"\x7fELF", b"#!"
-_EARLIER_S = 2  # Than any later write, however coarse the times of files are.
+# Copied files are backdated by this much, so that any later write changes their time, even with coarse timestamps.
+_EARLIER_S = 2
 
 _kept: dict[Path, Path] = {}
 _until_exit = contextlib.ExitStack()
@@ -43,10 +45,11 @@ atexit.register(_until_exit.close)
 
 
 def documents_of(bundle: Path) -> dict[str, bytes]:
-    """The documents that a bundle lacks. Any that wait for their sealing are sealed now, and not under running code."""
+    """Return a bundle's encrypted documents. Any plaintext documents are encrypted first, before code runs from the bundle."""
     if not _is_sealed(bundle):
         return {}
-    from ..documents.sealed import read_documents  # Most homes are open.
+    # Imported here because most data directories are not encrypted.
+    from ..documents.sealed import read_documents
     from .knowledge import seal_known_documents
 
     seal_known_documents(bundle)
@@ -55,9 +58,9 @@ def documents_of(bundle: Path) -> dict[str, bytes]:
 
 @contextlib.contextmanager
 def working_copy(bundle: Path, documents: Mapping[str, bytes] | None = None) -> Iterator[Path]:
-    """A folder with all files of a bundle: the bundle itself, unless it lacks documents. Raises `Unavailable`.
+    """Yield a folder with all of a bundle's files: the bundle itself, unless it has encrypted documents. Raises `Unavailable`.
 
-    `documents` are those from the control node, for a bundle on another node.
+    For a bundle on another node, `documents` are the documents received from the control node.
     """
     with contextlib.ExitStack() as stack:
         if documents is None and not (documents := documents_of(bundle)) and _is_sealed(bundle):
@@ -65,7 +68,8 @@ def working_copy(bundle: Path, documents: Mapping[str, bytes] | None = None) -> 
 
             with contextlib.ExitStack() as in_place:
                 in_place.enter_context(running_in_place(bundle))
-                if not (documents := documents_of(bundle)):  # Another plan may have come in between.
+                # Check again, since another plan may have encrypted documents meanwhile.
+                if not (documents := documents_of(bundle)):
                     stack.push(in_place.pop_all())
         if not documents:
             yield bundle
@@ -79,7 +83,7 @@ def _open_copy(bundle: Path, documents: Mapping[str, bytes], stack: contextlib.E
 
     name, roots = hashlib.sha256(os.fsencode(bundle)).hexdigest()[:32], _roots()
     first, why = roots[0], "is mounted noexec"
-    if filled := [one for one in roots if (one / name / _LINK).is_symlink()]:
+    if filled := [base for base in roots if (base / name / _LINK).is_symlink()]:
         roots = list(dict.fromkeys(filled + roots))
     elif _is_noexec(first.parent) and not _is_noexec(roots[-1].parent) and _has_programs(bundle):
         roots = roots[1:]
@@ -110,7 +114,7 @@ def _open_copy(bundle: Path, documents: Mapping[str, bytes], stack: contextlib.E
 
 
 def kept_copy(bundle: Path, documents: Mapping[str, bytes] | None = None) -> Path:
-    """`working_copy`, until this process ends."""
+    """Return a `working_copy` that lasts until this process exits."""
     if documents is None and bundle not in _kept and not _is_sealed(bundle):
         return bundle
     if bundle not in _kept:
@@ -131,7 +135,9 @@ def _is_sealed(bundle: Path) -> bool:
 
 def _roots() -> list[Path]:
     memory = [SHARED_MEMORY] if is_linux() and os.access(SHARED_MEMORY, os.W_OK) else []
-    return [one / f"aip-{os.geteuid()}-code" for one in dict.fromkeys([*memory, Path(tempfile.gettempdir())])]
+    return [
+        base / f"aip-{os.geteuid()}-code" for base in dict.fromkeys([*memory, Path(tempfile.gettempdir())])
+    ]
 
 
 def _is_noexec(folder: Path) -> bool:
@@ -175,7 +181,7 @@ def _fill(place: Path, bundle: Path, documents: Mapping[str, bytes]) -> None:
 
 def _remove_unused(root: Path) -> None:
     for place in list(root.iterdir()):
-        # A copy stays if it is in use, or if its written files cannot be saved.
+        # Keep a copy that is in use, or whose modified files cannot be saved.
         with contextlib.suppress(OSError), _locked(place, fcntl.LOCK_EX):
             if (link := place / _LINK).is_dir():
                 _save_written(place / link.readlink().name, link.readlink(), link.lstat().st_mtime_ns)

@@ -1,6 +1,6 @@
-"""The results of the platform's methods and routes. Each is a `TypedDict`: a plain dict whose keys an editor knows.
+"""The result types of the platform's methods and routes. Each is a `TypedDict`: a plain dict whose keys an editor can complete.
 
-Each topic has a module. Begin with `runs.py`, the results about runs.
+Each topic has its own module. Start with `runs.py`.
 """
 
 from __future__ import annotations

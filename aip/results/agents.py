@@ -1,4 +1,4 @@
-"""Agents in memory, and the circuit breakers of their cells."""
+"""Result types for the agents in memory, and for their cells' circuit breakers."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TypedDict
 
 
 class AgentView(TypedDict):
-    """An agent that a cell hosts. `running` has the capability of each of its turns."""
+    """An agent that a cell hosts. `running` lists the capability of each turn in progress."""
 
     address: str
     type: str

@@ -1,4 +1,4 @@
-"""Approvals and questions that wait for people (docs/guides/approvals.md)."""
+"""Result types for the approvals and questions that wait for people (docs/guides/approvals.md)."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ from .messages import FailureRow
 
 
 class Asked(TypedDict):
-    """`kind` is `approval`, `question` (with the `schema` of its answer), `event`, `budget`, `doubt`, `failed`, `stalled`
-    or `restored`."""
+    """The common fields of anything that waits for a person.
+
+    `kind` is `approval`, `question` (with the `schema` of its answer), `event`, `budget`, `doubt`, `failed`, `stalled` or
+    `restored`.
+    """
 
     id: str
     kind: str
@@ -27,11 +30,11 @@ class Asked(TypedDict):
 
 
 class TotalRow(TypedDict):
-    """The sum of a `rule` with a call's `amount`: the `total` of now, and the `asked_total` of the time when the call asked.
+    """A `rule`'s running sum, including a call's `amount`: `total` is current, `asked_total` is from when the call asked.
 
-    `waiting_calls` other calls wait for an approval to add `waiting_amount`. Both are None where `total` is still the asked
-    one, as in the view of a run. `key` and `period` identify the sum. `is_binding`: an approval that names no totals holds only
-    up to `asked_total`.
+    `waiting_calls` other calls are waiting for approval to add `waiting_amount`. Both are None if `total` has not been updated,
+    as in the view of a run. `key` and `period` identify the sum. If `is_binding` is true, an approval that names no totals is
+    valid only up to `asked_total`.
     """
 
     rule: str
@@ -46,14 +49,17 @@ class TotalRow(TypedDict):
 
 
 class ApprovalRow(Asked):
-    """`mine`: the person who lists it may decide. `name` is that of an event, or of a restored timer that repeats.
+    """One item of waiting work.
 
-    The wait of a message has the agent that got it as `worker`, and the agent that sent it, if one did, as `sender`. It
-    `is_private` in a person's conversation.
+    `mine` is true if the reader may decide it. `name` names an event or a restored repeating timer.
 
-    The approval of a call has the `rule` that demands it, the `description` of the tool, and the links to `files` in its
-    arguments. If these are `correctable`, `takes` is their JSON Schema. `is_unlabelled`: its work has seen no labelled data.
-    `generation` grows with each retry of its task by a person. `totals` has the sums of the rules that can ask about it.
+    For a waiting message, `worker` is the agent that received it, and `sender` is the agent that sent it, if any. `is_private`
+    is true in a person's conversation.
+
+    For the approval of a call, `rule` is the rule that requires it, `description` describes the tool, and `files` lists the
+    file links in the arguments. If the arguments are `correctable`, `takes` is their JSON Schema. `is_unlabelled` is true if
+    the work has seen no labelled data. `generation` increases each time a person retries the task. `totals` holds the sums of
+    the rules that apply to the call.
     """
 
     project: str
@@ -64,7 +70,7 @@ class ApprovalRow(Asked):
     sender: str
     is_private: bool
     rule: str
-    condition: str  # The `when` of the tool's own approval.
+    condition: str  # The `when` condition of the approval that the tool itself declares.
     description: str
     takes: Any
     correctable: bool
@@ -76,7 +82,7 @@ class ApprovalRow(Asked):
 
 
 class WaitPage(TypedDict):
-    """`total` counts the rows of all pages. `next` is the `after` of the next page, or "" on the last one."""
+    """A page of waiting work. `total` counts the rows of all pages. `next` is the next page's `after`, or "" on the last page."""
 
     rows: list[ApprovalRow]
     total: int
@@ -84,9 +90,11 @@ class WaitPage(TypedDict):
 
 
 class BudgetStatus(TypedDict):
-    """A limit of a run, such as `per_day.usd_micro`. `state` is `ok`, `low`, or `spent` if it has refused the last call.
+    """The status of a run's budget, such as `per_day.usd_micro`.
 
-    A limit for each person has no sum. It counts the `people` in its state.
+    `state` is `ok`, `low`, or `spent` if the last call was refused.
+
+    A per-person budget has no sum. Instead, `people` counts the people who are in that state.
     """
 
     project: str
@@ -102,7 +110,7 @@ class BudgetStatus(TypedDict):
 
 
 class BudgetRow(ApprovalRow):
-    """A run that its budget has paused, or a limit of a service that runs low."""
+    """A run that is paused because its budget is used up, or a service whose budget is running low."""
 
     status: BudgetStatus | None
     usd_micro: int
@@ -110,19 +118,19 @@ class BudgetRow(ApprovalRow):
 
 
 class DoubtRow(ApprovalRow):
-    """An effect in doubt: `capability` is its name, and `schema` that of its result, where that is known."""
+    """An effect in doubt. `capability` is the effect's name, and `schema` is the schema of its result, if known."""
 
     key: str
 
 
 class FailedRow(ApprovalRow):
-    """Messages that have failed for good, or have stalled for long."""
+    """A group of messages that have failed permanently, or have been stalled for a long time."""
 
     failure: FailureRow
 
 
 class Resolved(TypedDict):
-    """`continues` has the runs and messages that have waited for it."""
+    """The result of resolving an effect in doubt. `continues` lists the runs and messages that were waiting for it."""
 
     id: str
     happened: bool
@@ -130,7 +138,10 @@ class Resolved(TypedDict):
 
 
 class HoldsEnded(TypedDict):
-    """`ended` has the ids of the restored work on which `action` was taken, and `failed` the error of each that stays held."""
+    """The result of an `action` on restored work.
+
+    `ended` lists the ids whose hold was ended, and `failed` maps each id that stays held to its error.
+    """
 
     action: str
     ended: list[str]
@@ -138,7 +149,7 @@ class HoldsEnded(TypedDict):
 
 
 class Decided(TypedDict):
-    """`decision` is `approved`, `denied` or `answered`."""
+    """The result of deciding an approval or a question. `decision` is `approved`, `denied` or `answered`."""
 
     id: str
     decision: str

@@ -1,4 +1,4 @@
-"""Accounts, payments and sales (docs/advanced/economy.md). Amounts are whole micro-dollars."""
+"""Result types for accounts, payments and sales (docs/advanced/economy.md). Amounts are integer micro-dollars."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Receipt(BalanceView):
 
 
 class StatementLine(TypedDict):
-    """The payments of one day with another account, for one purpose. A negative amount was paid."""
+    """One day's payments to or from another account, for one purpose. A negative amount is an outgoing payment."""
 
     day: str
     account: str
@@ -39,7 +39,7 @@ class BooksCheck(TypedDict):
 
 
 class Doubt(TypedDict):
-    """A settlement in doubt. `word` is the facilitator's last answer."""
+    """A payment whose settlement has an unknown outcome. `word` is the payment facilitator's last response."""
 
     id: str
     at: float
@@ -50,7 +50,7 @@ class Doubt(TypedDict):
 
 
 class Sold(TypedDict):
-    """An answer and its price. A paid call also has its transaction, and the id of its sale."""
+    """An agent's answer and its price. For a paid call, `transaction` and `sale` identify the payment and the sale."""
 
     answer: Any
     usd_micro: int

@@ -1,4 +1,4 @@
-"""Conversations, their turns, and the events of a turn (docs/guides/chat.md)."""
+"""Result types for conversations, their turns, and the events of a turn (docs/guides/chat.md)."""
 
 from __future__ import annotations
 
@@ -38,10 +38,12 @@ class TurnOutcome(TypedDict):
     usage: dict[str, int]
     error: dict[str, Any] | None
     interrupts: list[Interrupt]
-    left_out: NotRequired[list[str]]  # What the model has not got of the files, as sentences.
+    # Sentences that describe the parts of the attached files that the model did not get.
+    left_out: NotRequired[list[str]]
     in_background: NotRequired[bool]  # The turn awaits approval, and later messages are answered meanwhile.
-    overtaken: NotRequired[bool]  # Another turn has gone on while this one awaited approval.
-    notice: NotRequired[str]  # This sentence tells the person why an earlier turn holds this one up.
+    overtaken: NotRequired[bool]  # True if another turn continued while this turn awaited approval.
+    # A sentence that explains to the person why an earlier turn is delaying this turn.
+    notice: NotRequired[str]
 
 
 class TurnEvent(TypedDict, total=False):
@@ -54,10 +56,9 @@ class TurnEvent(TypedDict, total=False):
     name: str
     arguments: Any
     result: str
-    citations: list[
-        dict[str, Any]
-    ]  # Of a search in `knowledge`: `title`, `file`, `page` or `section`, `text`.
-    files: list[str]  # The links in a result, for `chat.download`.
+    # The sources from a `knowledge` search, each with `title`, `file`, `page` or `section`, and `text`.
+    citations: list[dict[str, Any]]
+    files: list[str]  # The file links in a tool's result, which `chat.download` accepts.
     due_at_s: float
     turn: str
     state: str
@@ -69,7 +70,7 @@ class TurnEvent(TypedDict, total=False):
     in_background: bool
     overtaken: bool
     notice: str
-    repeated: list[str]  # Tools with an effect that a regenerated answer has called once more.
+    repeated: list[str]  # The tools with an effect that a regenerated answer has called again.
 
 
 class TurnView(TurnOutcome):
@@ -106,9 +107,10 @@ class ConversationRow(TypedDict):
     state: str
     usage: dict[str, int]
     temporary: bool
-    user: str  # A digest of the `user` of OpenAI's API, if a request with one has begun it.
+    user: str  # A digest of the `user` field of the OpenAI API request that started the conversation, if any.
 
 
 class ConversationView(ConversationRow):
     turns: list[TurnView]  # Turns are in the order in which they were sent.
-    messages: list[ChatMessage]  # A late answer stands where it came.
+    # Messages are in order of arrival, so a late answer may follow newer prompts.
+    messages: list[ChatMessage]

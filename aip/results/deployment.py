@@ -1,10 +1,10 @@
-"""Upgrades of agents, and published plans."""
+"""Result types for upgrades of agents, and for published plans."""
 
 from __future__ import annotations
 
 from typing import Any, TypedDict
 
-# The upgrade of one class, or its rollback: its types, the percentage that `to` gets, and numbers of agents.
+# The upgrade or rollback of one class: its old and new types, the percentage of agents that `to` gets, and counts of agents.
 UpgradeRow = TypedDict(
     "UpgradeRow",
     {"agent": str, "from": list[str], "to": str, "share": int, "moved": int, "kept": int, "at_work": int},

@@ -1,4 +1,4 @@
-"""Signed cards, access keys, and the public keys of councils (docs/advanced/identity.md)."""
+"""Result types for signed cards, access keys, and the public keys of councils (docs/advanced/identity.md)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from typing import Any, TypedDict
 
 
 class SignedCard(TypedDict, total=False):
-    """`id` is the agent's DID, and `owner` that of the signer. The card of another platform may lack keys."""
+    """An agent's signed card.
+
+    `id` is the agent's DID, and `owner` is the signer's DID. Another platform's card may lack fields.
+    """
 
     id: str
     address: str
@@ -33,7 +36,7 @@ class IssuedKey(TypedDict):
 
 
 class CouncilRow(TypedDict):
-    """Each member has a `project` and a `key`. Keys are in base64."""
+    """A council and its members. Each member has a `project` and a public `key` in base64."""
 
     name: str
     members: list[dict[str, str]]

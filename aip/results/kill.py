@@ -1,4 +1,4 @@
-"""Kill orders, and the reports on them."""
+"""Result types for kill orders and their enforcement."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, NotRequired, TypedDict
 
 
 class OrderView(TypedDict):
-    """A kill order that was issued, or with `lifted` its revocation."""
+    """A kill order or, if `lifted` is true, the revocation of an order."""
 
     target: str
     at: float
@@ -25,9 +25,10 @@ class OrderView(TypedDict):
 
 
 class Reach(TypedDict):
-    """The processes and nodes that a new order cannot reach, and open effects of its target.
+    """The processes and nodes that a new kill order cannot reach, and the target's effects in doubt.
 
-    `near` is None if the target exists, else it has similar known names. `unread` and `names_unread` name unreadable files.
+    `near` is None if the target exists, and otherwise lists similar known names. `unread` and `names_unread` name files that
+    could not be read.
     """
 
     unreachable: list[str]
@@ -38,7 +39,11 @@ class Reach(TypedDict):
 
 
 class Enforced(TypedDict):
-    """Gateways in `unsettled` may commit one more effect. `killed` and `left` are the processes of a local kill."""
+    """How far a kill order has been enforced.
+
+    Each effect gateway in `unsettled` may commit one more effect. `killed` and `left` list the processes that a local kill
+    ended and did not end.
+    """
 
     unsettled: list[str]
     killed: NotRequired[Sequence[str]]
@@ -47,7 +52,7 @@ class Enforced(TypedDict):
 
 
 class KillReport(OrderView, Enforced, Reach):
-    """A new order, and how far it has come."""
+    """A new kill order, with a report on how far it has been enforced."""
 
 
 class KillStatus(TypedDict):
@@ -64,7 +69,7 @@ class KillStatus(TypedDict):
 
 
 class ResetView(TypedDict):
-    """A document that lowers an order, for operators to sign."""
+    """The document that operators sign to lower or revoke a kill order."""
 
     fence: str
     scope: str

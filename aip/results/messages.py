@@ -1,4 +1,4 @@
-"""Durable messages, queues, topics and webhooks (docs/guides/messages.md)."""
+"""Result types for durable messages, queues, topics and webhooks (docs/guides/messages.md)."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ class MessageRow(TypedDict):
     due_at: float | None
     timer: str
     every_s: float | None
-    clean_up_of: NotRequired[str]  # The message whose work this one cancels.
+    clean_up_of: NotRequired[str]  # The id of the message whose work this message cancels.
 
 
 class FailureRow(TypedDict):
-    """Messages to one agent that have `failed` for one error code, or are `stalled` by one cause (`kind`).
+    """A group of messages to one agent that have `failed` with the same error code, or are `stalled` by the same cause
+    (`kind`).
 
-    `messages` has the ids of the latest twenty, and `error` the text of the last. `expires_at`: the first is then forgotten,
-    or expires.
+    `messages` lists the ids of the latest twenty, and `error` is the latest error's text. `expires_at` is the time when the
+    first of the messages expires or is removed.
     """
 
     kind: str
@@ -44,7 +45,7 @@ class FailureRow(TypedDict):
 
 
 class Retried(TypedDict):
-    """Dead letters that were sent again, stalled messages that were woken, and dead letters that are `left` for a `problem`."""
+    """The result of a retry: counts of resent dead letters, woken messages, and dead letters `left` because of `problem`."""
 
     retried: int
     woken: int
@@ -53,7 +54,10 @@ class Retried(TypedDict):
 
 
 class CleanUpView(TypedDict):
-    """The message that runs the `finally` blocks of stopped work. `code` is that of its error or its wait."""
+    """The message that runs the `finally` blocks of stopped work.
+
+    `code` is the code of its error, or of the reason why it waits.
+    """
 
     message: str
     state: str
@@ -68,13 +72,15 @@ class MessageView(MessageRow):
     answer: Any
     error: dict[str, Any] | None
     approval: WaitingMessage | None
-    waits: list[WaitingMessage]  # All that it needs of people. `approval` is the first that holds it.
+    # Everything that the message needs from people. `approval` is the first item that blocks it.
+    waits: list[WaitingMessage]
     clean_up: NotRequired[CleanUpView]
-    left_out: NotRequired[list[str]]  # The parts of its files that the model has not got, as sentences.
+    # Sentences that describe the parts of the message's files that the model did not get.
+    left_out: NotRequired[list[str]]
 
 
 class WatchedMessage(MessageView):
-    """A message with the parts of its answer so far, and the number after which its updates begin."""
+    """A message with the parts of its answer so far. Later updates have numbers above `number`."""
 
     parts: list[Any]
     number: int
@@ -122,7 +128,7 @@ class WebhookView(TypedDict):
 
 
 class WaitingMessage(TypedDict):
-    """The approval or the questions for which a message waits. `mine`, in lists: the person who asks may decide or answer."""
+    """The approval or the questions that a message waits for. In lists, `mine` is true if the reader may decide or answer."""
 
     message: str
     project: str
@@ -131,7 +137,7 @@ class WaitingMessage(TypedDict):
     asked_at: float
     kind: Literal["approval", "question", "doubt", "restored"]
     expires_at: float
-    is_unlabelled: NotRequired[bool]  # Its work has seen no labelled data.
+    is_unlabelled: NotRequired[bool]  # True if the message's work has seen no labelled data.
     approval: str
     question: str
     approvers: list[str]

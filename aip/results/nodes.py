@@ -1,4 +1,4 @@
-"""The processes of nodes."""
+"""Result types for the processes that run on nodes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TypedDict
 
 
 class ProcessRow(TypedDict):
-    """An actor with its memory and processor time. `at_s` is the time of its report, by its own clock."""
+    """An actor's process with its memory and CPU time. `at_s` is the time of the report, by the process's own clock."""
 
     process: str
     role: str

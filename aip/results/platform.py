@@ -1,4 +1,4 @@
-"""The platform's status, its consensus group, schedules and councils."""
+"""Result types for the platform's status, its consensus group, schedules and councils."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class MemberRow(TypedDict):
 
 
 class ConsensusSummary(TypedDict):
-    """The consensus group. It `holds` while a majority answers; `next` is the next step of its repair."""
+    """The state of the consensus group. `holds` is true while a majority responds; `next` is the next repair step."""
 
     replicas: int
     holds: bool
@@ -61,7 +61,7 @@ class PlatformStatus(TypedDict):
 
 
 class SlotBid(TypedDict):
-    """The kind of node for which a run waits or pays, its bid and its price."""
+    """The kind of node that a run waits or pays for, with the run's bid and the price."""
 
     kind: str
     bid: int | None
@@ -74,7 +74,7 @@ class PlannedTime(TypedDict):
 
 
 class ScheduleView(TypedDict):
-    """A schedule that has `held` times after a restore also names its `project`."""
+    """A schedule. `held` and `project` are present only if some of its firings are held after a restore."""
 
     held: NotRequired[list[str]]
     project: NotRequired[str]
@@ -109,7 +109,7 @@ class ReplicaRow(TypedDict):
 
 
 class QuestionRow(TypedDict):
-    """A question before a council, with the votes by member."""
+    """A question put to a council, with each member's vote."""
 
     number: int
     state: str
@@ -130,7 +130,7 @@ class CouncilView(TypedDict):
 
 
 class DecisionView(TypedDict):
-    """The outcome of a question, with the signatures of replicas by member."""
+    """A council's decision on a question, with the signature of each member's replica."""
 
     type: str
     council: str

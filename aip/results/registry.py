@@ -1,4 +1,4 @@
-"""Deployed types, reputations, outside agents, and trials of new versions."""
+"""Result types for deployed agent types, reputations, external agents, and canaries of new versions."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, Literal, NotRequired, TypedDict
 
 
 class TypeRow(TypedDict):
-    """A deployed type. `live` counts its running agents; `contained` says that they run in a sandbox."""
+    """A deployed agent type. `live` counts its running agents; `contained` is true if they run in a sandbox."""
 
     type: str
     pool: str
@@ -19,16 +19,19 @@ class TypeRow(TypedDict):
 
 
 class ScoreView(TypedDict):
-    """The expected share of good work, from 0 to 1, and its likely range: the 10th and the 90th percentile."""
+    """A reputation score: the expected share of good work from 0 to 1, with its 10th and 90th percentiles."""
 
     mean: float
     lower: float
     upper: float
-    observations: float  # Older ones count less.
+    observations: float  # The weighted number of observations, in which older observations count less.
 
 
 class Scores(TypedDict):
-    """`score` is that of the weakest factor, and None without evidence. Factors without evidence are missing."""
+    """An agent's reputation scores.
+
+    `score` is the weakest factor's score, or None without evidence. Factors without evidence are omitted.
+    """
 
     score: ScoreView | None
     factors: dict[str, ScoreView]
@@ -40,7 +43,7 @@ class ReputationRow(Scores):
 
 
 class AgainstRow(TypedDict):
-    """A run that counts against an agent, with the observations against each factor."""
+    """A run that lowers an agent's reputation. `marks` holds the negative observations for each factor."""
 
     run: str
     at_s: float
@@ -53,7 +56,7 @@ class ReputationView(ReputationRow):
 
 
 class FoundAgent(TypedDict):
-    """A hit of a search among agents. `score` is the product of `factors`."""
+    """One result of a search for agents. `score` is the product of `factors`."""
 
     agent: str
     name: str
@@ -66,7 +69,7 @@ class FoundAgent(TypedDict):
 
 
 class Announced(TypedDict):
-    """An outside agent, and the seconds between its heartbeats."""
+    """A registered external agent, and the interval in seconds at which it must send heartbeats."""
 
     agent: str
     heartbeat_s: float
@@ -78,7 +81,7 @@ class Turns(TypedDict):
 
 
 class TrialView(TypedDict):
-    """The trial of a new version, with the turns of both versions."""
+    """The status of a new version's canary, with the turn counts of the new and the previous version."""
 
     state: Literal["watched", "all", "back", "stays"]
     until_s: float | None

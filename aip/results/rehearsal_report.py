@@ -1,27 +1,31 @@
-"""The differences that a rehearsal has found."""
+"""Result types for the differences that a rehearsal finds between recorded and rehearsed turns."""
 
 from typing import TypedDict
 
 
 class RehearsalChange(TypedDict):
-    """One kind of difference from the record."""
+    """One kind of difference between the rehearsed and the recorded turns."""
 
-    transcripts: list[str]  # Of the turns that have it.
-    noise: int  # Turns of the unchanged sample that have it.
-    beyond_noise: int  # Turns in which noise does not explain it. Thresholds apply to these.
-    lines: list[str]  # Such as `refund: 3 calls are no longer made, 1 is new`.
+    transcripts: list[str]  # The transcript ids of the turns with this difference.
+    noise: int  # The number of turns in the unchanged control sample that also have this difference.
+    # The number of turns whose difference noise does not explain. Thresholds apply to this number.
+    beyond_noise: int
+    lines: list[str]  # Summary lines, such as `refund: 3 calls are no longer made, 1 is new`.
 
 
 class RehearsalReport(TypedDict):
-    """`usage` and `scores` have a value for each side: `recorded` and `rehearsed`, and for the unchanged sample `sample`
-    (its record) and `control`."""
+    """The summary of a rehearsal.
+
+    `usage` and `scores` have a value for each side: `recorded` and `rehearsed`, and for the unchanged sample `sample` (as
+    recorded) and `control` (as run again).
+    """
 
     cases: int
     compared: int
     controls: int  # The size of the unchanged sample.
-    skipped: dict[str, int]  # Turns by reason.
-    # By kind: `blocked`, `actions`, `approvals`, `refusals`, `failures`, `unrecorded`, `wording`, `answers`.
+    skipped: dict[str, int]  # The number of skipped turns, by reason.
+    # The differences by kind: `blocked`, `actions`, `approvals`, `refusals`, `failures`, `unrecorded`, `wording`, `answers`.
     changes: dict[str, RehearsalChange]
-    usage: dict[str, dict[str, int]]  # Sums by unit: `usd_micro`, `tokens`.
-    scores: dict[str, dict[str, float]]  # Means by name.
-    scorer_errors: dict[str, str]  # The first of each scorer.
+    usage: dict[str, dict[str, int]]  # Each side's total usage by unit: `usd_micro`, `tokens`.
+    scores: dict[str, dict[str, float]]  # The mean scores, by name.
+    scorer_errors: dict[str, str]  # The first error that each scorer raised.

@@ -1,4 +1,4 @@
-"""Recorded turns, and what a changed folder made of them."""
+"""Result types that compare recorded turns with their rehearsal under changed code."""
 
 from typing import Any, Literal, NotRequired, TypedDict
 
@@ -10,32 +10,31 @@ class RehearsedCall(TypedDict):
     arguments: Any
     writes: bool
     verdict: Literal["allowed", "approval", "refused"]
-    rule: str  # Behind the verdict, if a rule is.
-    is_on_record: bool  # Whether the recorded turn has an answer to it.
-    is_approximate: bool  # That answer is to a call with other free text.
+    rule: str  # The rule that caused the verdict, if any.
+    is_on_record: bool  # True if the recorded turn has an answer for this call.
+    is_approximate: bool  # True if the recorded answer is for a call whose free text differs.
 
 
 class RehearsalSide(TypedDict):
-    """One course of a turn."""
+    """One execution of a turn: as recorded, as rehearsed, or as a control."""
 
     answer: Any
-    error: dict[str, str] | None  # `code` and `message`.
-    usage: dict[str, int]  # Of its model calls: `tokens`, `usd_micro`.
+    error: dict[str, str] | None  # The error's `code` and `message`.
+    usage: dict[str, int]  # The usage of the turn's model calls: `tokens`, `usd_micro`.
     calls: list[RehearsedCall]
-    blocked: list[str]  # Attempts of its code to act by itself, each with its line.
+    blocked: list[str]  # The code's blocked attempts at direct side effects, each with its source line.
 
 
 class RehearsalCase(TypedDict):
     transcript: str
     agent: str
     prompt: str
-    rating: Any  # As in the transcript's row.
-    skipped: str  # Why it has no `rehearsed`; else empty.
+    rating: Any  # The person's rating of the turn, as in its transcript.
+    skipped: str  # The reason why the turn was not rehearsed, or empty.
     recorded: RehearsalSide
     rehearsed: RehearsalSide | None
-    control: RehearsalSide | None  # The unchanged version once more, for a sample.
-    facts: list[
-        str
-    ]  # The ids, numbers and names in its recorded calls that the turn has from a person or a tool.
-    # For a caller who may count this turn and not read it: those of `rehearsed` and `control`, whose sides have only `usage`.
+    control: RehearsalSide | None  # A rerun with the unchanged version, only for turns in the sample.
+    facts: list[str]  # The ids, numbers and names in the recorded calls that came from a person or a tool.
+    # Present only if the caller may count this turn but not read it: the differences of `rehearsed` and `control`, whose
+    # content is removed.
     differences: NotRequired[dict[str, list[list[Any]]]]

@@ -1,11 +1,11 @@
-"""Runs, with their tasks, events and logs."""
+"""Result types for runs, and for their tasks, events and logs."""
 
 from typing import Any, NotRequired, TypedDict
 
 from . import ErrorView
 from .approvals import TotalRow
 
-RunEvent = dict[str, Any]  # `index`, `event` and `at_s`, with the fields of that kind of event.
+RunEvent = dict[str, Any]  # Has the keys `index`, `event` and `at_s`, plus the fields of that kind of event.
 
 
 class TaskView(TypedDict):
@@ -41,26 +41,26 @@ class GateView(TypedDict):
     expires_at_s: float | None
     default: str | None
     schema: NotRequired[Any]
-    is_unlabelled: NotRequired[bool]  # Its work has seen no labelled data.
-    generation: NotRequired[int]  # After a retry by a person.
-    excluded: NotRequired[str]  # The requester, who may not decide it.
-    doubt: NotRequired[str]  # The id of an effect in doubt, for whose outcome it waits.
+    is_unlabelled: NotRequired[bool]  # True if the gate's work has seen no labelled data.
+    generation: NotRequired[int]  # Present after a person has retried the task.
+    excluded: NotRequired[str]  # The requester, who may not decide this gate.
+    doubt: NotRequired[str]  # The id of the effect in doubt whose outcome the gate waits for.
     for_task: NotRequired[str]
     goes_on: NotRequired[bool]
     agent: NotRequired[str]
     capability: NotRequired[str]
     arguments: NotRequired[Any]
-    rule: NotRequired[str]  # This and the following are as in `ApprovalRow`.
+    rule: NotRequired[str]  # This field and the next five have the same meaning as in `ApprovalRow`.
     condition: NotRequired[str]
     description: NotRequired[str]
     takes: NotRequired[Any]
     correctable: NotRequired[bool]
     totals: NotRequired[list[TotalRow]]
-    event: NotRequired[str]  # The name of an outside event, for which it waits.
+    event: NotRequired[str]  # The name of the external event that the gate waits for.
 
 
 class Spend(TypedDict):
-    """Amounts by unit."""
+    """A run's spent and reserved amounts and its limits, each by budget unit."""
 
     spent: dict[str, int]
     reserved: dict[str, int]
@@ -70,7 +70,7 @@ class Spend(TypedDict):
 class Waiting(TypedDict):
     """Calls that wait for the model or tool server `name`. `reason` is `rate_limit`, `concurrency` or `capacity`.
 
-    With the reason `budget` they wait for what other calls of the plan `name` have reserved.
+    If `reason` is `budget`, they wait for budget that other calls of the plan `name` have reserved.
     """
 
     name: str
@@ -79,7 +79,7 @@ class Waiting(TypedDict):
 
 
 class RunView(TypedDict):
-    """The whole state of a run, without the inputs and results of its tasks. One that has not begun lacks optional keys."""
+    """The complete state of a run, without its tasks' inputs and results. A run that has not started lacks the optional keys."""
 
     run: str
     plan: str
@@ -92,7 +92,7 @@ class RunView(TypedDict):
     critical_path: NotRequired[list[dict[str, Any]]]
     version: NotRequired[int]
     moved_by: NotRequired[str]
-    released_at_s: NotRequired[float]  # Of its last retry, or its release after a restore.
+    released_at_s: NotRequired[float]  # The time of the run's last retry, or of its release after a restore.
     error: NotRequired[ErrorView | None]
     submitted_by: NotRequired[str]
     in_flight: NotRequired[int]
@@ -105,18 +105,17 @@ class RunView(TypedDict):
     is_waiting: NotRequired[bool]
     wakes_at_s: NotRequired[float]
     serves: NotRequired[list[str]]
-    # The `provider` and `model` of each, by its name in the plan.
+    # The `provider` and `model` of each model, by its name in the plan.
     models: NotRequired[dict[str, dict[str, str]]]
     folders: NotRequired[dict[str, str]]  # The addresses of the agents for `knowledge` and `skills`, by name.
-    rehearsal: NotRequired[
-        dict[str, Any]
-    ]  # Digests of `code` and `plan`; `rules_only`, `has_new_rules`, `keeps_policy`, `untried`.
+    # For a rehearsal: the digests `code` and `plan`, and `rules_only`, `has_new_rules`, `keeps_policy`, `untried`.
+    rehearsal: NotRequired[dict[str, Any]]
     slots: NotRequired[Any]
     waiting: NotRequired[list[Waiting]]
 
 
 class RunRow(TypedDict):
-    """A run as lists show it. `project` is "" for the home's own, and None while the run is being submitted."""
+    """A run as lists show it. `project` is "" for the default project, and None while the run is being submitted."""
 
     run: str
     plan: str
@@ -164,7 +163,7 @@ class TaskDetail(TypedDict):
 
 
 class LogLine(TypedDict):
-    """A line that an agent logged or printed. `owner` is the person in whose conversation it did so."""
+    """A line that an agent logged or printed. `owner` is the person whose conversation the agent was serving."""
 
     at: float
     agent: str
@@ -172,13 +171,13 @@ class LogLine(TypedDict):
     level: str
     text: str
     owner: NotRequired[str]
-    person: NotRequired[str]  # For whom a shared agent has worked.
+    person: NotRequired[str]  # The person for whom a shared agent was working.
 
 
 class MadeEffect(TypedDict):
-    """An effect of a task, from the audit log. `unit` is its item, or None if its key does not name one.
+    """An effect of a task, read from the audit log. `unit` is the task's item, or None if the effect's key names no item.
 
-    `state` is `done`, `kept` for later delivery, `raised` after it may have acted, or `unknown`.
+    `state` is `done`, `kept` (stored for later delivery), `raised` (failed, but may have acted), or `unknown`.
     """
 
     task: str
@@ -191,9 +190,9 @@ class MadeEffect(TypedDict):
 
 
 class RetryEffects(TypedDict):
-    """The first 1,000 of the `total` effects that a retry may repeat. `why_not_kept` is "" if it can keep them instead."""
+    """The effects that a retry may repeat: the first 1,000 of `total`. `why_not_kept` is "" if the retry can avoid that."""
 
     effects: list[MadeEffect]
     total: int
     why_not_kept: str
-    keeps_by_default: NotRequired[bool]  # The plan has `aip/v2`, under which only `fresh` repeats an effect.
+    keeps_by_default: NotRequired[bool]  # True for an `aip/v2` plan, where only `fresh` repeats an effect.

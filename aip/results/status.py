@@ -8,7 +8,7 @@ from .platform import ConsensusSummary, ProcessTree
 
 
 class ProcessCost(TypedDict):
-    """A process on the platform's own machine. `ray` marks those of Ray itself."""
+    """The resource usage of a process on the platform's own machine. `ray` is true for Ray's own processes."""
 
     role: str
     pid: int
@@ -19,7 +19,10 @@ class ProcessCost(TypedDict):
 
 
 class Status(TypedDict):
-    """`runs` counts them by state. A gateway shows the optional keys only to admins of the owner's project."""
+    """A platform's status.
+
+    `runs` counts runs by state. A gateway shows the optional keys only to admins of the owner's project.
+    """
 
     platform_id: str
     address: str
@@ -52,7 +55,7 @@ class ProjectStatus(Status):
 
 
 class About(TypedDict):
-    """The versions of a platform behind a gateway, and the holder of the key that asks."""
+    """The versions of a platform behind a gateway, and the identity and rights of the requesting key."""
 
     api: str
     aip: str

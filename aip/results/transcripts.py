@@ -1,4 +1,4 @@
-"""Transcripts of durable work (docs/guides/transcripts.md)."""
+"""Result types for the transcripts of durable work (docs/guides/transcripts.md)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, TypedDict
 
 
 class TranscriptSummary(TypedDict):
-    """It has nothing of what was said."""
+    """The metadata of a transcript, without any prompts, answers or other content."""
 
     id: str
     agent: str
@@ -23,20 +23,22 @@ class TranscriptSummary(TypedDict):
     updated_at_s: float
     kept_until_s: float | None
     children: list[str]
-    duration_s: float | None  # From its start to its end, with all waits. None until it has ended.
+    # The time from start to end, including waits, or None while the work is unfinished.
+    duration_s: float | None
     steps_total: int
     failed_tools: int
     usage: dict[str, int]
-    ungoverned: list[dict[str, Any]]  # Requests past the guard: `what`, `why`, `is_refused` and `at_s`.
+    # The requests that bypassed the guard, each with `what`, `why`, `is_refused` and `at_s`.
+    ungoverned: list[dict[str, Any]]
 
 
 class TranscriptRow(TranscriptSummary):
     readable: bool
-    preview: str  # The beginning of its prompt or arguments; empty unless it is `readable`.
+    preview: str  # The start of the prompt or arguments, or empty if the transcript is not `readable`.
 
 
 class TranscriptPage(TypedDict):
-    """`next` is the `before` of the following page, or None."""
+    """A page of transcripts. `next` is the `before` argument for the next page, or None on the last page."""
 
     transcripts: list[TranscriptRow]
     next: str | None
@@ -45,7 +47,7 @@ class TranscriptPage(TypedDict):
 
 class StepView(TypedDict):
     number: int
-    parent: int | None  # The step in whose function it was made.
+    parent: int | None  # The number of the step whose function made this step, if any.
     kind: str
     name: str
     agent: str
@@ -61,7 +63,7 @@ class StepView(TypedDict):
     request: Any
     continues: dict[str, int] | None
     result: Any
-    typed: Any  # With `whole`: the result with its Python types, where JSON lacks them.
+    typed: Any  # Only with `whole`: the result with the Python types that JSON cannot represent.
     is_stream: bool
     error: dict[str, Any] | None
     usage: dict[str, int] | None
@@ -76,6 +78,7 @@ class TranscriptView(TranscriptSummary):
     error: dict[str, Any] | None
     attempts: list[dict[str, Any]]
     steps: list[StepView]
-    rating: str  # `good` or `bad` for a turn that its person has rated; else empty.
+    rating: str  # `good` or `bad` if the turn's person has rated it, or else empty.
     comment: str
-    trace: str  # `TRACE-PARENT-CONVERSATION`: the ids of its OpenTelemetry trace, of the span above it, and of its chat.
+    # `TRACE-PARENT-CONVERSATION`: the ids of the OpenTelemetry trace, the parent span and the conversation.
+    trace: str

@@ -1,1 +1,1 @@
-"""Deployment: turns a plan's file into running pools, with checks, packing, quotas, idempotency keys and upgrades."""
+"""Turns a plan file into running pools: validation, packing, quotas, idempotency keys and upgrades."""

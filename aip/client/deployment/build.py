@@ -1,8 +1,8 @@
 """Turns a plan into a `RunSpec` for the orchestrator: checks it, packs its code by digest, and groups its agents into pools.
 
-Agents share a pool, and therefore processes, if they share code, environment, isolation, resources and node. The code of a plan
-(the folder beside it) never shares a pool with AIP's own agents (`use: aip.…`: models, tool servers). Only processes of the
-latter resolve secrets.
+Agents share a pool, and therefore processes, if they share code, environment, isolation, resources and node. A plan's code (the
+folder that contains the plan) never shares a pool with AIP's built-in agents (`use: aip.…`: models, tool servers). Only the
+processes of built-in agents resolve secrets.
 
     isolation    capabilities are read     the pool's processes import      the type's class           its configuration
     cell         in a process of its own   the plan's code                  the one in `use:`          `config:`
@@ -12,10 +12,10 @@ latter resolve secrets.
 Code with `isolation: container` is never imported outside a sandbox. A machine that cannot run sandboxes refuses the plan
 (`HostFeatureMissing`).
 
-Modules that only plans with sandboxes or effects need are imported for them, because a person waits for the check of a plan.
+The modules for sandboxes and effects are imported only for plans that need them, because a user waits while a plan is checked.
 
 Agents of one class with different configurations are different types (`writer.3f2a9c01@…`). So are agents of different classes
-with the same name, which is common among agents of frameworks: the first class of a bundle keeps the plain name.
+with the same name, which is common with agent frameworks; the first such class in a bundle keeps the plain name.
 """
 
 from __future__ import annotations
@@ -61,13 +61,12 @@ if TYPE_CHECKING:
     from ...compute.imported_code import ImportedCode
     from ...orchestration.schedules import Schedule
 
-NESTED_MAX = 8  # Levels of plans that run plans. Each level is a process that waits.
-# Two processes and 22 MiB each: about 1 GiB a cell, while 500 plain agents take 100 MB.
+NESTED_MAX = 8  # The maximum depth of plans that run other plans. Each level holds a waiting process.
 LLM_AGENTS = ("aip:LLMAgent", "aip.models:LLMAgent", "aip.models.llm_agent:LLMAgent")
-SANDBOXES_PER_CELL = 50
-IMAGES_PER_CELL = 15  # Five processes and 80 MiB each.
-PASSED_BYTES_MAX = 32 << 10  # The digests of 1,024 plans that have passed their check.
-AIP_FOLDER = Path(__file__).parents[2]  # The package `aip`.
+SANDBOXES_PER_CELL = 50  # Each sandbox takes two processes and 22 MiB, so a full cell takes about 1 GiB.
+IMAGES_PER_CELL = 15  # Each container takes five processes and 80 MiB.
+PASSED_BYTES_MAX = 32 << 10  # Room for the digests of 1,024 plans that have passed their check.
+AIP_FOLDER = Path(__file__).parents[2]  # The folder of the `aip` package.
 RECORDS = "aip.records:Records"
 OFFER = "aip.offers:Offer"
 PUBLISHED_PLAN = "aip.actors.published_plan:PublishedPlan"
@@ -75,12 +74,13 @@ PUBLISHED_PLAN = "aip.actors.published_plan:PublishedPlan"
 AT_CONTROL = agents.MODEL_AGENTS | agents.OUTSIDE | {RECORDS, OFFER, PUBLISHED_PLAN}
 
 Rule = Callable[[Plan], Iterable[Problem]]
-"""Finds what a project's plans may not contain. It is applied before any code of the plan is inspected."""
+"""Returns the problems that a project forbids in its plans. It runs before any code of the plan is inspected."""
 
 Inspect = Callable[[str, list[str], dict[str, Any]], dict[str, Any]]
-"""Reads the manifests of a bundle, by its digest, for some classes in a runtime environment."""
+"""Takes a bundle's digest, a list of classes and a runtime environment, and returns the manifests of the classes."""
 
-IMPORTED: dict[Path, ImportedCode] = {}  # The code of the application in this process, by its data directory.
+# The application code that this process has imported, by data directory.
+IMPORTED: dict[Path, ImportedCode] = {}
 
 _encode = msgspec.msgpack.Encoder().encode
 _ordered = msgspec.msgpack.Encoder(order="deterministic")
@@ -92,7 +92,8 @@ class Code(NamedTuple):
 
     digest: str
     folder: Path | None
-    is_confined: bool = False  # It is to be rehearsed, so not even its import may act.
+    # True for a rehearsal, in which even importing the code must have no side effects.
+    is_confined: bool = False
     environment: Environment | None = None
     setup: Setup | None = None
 
@@ -113,9 +114,9 @@ class Code(NamedTuple):
     def contained_manifests(
         self, home: Home, entries: list[str], image: str = ""
     ) -> dict[str, dict[str, Any]]:
-        """The same for code that only runs in a sandbox, or in a container of an image.
+        """Return the manifests of code that may run only in a sandbox, or in a container of `image`.
 
-        Raises `HostFeatureMissing` and `ImageUnavailable`, even if the manifests are known from before.
+        Raises `HostFeatureMissing` or `ImageUnavailable` even if the manifests are cached.
         """
         if not entries:
             return {}
@@ -139,14 +140,14 @@ class Code(NamedTuple):
         return self.folder
 
     def claim(self, kind: str, use: str) -> bool:
-        """Whether the type's name belongs to this class. The first class that claims a name keeps it, even of two at once."""
+        """Claim a type name for a class, and return whether the class owns the name. The first claim wins, even in a race."""
         if self.folder is None:
             return True  # AIP's own agents have unique names.
-        known = self.folder.with_name(f"{kind}.use")
-        if not known.exists():
+        claim_file = self.folder.with_name(f"{kind}.use")
+        if not claim_file.exists():
             with contextlib.suppress(FileExistsError):
-                write_private(known, use, sync=False)
-        return known.read_text() == use
+                write_private(claim_file, use, sync=False)
+        return claim_file.read_text() == use
 
 
 @cache
@@ -159,9 +160,9 @@ def is_own(use: str) -> bool:
 
 
 def inspect_contained(folder: Path, entries: Sequence[str], image: str = "") -> dict[str, dict[str, Any]]:
-    """The manifest of each entry (`module:Class`), read in a sandbox or a container of the image."""
+    """Return the manifest of each entry (`module:Class`), read inside a sandbox or a container of `image`."""
     with tempfile.TemporaryDirectory(prefix="aip-inspect-") as scratch:
-        _, bundle = pack(folder, Path(scratch))  # Leaves out files that are not part of the code.
+        _, bundle = pack(folder, Path(scratch))  # Packing leaves out files that are not part of the code.
         return _in_sandboxes(bundle, entries, image)
 
 
@@ -172,17 +173,17 @@ def _in_sandboxes(folder: Path, entries: Sequence[str], image: str) -> dict[str,
     from ...compute.working_copy import working_copy
 
     rng = random.Random(os.urandom(16))
-    with working_copy(folder) as whole:
-        return inspect_sandboxed(whole, entries, host_features(), Demand(), rng, image)
+    with working_copy(folder) as copy:
+        return inspect_sandboxed(copy, entries, host_features(), Demand(), rng, image)
 
 
 @contextmanager
 def _storing_code() -> Iterator[None]:
-    """Raise `DiskFull` if the home has no room for a bundle or its manifests."""
+    """Raise `DiskFull` if the data directory has no room for a bundle or its manifests."""
     try:
         yield
     except OSError as error:
-        # Imported late: a submission waits for each import.
+        # This import is deferred because every import delays a submission.
         from ...runtime.journal.disk_space import is_no_room, typed
 
         if is_no_room(error):
@@ -211,23 +212,25 @@ def prepare(
     is_confined: bool = False,
     environment: Environment | None = None,
 ) -> RunSpec:
-    """Check a plan with its code and inputs, and make the spec of a run. Finds every error before a platform is involved.
+    """Check a plan with its code and inputs, and build the spec of a run.
 
-    Without `inputs` the plan is checked, and the spec cannot run. Its agents get pools of the `project`. `rule` is applied to
-    the plan and to each plan that it runs. `density` is the number of agents of a process, if the plan does not set it.
-    Models get the catalogue's prices of now, or keep those of `earlier`: the same run with older code. `bundled` returns
-    the digest and place of the folder's bundle, for a caller that may have stored it already. With `trusted` the code is of a
-    deploy key, and gets its dependencies. With `is_confined` the plan is to be rehearsed: its code is imported only in a
-    sandbox, and its schedules are left out. `environment` is that of the service which schedules the plan.
+    All errors are found before the platform is contacted.
+
+    If `inputs` is None, the plan is only checked and the spec cannot be run. The agents' pools belong to `project`. `rule` is
+    applied to the plan and to each sub-plan. `density` is the number of agents per process, unless the plan sets it. Models get
+    the current catalogue prices, or keep the prices in `earlier`, the spec of the same run with older code. `bundled` returns
+    the digest and path of the folder's bundle, for a caller that may have stored it already. `trusted` is set for code from a
+    deploy key, whose dependencies are installed. `is_confined` is set for a rehearsal: the code is imported only in a sandbox,
+    and schedules are omitted. `environment` is the environment of the service that schedules the plan.
     """
     plan = parse(source, file, DEFAULT_LIMITS)
-    given = {} if inputs is None else resolve_inputs(plan, inputs, Path.cwd())
+    resolved = {} if inputs is None else resolve_inputs(plan, inputs, Path.cwd())
     if inputs is not None:
-        keys_of(plan, given)  # Raises errors of names now, not in the run.
+        keys_of(plan, resolved)  # Raise errors about names here, not during the run.
     now = time.time()
     run = new_id("r", now, random.Random(os.urandom(16)))
     if not bundled and (imported := IMPORTED.get(home.root)) and imported.folder == folder.resolve():
-        bundled = imported.stored  # Its files may have changed since they were imported.
+        bundled = imported.stored  # The files on disk may have changed since they were imported.
     bundle = Code(
         *(bundled() if bundled else pack(folder, home.code, is_whole=bool(submitter or project))), is_confined
     )
@@ -244,22 +247,22 @@ def prepare(
         if problems := _slots_over_budget(plan, spec.demand):
             raise invalid(file, problems)
         templates: list[tuple[bytes, RunSpec | None]] = []
-        same = {"submitter": submitter, "bundled": lambda: (bundle.digest, bundle.root), **owner._asdict()}
-        same["environment"] = bundle.environment
+        common = {"submitter": submitter, "bundled": lambda: (bundle.digest, bundle.root), **owner._asdict()}
+        common["environment"] = bundle.environment
         for declared, values in () if is_confined else plan.schedules:
             name = f"{project}.{plan.name}.{declared.name}".lstrip(".")
             named = msgspec.structs.replace(declared, name=name, created_at=now, project=project)
-            template, named = prepare_schedule(home, folder / declared.plan, values, named, by, **same)
+            template, named = prepare_schedule(home, folder / declared.plan, values, named, by, **common)
             templates.append((_encode(named), template))
         if plan.triggers:
             from .schedule import of_triggers
 
-            templates += [(_encode(one), None) for one in of_triggers(plan, spec, project, by, now)]
+            templates += [(_encode(schedule), None) for schedule in of_triggers(plan, spec, project, by, now)]
     return msgspec.structs.replace(
         spec,
         triggers=plan.triggers,
         schedules=templates,
-        inputs=_encode(given),
+        inputs=_encode(resolved),
         submitted_by=by,
         submitted_at=now,
         idempotency_key=idempotency_key,
@@ -272,11 +275,11 @@ def prepare(
 
 
 class Owner(NamedTuple):
-    """The project that a plan belongs to, and the limits that follow."""
+    """The project that owns a plan, and the limits that apply to the plan as a result."""
 
     project: str
     rule: Rule
-    density: int  # Agents of one process, if the plan does not set it.
+    density: int  # The number of agents per process, unless the plan sets it.
     trusted: Inspect | None = None
 
 
@@ -289,19 +292,19 @@ def prepare_schedule(
     density: int,
     **more: Any,
 ) -> tuple[RunSpec, Schedule]:
-    """The template of a schedule's runs, and the schedule that names it. `more` is passed to `prepare`."""
+    """Return the template for a schedule's runs, and the schedule that refers to it. `more` is passed to `prepare`."""
     from .schedule import check_schedule
 
     source, folder = read_plan(plan_path), plan_path.resolve().parent
-    given, named = check_schedule(plan_path, source, inputs, schedule, by)
-    spec = prepare(home, source, str(plan_path), folder, given, by=by, density=density, **more)
+    resolved, named = check_schedule(plan_path, source, inputs, schedule, by)
+    spec = prepare(home, source, str(plan_path), folder, resolved, by=by, density=density, **more)
     return spec, msgspec.structs.replace(named, template=spec.run)
 
 
 def _admitted(
     home: Home, plan: Plan, file: str, folder: Path, code: Code, rule: Rule, is_local: bool
 ) -> Code:
-    """The code with the environment of a plan that passes the rule. A plan that declares none keeps that of its outer plan."""
+    """Check the plan against `rule`, and return `code` with the plan's environment, or else with that of the outer plan."""
     if refused := list(rule(plan)):
         raise invalid(file, refused)
     path = str(folder / Path(file).name) if is_local else file
@@ -336,7 +339,7 @@ def _spec(
     earlier: RunSpec | None,
     is_local: bool,
 ) -> RunSpec:
-    """The spec of a plan without inputs, with those of the plans that it runs. `outer` are the files of the plans around it."""
+    """Build the spec of a plan and of its sub-plans, without inputs. `outer` holds the files of the enclosing plans."""
     plan, problems = _with_prices(plan, earlier)
     if owner.trusted:
         from .dependencies import with_dependencies
@@ -371,22 +374,26 @@ def _spec(
                 home, run, inner, text, name, folder, code, (*outer, path), owner, before, is_local
             )
     here, root, serves = outer[-1].parent, outer[0].parent, plan.serves
-    if any("folders" in one for one in manifests.values()):
+    if any("folders" in manifest for manifest in manifests.values()):
         from .folders import with_folder_agents
 
         plan, more = with_folder_agents(
             plan, manifests, bundle.root, here.relative_to(root), root if is_local else None
         )
         problems += more
-    knowing = {name: one["workspace"] for name, one in manifests.items() if "workspace" in one}
+    workspace_defaults = {
+        name: manifest["workspace"] for name, manifest in manifests.items() if "workspace" in manifest
+    }
     if users := [
-        name for name, has in knowing.items() if plan.agents[name].config.get("workspace", has) is True
+        name
+        for name, has in workspace_defaults.items()
+        if plan.agents[name].config.get("workspace", has) is True
     ]:
         from .workspace import with_workspace
 
         plan, more = with_workspace(plan, users, manifests)
         problems += [*more, *owner.rule(replace(plan, agents={WORKSPACE: plan.agents[WORKSPACE]}))]
-    if added := {name: one for name, one in plan.agents.items() if name not in manifests}:
+    if added := {name: agent for name, agent in plan.agents.items() if name not in manifests}:
         manifests |= manifests_of(home, replace(plan, agents=added), bundle)
     rules, of_rules = checked_rules(plan, file, bundle.root / here.relative_to(root), bundle.root, manifests)
     if problems := problems + of_rules:
@@ -394,7 +401,8 @@ def _spec(
     if is_local:
         warn_of_unused_rules(plan, file, here)
     packed = Path(bundle.digest, here.relative_to(root))
-    if owner.trusted:  # Its folder is temporary, and a tool server's type must be the same after an update.
+    # The upload folder is temporary, but a tool server's type must stay the same after an update.
+    if owner.trusted:
         here = home.code / "uploaded" / plan.name
     types, pools = _pools(_with_folders(plan, here, packed), run, bundle, manifests, owner.project)
     return RunSpec(
@@ -416,7 +424,7 @@ def _spec(
 
 
 def _check_once(plan: Plan, manifests: Mapping[str, dict[str, Any]]) -> list[Problem]:
-    """`check`, unless this text has passed it with the same manifests and configurations, which have the models' prices."""
+    """Run `check`, unless the same plan text has already passed with the same manifests and configurations (including prices)."""
     configs = [agent.config for agent in plan.agents.values()]
     key = hashlib.sha256(repr((plan.digest, configs, manifests)).encode()).digest()
     if _passed.get(key):
@@ -427,23 +435,27 @@ def _check_once(plan: Plan, manifests: Mapping[str, dict[str, Any]]) -> list[Pro
 
 
 def _with_prices(plan: Plan, earlier: RunSpec | None) -> tuple[Plan, list[Problem]]:
-    """The plan with the prices of its models fixed. A model that is written as it was `earlier` keeps its settings."""
+    """Return the plan with its models' prices pinned. A model that is defined as it was in `earlier` keeps its settings."""
     models = agents.models_of(plan.agents.values())
     if not models:
         return plan, []
     from .model_settings import with_prices
 
-    kept = {}
+    unchanged = {}
     if earlier is not None:
         written = parse(earlier.plan_source, earlier.plan_file, DEFAULT_LIMITS).agents
         configs = {kind: config for use in earlier.pools for kind, config in use.spec.configs.items()}
-        same = (one.name for one in models if one.name in written and written[one.name].config == one.config)
-        kept = {name: configs[earlier.types[name]] for name in same}
-    return with_prices(plan, time.time(), kept)
+        same = (
+            model.name
+            for model in models
+            if model.name in written and written[model.name].config == model.config
+        )
+        unchanged = {name: configs[earlier.types[name]] for name in same}
+    return with_prices(plan, time.time(), unchanged)
 
 
 def _with_folders(plan: Plan, folder: Path, packed: Path) -> Plan:
-    """The plan, in which each tool server that is a program knows the plan's folder, and its copy in the bundle."""
+    """Add the plan's folder and its copy in the bundle to the configuration of each tool server that has a `command`."""
     places = {"folder": str(folder), "packed": str(packed)}
     servers = {
         name: replace(agent, config={**agent.config, **places})
@@ -454,7 +466,7 @@ def _with_folders(plan: Plan, folder: Path, packed: Path) -> Plan:
 
 
 def _unknown_councils(home: Home, plan: Plan, tenant: str) -> list[Problem]:
-    """Gates of councils that do not exist, or of which the plan's project is no member."""
+    """Return a problem for each gate whose council does not exist or does not include the plan's project."""
     problems = []
     for task in plan.tasks.values():
         if task.gate is not None and (name := council_of(task.gate.approvers)):
@@ -468,7 +480,7 @@ def _unknown_councils(home: Home, plan: Plan, tenant: str) -> list[Problem]:
 
 
 def _unknown_connectors(home: Home, plan: Plan) -> list[Problem]:
-    """Grants of connectors that the platform's effects.yaml does not define. Raises `EffectsInvalid` if that file is invalid."""
+    """Return a problem for each granted connector that effects.yaml lacks. Raises `EffectsInvalid` if that file is invalid."""
     if not any(agent.effects for agent in plan.agents.values()):
         return []
     from ...governance.effects.configuration import FILE_NAME, parse_yaml
@@ -478,7 +490,7 @@ def _unknown_connectors(home: Home, plan: Plan) -> list[Problem]:
 
 
 def _misplaced(plan: Plan, code: Code) -> list[Problem]:
-    """Agents that request a kind of node, but run on the control node only."""
+    """Return a problem for each agent that requests a kind of node but can run only on the control node."""
     has_workdir = bool(code.environment and code.environment.workdir)
     return [
         _problem(
@@ -494,7 +506,7 @@ def _misplaced(plan: Plan, code: Code) -> list[Problem]:
 
 
 def _slots_over_budget(plan: Plan, demand: Demand) -> list[Problem]:
-    """A bid for slots that could cost as much as the run's whole budget, which pays for its tasks, too."""
+    """Return a problem if the bid for slots could use up the run's entire budget, which must also pay for the tasks."""
     budget = plan.limits.budget.get(USD_MICRO)
     if demand.bid is None or budget is None:
         return []
@@ -513,25 +525,25 @@ def _slots_over_budget(plan: Plan, demand: Demand) -> list[Problem]:
 
 
 def _not_well_known(plan: Plan) -> list[Problem]:
-    """Agents with well-known addresses that lack their key, or have settings of their own: all plans share them."""
-    found = []
+    """Return a problem for each well-known agent that lacks a key or has its own settings, since all plans share such agents."""
+    problems = []
     for agent in plan.agents.values():
         if agent.use not in WELL_KNOWN.values():
             continue
         plain = replace(_plain(agent.name, agent.use), position=agent.position, key=agent.key)
         if agent.key is None:
             message, hint = f"agents.{agent.name} lacks its key", 'such as key: "${{ inputs.user }}"'
-            found.append(_problem("plan.missing", agent.position, message, hint))
+            problems.append(_problem("plan.missing", agent.position, message, hint))
         elif agent != plain:
             message = f"agents.{agent.name}: all plans share {agent.use}, which takes nothing but use and key"
-            found.append(_problem("plan.value", agent.position, message, "remove the rest"))
-    return found
+            problems.append(_problem("plan.value", agent.position, message, "remove the rest"))
+    return problems
 
 
 def _sub_plan_problem(
     plan: Plan, task: TaskSpec, path: Path, folder: Path, outer: tuple[Path, ...]
 ) -> tuple[str, str] | None:
-    """The message and hint if this task cannot run that plan, else None."""
+    """Return an error message and a hint if the task cannot run the sub-plan at `path`, or else None."""
     if not path.is_relative_to(folder.resolve()):
         return f"{task.plan} is outside {folder}", "move it beside this plan, or below it"
     if not path.is_file():
@@ -560,29 +572,31 @@ def _sub_plan_problem(
 def manifests_of(
     home: Home, plan: Plan, bundle: Code, inspect: Inspect | None = None
 ) -> dict[str, dict[str, Any]]:
-    """The manifest of each agent, by its name in the plan."""
+    """Return the manifest of each agent, by its name in the plan."""
     contained = {(agent.image, agent.use) for agent in plan.agents.values() if is_contained(agent)}
     uses = {agent.use for agent in plan.agents.values() if not is_contained(agent)}
-    # Contained code first: if there is no sandbox for it, no code of the plan may run.
+    # Inspect contained code first: if no sandbox is available, none of the plan's code may run.
     in_sandbox = {
         image: bundle.contained_manifests(home, sorted(use for at, use in contained if at == image), image)
         for image in sorted({image for image, _ in contained})
     }
-    own = sorted(filter(is_own, uses))
-    found = own_code().manifests(home, own) if own else {}
+    builtin = sorted(filter(is_own, uses))
+    manifests = own_code().manifests(home, builtin) if builtin else {}
     for agent in plan.agents.values():
-        if inspect and agent.runtime_env and agent.use not in found:
-            alike = {one.use for one in plan.agents.values() if one.runtime_env == agent.runtime_env}
-            found |= inspect(bundle.digest, sorted(alike - found.keys()), _task_environment(agent, bundle))
-    found |= bundle.manifests(home, sorted(uses - found.keys()))
+        if inspect and agent.runtime_env and agent.use not in manifests:
+            alike = {other.use for other in plan.agents.values() if other.runtime_env == agent.runtime_env}
+            manifests |= inspect(
+                bundle.digest, sorted(alike - manifests.keys()), _task_environment(agent, bundle)
+            )
+    manifests |= bundle.manifests(home, sorted(uses - manifests.keys()))
     return {
-        name: (in_sandbox[agent.image] if is_contained(agent) else found)[agent.use]
+        name: (in_sandbox[agent.image] if is_contained(agent) else manifests)[agent.use]
         for name, agent in plan.agents.items()
     }
 
 
 def _task_environment(agent: AgentSpec, code: Code) -> dict[str, Any]:
-    """Ray's runtime environment for the inspection of an agent. Ray logs it, so it has only references to secrets."""
+    """Return the Ray runtime environment for inspecting an agent. Ray logs it, so it contains only references to secrets."""
     if code.environment is None:
         return dict(agent.runtime_env)
     from ...compute.environment import OF_TASK
@@ -603,7 +617,7 @@ def _problem(code: str, at: Position, message: str, hint: str) -> Problem:
 
 
 def _plain(name: str, use: str, isolation: Isolation = Isolation.CELL) -> AgentSpec:
-    """An agent without settings."""
+    """Return an agent spec with default settings."""
     return AgentSpec(name, use, 1, 1, isolation, None, None, None, {}, Restart(), Position("", 1, 1))
 
 
@@ -613,7 +627,7 @@ def invalid(file: str, problems: list[Problem]) -> PlanInvalid:
 
 
 def read_plan(plan_path: Path) -> bytes:
-    """The text of a plan, up to one byte more than the limit, so that the parser can refuse it."""
+    """Read a plan file, up to one byte over the size limit, so that the parser can reject an oversized plan."""
     try:
         with plan_path.open("rb") as file:
             return file.read(DEFAULT_LIMITS.plan_bytes_max + 1)
@@ -631,14 +645,15 @@ def single(
     like: PoolSpec | None = None,
     image: str = "",
 ) -> tuple[PoolSpec, dict[str, dict[str, Any]]]:
-    """The pool of a single class that is deployed without a plan, and the manifest of its type.
+    """Return the pool and the manifest for a single class that is deployed without a plan.
 
-    `like` is the pool of an older version, whose resources and place it gets.
+    `like` is the pool of an older version, from which the new pool takes its resources and placement.
     """
     if isolation not in list(Isolation):
         raise UsageError(f"isolation={isolation!r}: write one of {', '.join(Isolation)}")
     code = Code(*pack(folder, home.code))
-    # A text equals its member but is not that member, so for "container" the code would be imported outside a sandbox.
+    # Convert to the enum. The string "container" equals its member but fails an `is` test, so the code would be imported
+    # outside a sandbox.
     agent = _plain("", entry, Isolation(isolation))
     if like is not None and like.environment:
         from ...compute.environment import Environment, store_values
@@ -651,7 +666,7 @@ def single(
             environment.workdir,
             environment.scratch_files,
         )
-        if environment.file_secret:  # That of the older version is removed with its bundle.
+        if environment.file_secret:  # The older version's secret is removed together with its bundle.
             values = Environment(file_secret=environment.file_secret).variables(home)
             environment = msgspec.structs.replace(
                 environment, file_secret=store_values(home, code.digest, values)
@@ -683,7 +698,7 @@ def single(
 
 
 def single_own(name: str, use: str, config: Mapping[str, Any]) -> PoolSpec:
-    """The pool of an agent of AIP's own class `use` that is deployed without a plan, as the type `name`."""
+    """Return the pool for AIP's built-in class `use`, deployed without a plan as the type `name`."""
     agent = replace(_plain(name, use), config=config)
     spec = _pool_of(agent, own_code(), "")
     kind = _kind(agent, name, spec.pool, own_code())
@@ -697,7 +712,7 @@ def _pools(
     uses: dict[str, PoolUse] = {}
     for name, agent in plan.agents.items():
         code = own_code() if is_own(agent.use) else bundle
-        # The same for all plans of a folder: they share pools, and a plan shares files with the plans that it runs.
+        # All plans in a folder get the same value, because they share pools, and a plan shares files with its sub-plans.
         together = (
             f"{project}/{bundle.digest[:12]}" if plan.together and code is bundle and not agent.data else ""
         )
@@ -727,7 +742,8 @@ def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
     if not is_contained(agent):
         config = agent.config
         if agent.use == agents.TOOL_SERVER:
-            # An edit beside the plan, or a default that is spelled out, must not part it from its recorded effects.
+            # Editing a file beside the plan, or spelling out a default, must not change the type: the server would lose its
+            # recorded effects.
             config = {
                 key: value
                 for key, value in config.items()
@@ -737,14 +753,14 @@ def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
         kind = f"{base}{configured}@{pool}"
         if code.claim(kind, agent.use):
             return kind
-    # Always for contained code: its manifest is not trusted, and must not give it the type of another class.
+    # Contained code always gets a digest in its name, because its untrusted manifest must not give it another class's type.
     return f"{base}.{_digest([agent.use, agent.config, *filter(None, [agent.image])])[:8]}@{pool}"
 
 
 def _class_and_config(
     agent: AgentSpec, code: Code, manifest: Mapping[str, Any]
 ) -> tuple[str, dict[str, Any]]:
-    """The class that the pool's processes instantiate, and its configuration."""
+    """Return the class that the pool's processes instantiate, and its configuration."""
     if not is_contained(agent):
         return agent.use, dict(agent.config)
     from aip.actors.sandboxed import sandboxed_entry
@@ -756,7 +772,7 @@ def _class_and_config(
 def _pool_of(
     agent: AgentSpec, code: Code, project: str, together: str = "", like: Plan | PoolSpec | None = None
 ) -> PoolSpec:
-    """`like` has the plan's settings for frameworks."""
+    """Return the pool for an agent. `like` supplies the plan's settings for agent frameworks."""
     if agent.use in WELL_KNOWN.values() or (agent.use in SERVED_BY.values() and not is_contained(agent)):
         return well_known_pool(project)
     environment = None if is_contained(agent) else code.environment
@@ -787,18 +803,19 @@ def _pool_of(
 
 
 def _has_plan_rules(agent: AgentSpec, like: Plan | PoolSpec | None) -> bool:
-    """An agent with a `key` is left out, since it also takes calls from outside its plan."""
+    """Return whether the plan's rules apply to the agent. An agent with a `key` is exempt, since it also serves other callers."""
     return isinstance(like, Plan) and agent.key is None and like.rules is not None and like.rules.inline != []
 
 
 def _density(agent: AgentSpec) -> int:
     if not is_contained(agent):
-        return 0  # The platform's default. Its number would be part of the pool's id, and change it with the setting.
+        # 0 means the platform's default. The actual number would make the pool's id change with that setting.
+        return 0
     return IMAGES_PER_CELL if agent.image else SANDBOXES_PER_CELL
 
 
 def _named(code: Code, spec: PoolSpec, project: str) -> PoolSpec:
-    """The pool with its id: the project, if any, and a digest of everything that decides whether two agents share a process."""
+    """Return the spec with its pool id: the project, if any, and a digest of all settings that agents in one process share."""
     bare = msgspec.structs.replace(
         spec, pool="", types={}, code_root="", configs={}, names={}, outside=frozenset()
     )
@@ -811,7 +828,7 @@ def _digest(value: Any) -> str:
 
 
 def _warm(agent: AgentSpec, kind: str, run: str) -> list[str]:
-    """The agents that run from the beginning. One that all runs share is started by its first message."""
+    """Return the addresses of the agents that start with the run. An agent that runs share starts on its first message."""
     replicas = range(agent.replicas_min) if agent.key is None else ()
     return [address_of(kind, run, agent.name, replica) for replica in replicas]
 

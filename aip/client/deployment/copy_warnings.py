@@ -1,4 +1,4 @@
-"""The warnings of a submission about databases and `.env` files, which agents do not share with their project."""
+"""Warns at submission about databases and `.env` files that agents will not see, because they run from a copy of the folder."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from ...orchestration.parse import parse
 from ...orchestration.plan import Isolation, Plan
 from .plan_rules import warn_of_unused_rules
 
-_PAGE_BYTES_MIN = 512  # The size of each database is a multiple of this.
+_PAGE_BYTES_MIN = 512  # The size of a database file is always a multiple of this number.
 _HEADER = re.compile(rb"SQLite format 3\0|.{8}DUCK", re.DOTALL)
-_SUFFIXES = (".db", ".sqlite", ".sqlite3", ".duckdb")  # An empty database has no header.
+# An empty database has no header, so it is recognised by its suffix.
+_SUFFIXES = (".db", ".sqlite", ".sqlite3", ".duckdb")
 
 
 def copy_warnings(plan: Plan, folder: Path, *, is_local: bool = True) -> Iterator[str]:
@@ -58,7 +59,7 @@ def copy_warnings(plan: Plan, folder: Path, *, is_local: bool = True) -> Iterato
 
 
 def warn_of_upload(source: bytes, plan_path: Path) -> None:
-    """Give the warnings for a plan that is sent to another machine."""
+    """Print the warnings for a plan that is uploaded to another machine."""
     with contextlib.suppress(PlanInvalid):  # The recipient reports the plan's problems.
         plan, folder = parse(source, str(plan_path)), plan_path.resolve().parent
         for warning in copy_warnings(plan, folder, is_local=False):
@@ -75,7 +76,7 @@ def is_database(path: Path) -> bool:
 
 
 def _unread_env_files(plan: Plan, folder: Path) -> list[str]:
-    """The `.env` files that the project's code would find, unless the plan names all their variables."""
+    """Return the `.env` files that the project's code would load, unless the plan already names all their variables."""
     from ...base.formats.env_file import NAMES, read_env, read_files
 
     named = set(re.findall(r"secret:(\w+)", repr([agent.config for agent in plan.agents.values()])))

@@ -1,4 +1,4 @@
-"""The demand of a plan on its project's quota."""
+"""Computes how much of its project's quota a plan needs."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from ...orchestration.plan import Plan
 def demand_of(
     plan: Plan, types: Mapping[str, str], pools: Collection[PoolUse], inner: Iterable[Demand], density: int
 ) -> Demand:
-    """The most that a run of this plan can take, with the runs that it starts (`inner`).
+    """Return the maximum resources that a run of this plan can use, including the runs that it starts (`inner`).
 
-    `density`: of pools that do not set it.
+    `density` is the number of agents per process for pools that do not set their own.
     """
     agents_of: Counter[str] = Counter()
     for name, kind in types.items():
@@ -32,10 +32,10 @@ def demand_of(
     all_rooms = SlotUsage()
     all_rooms.add(rooms)
     agents = agents_of.total()
-    for one in inner:
-        all_rooms.add(one.rooms)
-        apart.update(zip(one.apart, one.kinds, strict=True))
-        agents += one.agents
+    for demand in inner:
+        all_rooms.add(demand.rooms)
+        apart.update(zip(demand.apart, demand.kinds, strict=True))
+        agents += demand.agents
     usd = usd_a_day(plan.limits.budget)
     kinds = tuple(apart[pool] for pool in sorted(apart))
     return Demand(agents, all_rooms.slots, usd, all_rooms.pools(), tuple(sorted(apart)), kinds, _bid(plan))
@@ -44,6 +44,6 @@ def demand_of(
 def _bid(plan: Plan) -> SlotBid | None:
     limits = plan.limits
     for kind, usd_micro in limits.slot_price.items():
-        assert limits.deadline_s is not None  # The parser demands it.
+        assert limits.deadline_s is not None  # The parser requires a deadline for a slot price.
         return SlotBid(kind, usd_micro, limits.deadline_s)
     return None

@@ -1,4 +1,4 @@
-"""The dependencies in the pyproject.toml of deployed code, as a runtime environment of Ray."""
+"""Turns the dependencies in the pyproject.toml of deployed code into a Ray runtime environment."""
 
 from __future__ import annotations
 
@@ -17,28 +17,38 @@ from ...base.ids import OWN_CODE
 from ...errors import PlanInvalid
 from ...orchestration.plan import Isolation, Plan
 
-PLATFORM = "agent-infrastructure-platform"  # Never passed to pip: on an index, this name is not ours.
+# Never pass this name to pip: we do not own it on any package index.
+PLATFORM = "agent-infrastructure-platform"
 INSTALLERS = frozenset({"pip", "uv", "conda", "py_executable", "image_uri"})
 
 
 def with_dependencies(plan: Plan, folder: Path) -> Plan:
-    """The plan, in which unsandboxed agents without packages of their own get those of the folder."""
-    own = [one for one in plan.agents.values() if one.isolation is not Isolation.CONTAINER]
-    own = [one for one in own if not one.use.startswith(OWN_CODE) and INSTALLERS.isdisjoint(one.runtime_env)]
-    if not own or not (packages := to_install(folder / "pyproject.toml")):
+    """Return the plan with the folder's dependencies added to each unsandboxed agent that lists no packages itself."""
+    agents = [agent for agent in plan.agents.values() if agent.isolation is not Isolation.CONTAINER]
+    agents = [
+        agent
+        for agent in agents
+        if not agent.use.startswith(OWN_CODE) and INSTALLERS.isdisjoint(agent.runtime_env)
+    ]
+    if not agents or not (packages := to_install(folder / "pyproject.toml")):
         return plan
-    changed = {one.name: replace(one, runtime_env={**one.runtime_env, "pip": packages}) for one in own}
+    changed = {
+        agent.name: replace(agent, runtime_env={**agent.runtime_env, "pip": packages}) for agent in agents
+    }
     return replace(plan, agents={**plan.agents, **changed})
 
 
 def to_install(file: Path) -> list[str]:
-    """All requirements of a project, or none if this Python meets them. Raises `PlanInvalid`."""
+    """Return all of a project's requirements, or an empty list if they are all installed. Raises `PlanInvalid`."""
     try:
-        found = tomllib.loads(file.read_text("utf-8-sig")) if file.is_file() else {}
-        project, sources = found.get("project", {}), found.get("tool", {}).get("uv", {}).get("sources", {})
+        pyproject = tomllib.loads(file.read_text("utf-8-sig")) if file.is_file() else {}
+        project, sources = (
+            pyproject.get("project", {}),
+            pyproject.get("tool", {}).get("uv", {}).get("sources", {}),
+        )
         listed = map(Requirement, _listed_in(project))
-        wanted = [one for one in listed if canonicalize_name(one.name) != PLATFORM]
-        missing = {canonicalize_name(one.name) for one in wanted if not _is_met(one)}
+        wanted = [needed for needed in listed if canonicalize_name(needed.name) != PLATFORM]
+        missing = {canonicalize_name(needed.name) for needed in wanted if not _is_met(needed)}
         if private := missing.intersection(map(canonicalize_name, sources)):
             raise ValueError(f"pip does not read tool.uv.sources, and would fetch another {min(private)}")
     except (ValueError, TypeError, AttributeError, RecursionError, msgspec.ValidationError) as error:
@@ -50,7 +60,7 @@ def to_install(file: Path) -> list[str]:
 
 
 def _listed_in(project: dict[str, Any]) -> list[str]:
-    """The requirements of a `[project]` table. Dynamic ones are known only if the project itself is installed."""
+    """Return the requirements of a `[project]` table. Dynamic requirements are known only if the project is installed."""
     if "dependencies" not in project.get("dynamic", ()):
         return msgspec.convert(project.get("dependencies", []), list[str])
     try:
@@ -60,9 +70,10 @@ def _listed_in(project: dict[str, Any]) -> list[str]:
 
 
 def _is_met(wanted: Requirement, extra: str = "", entered: frozenset[tuple[str, str]] = frozenset()) -> bool:
-    """Whether this Python has the package, from the wanted URL and with the packages of the wanted extras.
+    """Return whether the package is installed, from the required URL and with the packages of the required extras.
 
-    `extra` is the extra that lists the requirement. `entered` holds the extras above it, since extras may name each other.
+    `extra` is the extra that lists the requirement. `entered` holds the extras already visited, because extras may form a
+    cycle.
     """
     if wanted.marker and not wanted.marker.evaluate({"extra": extra}):
         return True
@@ -82,7 +93,7 @@ def _is_met(wanted: Requirement, extra: str = "", entered: frozenset[tuple[str, 
 
 
 def _urls_of(installed: metadata.Distribution) -> set[str]:
-    """The spellings of the URL from which a package was installed, by its direct_url.json (PEP 610)."""
+    """Return the equivalent forms of the URL from which a package was installed, per its direct_url.json (PEP 610)."""
     origin = json.loads(installed.read_text("direct_url.json") or "{}")
     url, vcs = origin.get("url", ""), origin.get("vcs_info")
     fragment = f"#subdirectory={origin['subdirectory']}" if "subdirectory" in origin else ""

@@ -20,7 +20,7 @@ AS_SECRETS = "store each value there with `aip secret set NAME`, and write env: 
 
 
 def stored_environment(home: Home, declared: EnvironmentSpec, folder: Path, digest: str) -> Environment:
-    """Read the files beside a plan, and store their values for its bundle. Raises `PlanInvalid`."""
+    """Build a plan's environment, storing the values of its `env_file` with its bundle. Raises `PlanInvalid`."""
     if declared.files and home.is_replicated:
         raise _refusal(
             declared, "the values of env_file would not reach this platform's replicas", AS_SECRETS
@@ -49,7 +49,7 @@ def stored_environment(home: Home, declared: EnvironmentSpec, folder: Path, dige
 
 
 def refuse_local_files(declared: EnvironmentSpec) -> None:
-    """Raise `PlanInvalid` if a plan that is sent to another machine needs the files of this one."""
+    """Raise `PlanInvalid` if a plan that is sent to another machine depends on local files."""
     if declared.files:
         raise _refusal(declared, "env_file is not sent to a gateway, a project or a cluster", AS_SECRETS)
     if declared.workdir:
@@ -61,7 +61,10 @@ def refuse_local_files(declared: EnvironmentSpec) -> None:
 
 
 def file_values(declared: EnvironmentSpec, folder: Path) -> dict[str, str]:
-    """The variables that come from `env_file`. Raises `PlanInvalid`, since a skipped line would leave a default in force."""
+    """Return the variables from `env_file`.
+
+    An unreadable line raises `PlanInvalid`, since skipping it would silently apply a default.
+    """
     files = read_files([folder / name for name in declared.files or ()])
     if files.problems:
         message = f"env_file: {files.problems[0].replace('skipped', 'unreadable')}"
@@ -80,7 +83,10 @@ def file_values(declared: EnvironmentSpec, folder: Path) -> dict[str, str]:
 
 
 def known_values(declared: EnvironmentSpec, folder: Path, home: Home) -> dict[str, str]:
-    """All variables for the check of a plan. A secret may be missing, since the plan may be for another platform."""
+    """Return the variables with which a plan is checked.
+
+    Missing secrets are skipped, since the plan may be for another platform.
+    """
     values = file_values(declared, folder)
     for name, text in declared.env.items():
         with contextlib.suppress(NotFound):

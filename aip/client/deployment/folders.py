@@ -1,7 +1,7 @@
 """Adds the agents that serve `knowledge` and `skills` to a plan (`aip/agent/folders.py`).
 
-A folder beside the plan is read from the bundle, so each version of a service has its own documents. Any other is read in place,
-but only for a person on this machine, and never on the word of sandboxed code.
+A folder beside the plan is read from the bundle, so each version of a service has its own documents. Any other folder is read
+in place, but only for a plan submitted on this machine, and never because sandboxed code names it.
 """
 
 from __future__ import annotations
@@ -26,23 +26,27 @@ from ...orchestration.plan import AgentSpec, Isolation, Plan, Restart
 def with_folder_agents(
     plan: Plan, manifests: Mapping[str, Mapping[str, Any]], bundle: Path, below: Path, source: Path | None
 ) -> tuple[Plan, list[Problem]]:
-    """`below` is the plan's folder within the bundle. `source` is the bundle's original; None if it came through a gateway."""
+    """Return the plan with an agent for each knowledge or skills folder, and any problems.
+
+    `below` is the plan's folder within the bundle. `source` is the bundle's original folder, or None for an upload to a
+    gateway.
+    """
     agents, problems = dict(plan.agents), []
     for agent, setting, folder in named_folders(plan, manifests):
         name, at, is_of_plan = agent_name(setting, folder), agent.position, setting in agent.config
         is_trusted = is_of_plan or agent.isolation is not Isolation.CONTAINER
         try:
             config = _config(setting, below / folder, bundle, source if is_trusted else None)
-            one = AgentSpec(
+            spec = AgentSpec(
                 name, SERVED_BY[setting], 1, 1, Isolation.CELL, None, None, None, {}, Restart(), at
             )
-            if agents.setdefault(name, replace(one, config=config)).config != config:
+            if agents.setdefault(name, replace(spec, config=config)).config != config:
                 raise UsageError(f"another folder or agent is called {name} too", hint="rename one of them")
         except UsageError as error:
             message = f"agents.{agent.name}: {setting}: {folder[:200]!r}: {error.message}"
             if is_of_plan or name in agents:
                 problems.append(Problem("plan.value", at.file, at.line, at.column, message, error.hint))
-            else:  # The attribute may be the author's own.
+            else:  # Only warn, because the author may use an attribute of this name for something else.
                 warn_once(f"warning: {message}; {error.hint}")
     return replace(plan, agents=agents), problems
 
@@ -62,12 +66,11 @@ def named_folders(
 def _config(setting: str, path: Path, bundle: Path, source: Path | None) -> dict[str, Any]:
     try:
         bundle = bundle.resolve()
-        # An attribute such as `HERE / "handbook"` names the place from which its class was imported.
+        # An attribute such as `HERE / "handbook"` is an absolute path under the folder from which its class was imported.
         packed = Path(os.path.normpath(bundle / str(path).rpartition(f"/{bundle.name}/")[2]))
         if packed.is_relative_to(bundle) and (packed.is_dir() or documents_below(packed)):
-            if (
-                setting == SETTING and packed.is_dir()
-            ):  # Its name is computed, or the bundle is older than the key.
+            # The documents are not encrypted yet if the folder's name is computed, or the bundle predates encryption.
+            if setting == SETTING and packed.is_dir():
                 for warning in seal_documents(bundle, [packed.relative_to(bundle)]).warnings:
                     warn_once(warning)
             original = None if source is None else source / packed.relative_to(bundle)

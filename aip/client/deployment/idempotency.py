@@ -1,13 +1,13 @@
-"""Idempotency keys: a key stands for one submission, with its plans, Python code and inputs.
+"""Idempotency keys for submissions: a key identifies one submission, with its plans, Python code and inputs.
 
     the same submission again          returns the first run, as long as that is kept (docs/operate/retention.md)
     another submission                 raises `KeyReused`, which names what differs
 
-This follows draft-ietf-httpapi-idempotency-key-header-07, 2.4 and 2.7. The draft's 409 for a request that arrives while the
-first one is processed does not occur: both are prepared, the orchestrator accepts one, and both return that run.
+This follows draft-ietf-httpapi-idempotency-key-header-07, 2.4 and 2.7. The draft's 409 for a concurrent request does not occur:
+both submissions are prepared, the orchestrator accepts one, and both return that run.
 
-Submissions are compared by the first run's files, so keys that an earlier AIP stored count as well. Only `.py` files are
-compared: a run often writes its own report beside the plan.
+A submission is compared with the first run's files, so keys stored by an earlier version of AIP work too. Only `.py` files are
+compared, because a run often writes its own report beside the plan.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class KeyReused(UserError):
 
 
 def first_run(home: Home, wanted: RunSpec, run: str) -> str:
-    """The run that the orchestrator returned for a submission. Raises `KeyReused` if another submission made that run."""
+    """Return `run`, the orchestrator's answer to a submission. Raises `KeyReused` if a different submission created that run."""
     if run == wanted.run:
         return run
     try:
@@ -55,7 +55,8 @@ def _differences(home: Home, first: RunSpec, wanted: RunSpec) -> Iterator[str]:
         if before.get(name) != now.get(name):
             yield f"input {name}"
     old, new = _code(home, first), _code(home, wanted)
-    if old == new or first.predecessors:  # A run with predecessors got newer code since.
+    # A run with predecessors has been given newer code since it was submitted.
+    if old == new or first.predecessors:
         return
     for file in sorted(_modules(old) & _modules(new)):
         if (old / file).read_bytes() != (new / file).read_bytes():
@@ -63,13 +64,13 @@ def _differences(home: Home, first: RunSpec, wanted: RunSpec) -> Iterator[str]:
 
 
 def _plans(spec: RunSpec) -> list[bytes]:
-    """The text and the rules of the plan, and of the plans that its tasks run."""
+    """Return the source and the rules of the plan and of its sub-plans."""
     inner = (text for _, plan in sorted(spec.plans.items()) for text in _plans(plan))
     return [spec.plan_source, spec.rules or b"", *inner]
 
 
 def _code(home: Home, spec: RunSpec) -> Path:
-    """The folder of a plan's code. It does not exist if all agents of the plan are AIP's own."""
+    """Return the folder of a plan's code. The folder does not exist if the plan uses only built-in agents."""
     for use in spec.pools:
         contained = (config.get("code_root") for config in use.spec.configs.values())
         for root in filter(None, (use.spec.code_root, *contained)):

@@ -1,4 +1,4 @@
-"""The settings with which a plan's models run: prices that the catalogue adds, refusals, and warnings about written prices."""
+"""Checks the settings of a plan's models: adds catalogue prices, rejects invalid settings, and warns about costs."""
 
 from __future__ import annotations
 
@@ -14,17 +14,18 @@ from ...orchestration.parse import Problem
 from ...orchestration.parse.agents import models_of
 from ...orchestration.plan import AgentSpec, Plan
 
-_EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body"})  # `aip/models/extra_settings.py`
-# Parts of prices that make a bill higher than input and output alone.
+# The settings that `aip/models/extra_settings.py` handles.
+_EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body"})
+# The price components that a vendor bills on top of input and output tokens.
 _DEARER = ("cache_write", "tiers", "request")
 
 
 def with_prices(
     plan: Plan, now_s: float, kept: Mapping[str, Mapping[str, Any]]
 ) -> tuple[Plan, list[Problem]]:
-    """The plan with the catalogue's prices and windows, and a problem for each unknown model and refused setting.
+    """Return the plan with the catalogue's prices and context windows, and a problem for each unknown model or bad setting.
 
-    `kept` has the settings of models whose prices were fixed earlier, by their names in the plan.
+    `kept` maps the names of models whose prices were pinned earlier to their settings.
     """
     agents, problems = dict(plan.agents), []
     for model in models_of(plan.agents.values()):
@@ -36,14 +37,17 @@ def with_prices(
             agents[model.name] = replace(model, config=config)
             problems += _refused(agents[model.name])
             if model.name not in kept:
-                problems += (replace(_problem(model, *one), code="plan.value") for one in _not_taken(config))
+                problems += (
+                    replace(_problem(model, *fault), code="plan.value")
+                    for fault in _unsupported_settings(config)
+                )
     return replace(plan, agents=agents), problems
 
 
 def _refused(model: AgentSpec) -> list[Problem]:
-    """The settings that the model's agent would refuse at its start, beyond their JSON Schema."""
+    """Return a problem if the model's agent would reject its settings at start, for a reason that JSON Schema misses."""
     if not _EXTRA.intersection(model.config):
-        return []  # The import takes most of a second.
+        return []  # Skip the import below, which takes most of a second.
     from pydantic import ValidationError
 
     from ...models.config import ModelConfig
@@ -52,14 +56,17 @@ def _refused(model: AgentSpec) -> list[Problem]:
         ModelConfig.model_validate(model.config)
     except ValidationError as error:
         first = error.errors(include_input=False)[0]
-        said = ": ".join([*map(str, first["loc"]), first["msg"].removeprefix("Value error, ")])
-        fault, _, remedy = said.partition("; ")
+        message = ": ".join([*map(str, first["loc"]), first["msg"].removeprefix("Value error, ")])
+        fault, _, remedy = message.partition("; ")
         return [replace(_problem(model, fault, remedy), code="plan.value")]
     return []
 
 
-def _not_taken(config: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """The settings for which the model's maker refuses every call, each with its cure. Gateways may translate them."""
+def _unsupported_settings(config: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield a message and a hint for each setting that the model's vendor always rejects.
+
+    Models behind a gateway are not checked, because a gateway may translate the settings.
+    """
     if config.get("provider") not in ("anthropic", "openai", "xai"):
         return
     name, reasoning = str(config.get("model")), config.get("reasoning")
@@ -80,7 +87,7 @@ def _not_taken(config: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def unbounded_models(plan: Plan) -> Iterator[Problem]:
-    """Warnings about models whose calls can cost more than any reservation."""
+    """Yield a warning for each model whose calls can cost more than the budget reserved for them."""
     for model in models_of(plan.agents.values()):
         traits = traits_of(str(model.config.get("model")))
         hint = "set a spending limit at the vendor, or use another model"
@@ -99,7 +106,7 @@ def unbounded_models(plan: Plan) -> Iterator[Problem]:
 
 
 def incomplete_prices(plan: Plan, now_s: float) -> Iterator[Problem]:
-    """Warnings about written prices that lack a rate which the vendor bills."""
+    """Yield a warning for each model whose prices in the plan omit a rate that the vendor bills."""
     for model in models_of(plan.agents.values()):
         written = model.config.get("prices")
         if not isinstance(written, Mapping) or not written.get("input"):
@@ -116,11 +123,11 @@ def incomplete_prices(plan: Plan, now_s: float) -> Iterator[Problem]:
 
 
 def unused_prefixes(plan: Plan) -> Iterator[Problem]:
-    """Warnings about a `PROVIDER:NAME` that is sent whole, because it stands beside an address."""
+    """Yield a warning for each model named `PROVIDER:NAME` whose endpoint would receive the prefix as part of the name."""
     for model in models_of(plan.agents.values()):
         name = str(model.config.get("model"))
         prefix = provider_in(name)
-        # `mistral:7b` is a tag of Ollama. Mistral's own names have Mistral, Codestral, Pixtral and the like in them.
+        # `mistral:7b` is an Ollama tag, not a prefix. Mistral's own model names contain "tral" (Mistral, Codestral, Pixtral).
         if prefix and (prefix != "mistral" or "tral" in name[len(prefix) :]):
             hint = f"for a proxy of {prefix}, write provider: {prefix} and model: {name.removeprefix(f'{prefix}:')}"
             yield replace(
@@ -129,7 +136,7 @@ def unused_prefixes(plan: Plan) -> Iterator[Problem]:
 
 
 def _listed(config: Mapping[str, Any], now_s: float) -> Mapping[str, Any]:
-    """The list prices of a model that is named with its provider, or called at a provider's address."""
+    """Return the list prices of a model that names its provider or uses a provider's base URL."""
     address = str(config.get("base_url")).rstrip("/")
     for name, provider in PROVIDERS.items():
         if provider.listed_as and (name == config.get("provider") or provider.base_url == address):

@@ -1,7 +1,8 @@
-"""Keyed agents of AIP's own classes, such as an `LLMAgent`, keep their state when AIP is updated.
+"""Preserves the state of keyed built-in agents, such as an `LLMAgent`, when AIP is updated.
 
-Their type has the digest of AIP's code, so an update makes a new one, and `aip upgrade` moves only the classes of authors. So the
-first plan that has the new type makes it the successor of those that differ in nothing but this code.
+The type of such an agent contains the digest of AIP's code, so an update creates a new type, and `aip upgrade` moves only
+users' classes. The first plan that uses the new type therefore makes it the successor of all types that differ only in AIP's
+code.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
-    """Let the keyed agents of a run that is about to be submitted continue those of earlier versions of AIP."""
+    """Before a run is submitted, make its keyed built-in agents the successors of those from earlier versions of AIP."""
     keyed = list(_keyed(spec))
     if not keyed:
         return
@@ -30,9 +31,9 @@ def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
     for kind, pool in keyed:
         older = [
             other
-            for one in reversed(pools)
-            if _settings(one) == _settings(pool)
-            for other, entry in one.types.items()
+            for declared in reversed(pools)
+            if _settings(declared) == _settings(pool)
+            for other, entry in declared.types.items()
             if other != kind and base_type(other) == base_type(kind) and entry == pool.types[kind]
         ]
         if not any(other in standing for other in older):
@@ -44,7 +45,7 @@ def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
 
 
 def _keyed(spec: RunSpec) -> Iterator[tuple[str, PoolSpec]]:
-    """The types of AIP's own classes whose agents do not start with the run, with their pools."""
+    """Yield the type and pool of each built-in agent that does not start with the run."""
     named = {kind for name, kind in spec.types.items() if not name.startswith(("models.", "tools."))}
     for use in spec.pools:
         for kind, entry in use.spec.types.items():
@@ -58,6 +59,6 @@ def _keyed(spec: RunSpec) -> Iterator[tuple[str, PoolSpec]]:
 
 
 def _settings(pool: PoolSpec) -> PoolSpec:
-    """A pool without its code and its types."""
+    """Return a pool's settings, without its code and its types."""
     project = project_of_pool(pool.pool)
     return msgspec.structs.replace(pool, pool=project, types={}, configs={}, names={}, outside=frozenset())

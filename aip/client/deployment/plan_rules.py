@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from ...governance.policy.plan_rules import PlanRules
     from ...governance.policy.rules_file import RulesFile
 
-BESIDE = ("rules.yaml", "rules.yml")  # A file of such a name must not lie unused beside a plan.
+# A plan must use or explicitly decline a file of such a name in its folder.
+BESIDE = ("rules.yaml", "rules.yml")
 CODE = "plan.rule"
 UNKNOWN_HINT = (
     "correct the name; write a tool of an MCP server as tools.SERVER.TOOL; "
@@ -29,7 +30,7 @@ Manifests = Mapping[str, Mapping[str, Any]]
 
 
 def unused_rules(plan: Plan, file: str, folder: Path) -> list[Problem]:
-    """A rules file in the plan's folder that the plan neither names nor declines with `rules: []`."""
+    """Return a problem for each rules file in the plan's folder that the plan neither names nor declines with `rules: []`."""
     if plan.rules is not None and plan.rules.inline == []:
         return []
     named = os.path.normpath(plan.rules.file) if plan.rules else ""
@@ -48,7 +49,7 @@ def unused_rules(plan: Plan, file: str, folder: Path) -> list[Problem]:
 
 
 def warn_of_unused_rules(plan: Plan, file: str, folder: Path) -> None:
-    """An `aip/v2` plan is refused instead."""
+    """Warn about unused rules files. An `aip/v2` plan gets no warning, because `checked_rules` rejects it."""
     from ...compute.bundle import warn_once
 
     for problem in () if plan.is_explicit else unused_rules(plan, file, folder):
@@ -58,9 +59,9 @@ def warn_of_unused_rules(plan: Plan, file: str, folder: Path) -> None:
 def checked_rules(
     plan: Plan, file: str, folder: Path, root: Path, manifests: Manifests | None
 ) -> tuple[bytes, list[Problem]]:
-    """The encoded `PlanRules` of a plan in `folder`, empty if it has none, and their problems.
+    """Return the encoded `PlanRules` of a plan in `folder` (empty if it has none), and the problems with those rules.
 
-    A file must be within `root`. Without `manifests`, the names of tools are not checked.
+    A rules file must be inside `root`. If `manifests` is None, tool names are not checked.
     """
     problems = unused_rules(plan, file, folder) if plan.is_explicit else []
     if plan.rules is None or plan.rules.inline == []:
@@ -81,7 +82,9 @@ def checked_rules(
 
 
 def rules_to_name(plan: Plan, folder: Path) -> str | list[Any] | None:
-    """The value of `rules` for a plan that moves to `aip/v2`: the file beside it, or `[]` if no plan can have that file."""
+    """Return the `rules` value for a plan that migrates to `aip/v2`: the rules file beside it, or `[]` if a plan cannot use
+    that file.
+    """
     if plan.rules is not None or not (
         name := next((name for name in BESIDE if (folder / name).is_file()), "")
     ):
@@ -120,16 +123,16 @@ def _unknown(
     tools = list[KnownTool]()
     for name, manifest in {**dict(_added_agents(plan, manifests)), **manifests}.items():
         names = name, manifest["type"]
-        known: dict[str, Mapping[str, Any]] = dict(manifest["capabilities"])
+        capabilities: dict[str, Mapping[str, Any]] = dict(manifest["capabilities"])
         allowed = plan.agents[name].config.get("allow") if name.startswith("tools.") else None
         if allowed and not any("*" in tool for tool in allowed):
-            known |= {tool: {} for tool in allowed}
+            capabilities |= {tool: {} for tool in allowed}
         elif manifest[
             "open_ended"
-        ]:  # Only the running agent knows its tools, so each name after its own counts.
-            known |= {tool: {} for tool in _tools_named(rules, name)}
-        known = {tool: {} for tool in runtime_tools if "." not in tool} | known
-        tools += [KnownTool(names, tool, described) for tool, described in known.items()]
+        ]:  # Only the running agent knows its tools, so accept any tool name under the agent's name.
+            capabilities |= {tool: {} for tool in _tools_named(rules, name)}
+        capabilities = {tool: {} for tool in runtime_tools if "." not in tool} | capabilities
+        tools += [KnownTool(names, tool, described) for tool, described in capabilities.items()]
     declared = (tool.rpartition(".") for tool in runtime_tools if "." in tool)
     return unknown_names(
         rules.book(), [*tools, *(KnownTool((agent,), tool, {}) for agent, _, tool in declared)]
@@ -137,7 +140,7 @@ def _unknown(
 
 
 def _added_agents(plan: Plan, manifests: Manifests) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """The agents of folders and of the workspace with their manifests, unless a submission has added them already."""
+    """Yield the name and manifest of each folder agent and of the workspace agent, unless `manifests` already has them."""
     from ...agent.base import manifest
     from ...agent.folders import agent_name
     from .folders import named_folders

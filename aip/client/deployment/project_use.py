@@ -1,4 +1,4 @@
-"""The use of a project's quota, as its files show it."""
+"""Computes a project's quota usage from its files."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ from ...storage import stores
 from ...storage.settings import Home
 from ...storage.stores.store import Quota
 
-FILES_PER_S = 600  # Measured at most, on average: a few percent of a core.
+# The average number of files measured per second is capped at this rate, which costs a few percent of a core.
+FILES_PER_S = 600
 
 
 def use_of(home: Home, tenant: str, now: float) -> Use:
-    """The use of a project by its runs and calls. Agents outside of runs are known to a running platform only."""
+    """Return the usage of a project's runs and calls. Agents outside of runs are omitted: only a running platform knows them."""
     usage, ledger = tally_of(home, tenant), stored_ledger(home)
     usage.of_today = ledger.of_run
     use = usage.use(now, called_usd_micro=sum(ledger.of_calls(project_account(tenant), now)))
@@ -35,19 +36,21 @@ def use_of(home: Home, tenant: str, now: float) -> Use:
 
 
 class StoredBytes:
-    """The stored bytes of projects, for a process that asks at each request.
+    """Measures the bytes that projects store, for a process that needs the figure on every request.
 
-    Each memory has a folder, and each conversation may have a memory: the size of a store with many is used again for a while.
+    Each memory has a folder, and each conversation may have a memory, so the size of a store with many files is cached for a
+    while.
     """
 
     def __init__(self, home: Home, clock: Callable[[], float] = time.monotonic) -> None:
         self._home = home
         self._clock = clock
-        self._remembered: dict[Path, tuple[float, int]] = {}  # By folder: until when, and the bytes.
+        # Maps a folder to its cache expiry time and its size in bytes.
+        self._remembered: dict[Path, tuple[float, int]] = {}
 
     def of(self, tenant: str) -> int:
-        """The size of all files of the project's runs, and of its folders in other stores."""
-        folders = (one.at(self._home, tenant) for one in stores.ALL if one.quota is Quota.FOLDER)
+        """Return the total size of the files of the project's runs and of its folders in other stores."""
+        folders = (store.at(self._home, tenant) for store in stores.ALL if store.quota is Quota.FOLDER)
         return self._of_runs(tenant) + sum(map(self._of_folder, folders))
 
     def _of_runs(self, tenant: str) -> int:
@@ -70,11 +73,11 @@ class StoredBytes:
 
 
 def stored_by(home: Home, tenant: str) -> int:
-    """The size of all files of the project's runs, and of its folders in other stores."""
+    """Return the total size of the files of the project's runs and of its folders in other stores."""
     return StoredBytes(home).of(tenant)
 
 
 def stored_bytes(home: Home, run: str) -> int:
-    """The size of a run's files and of the results that it refers to, even if another run does so too."""
+    """Return the size of a run's files and of the results that it refers to, including results shared with other runs."""
     store = ArtifactStore(home.artifacts)
     return size_of(folder(home, run)) + sum(map(store.size_of, store.held_by(run)))

@@ -1,6 +1,6 @@
-"""Publishes plans: each becomes a type of agents, whose calls are runs of it (`aip.actors.published_plan`).
+"""Publishes a plan as an agent type, so that each call starts a run of the plan (`aip.actors.published_plan`).
 
-A plan is published under its name. Its newest version replaces the one before; runs that have begun go on with theirs.
+A plan is published under its name. A new version replaces the previous one; runs in progress keep their version.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from ...storage.settings import DEFAULT_LIMITS
 from .build import PUBLISHED_PLAN, prepare, read_plan, single_own
 from .upgrade import Platform
 
-NAME_CHARS_MAX = 54  # An agent's type has 63, of which 9 tell versions apart.
+NAME_CHARS_MAX = 54  # An agent type has up to 63 characters, of which 9 identify the version.
 Json = dict[str, Any]
 
 
 def publish(platform: Platform, plan_path: Path, by: str, density: int) -> PublishedRow:
-    """Check a plan, pack its code and publish it. Raises `PlanInvalid`, and `UsageError` where its name is taken."""
+    """Check a plan, pack its code and publish it. Raises `PlanInvalid`, or `UsageError` if its name is taken."""
     home, source = platform.home, read_plan(plan_path)
     plan = parse(source, str(plan_path), DEFAULT_LIMITS)
     if plan.serves:
@@ -39,8 +39,8 @@ def publish(platform: Platform, plan_path: Path, by: str, density: int) -> Publi
         )
     _check_name(plan.name)
     types = _types(platform)
-    taken = [one for one in types if plain_type(one.name) == plan.name and not one.in_plans_only]
-    if any("published" not in one.manifest for one in taken):
+    taken = [record for record in types if plain_type(record.name) == plan.name and not record.in_plans_only]
+    if any("published" not in record.manifest for record in taken):
         raise UsageError(
             f"there is an agent {plan.name!r} already", hint="give the plan another name: metadata.name"
         )
@@ -52,8 +52,8 @@ def publish(platform: Platform, plan_path: Path, by: str, density: int) -> Publi
     pool = single_own(plan.name, PUBLISHED_PLAN, config)
     manifests = dict.fromkeys(pool.types, manifest)
     platform.get(platform.orchestrator.declare_pool(spec=pool, manifests=manifests))
-    for one in taken:
-        _retract(platform, one)
+    for record in taken:
+        _retract(platform, record)
     return _shown(manifest)
 
 
@@ -66,18 +66,18 @@ def _check_name(name: str) -> None:
 
 
 def published(platform: Platform) -> list[PublishedRow]:
-    """The published plans, by name."""
-    return [_shown(one.manifest) for one in sorted(_published(platform), key=lambda one: one.name)]
+    """List the published plans, sorted by name."""
+    return [_shown(kind.manifest) for kind in sorted(_published(platform), key=lambda kind: kind.name)]
 
 
 def unpublish(platform: Platform, name: str) -> PublishedRow:
-    """Withdraw a plan. Runs that have begun go on. Raises `NotFound`."""
-    found = [one for one in _published(platform) if one.manifest["published"]["plan"] == name]
-    if not found:
+    """Withdraw a published plan; runs in progress continue. Raises `NotFound`."""
+    records = [record for record in _published(platform) if record.manifest["published"]["plan"] == name]
+    if not records:
         raise NotFound(f"there is no published plan {name[:80]!r}", hint="see `aip plan published`")
-    for one in found:
-        _retract(platform, one)
-    return _shown(found[-1].manifest)
+    for record in records:
+        _retract(platform, record)
+    return _shown(records[-1].manifest)
 
 
 def _retract(platform: Platform, one: TypeRecord) -> None:
@@ -87,17 +87,17 @@ def _retract(platform: Platform, one: TypeRecord) -> None:
 
 
 def _types(platform: Platform) -> list[TypeRecord]:
-    """The types of the home's own project."""
+    """Return the agent types of the default project."""
     types = platform.get(platform.registry.manifests())
-    return [one for one in types if not project_of(one.name)]
+    return [record for record in types if not project_of(record.name)]
 
 
 def _published(platform: Platform) -> Iterator[TypeRecord]:
-    return (one for one in _types(platform) if "published" in one.manifest)
+    return (record for record in _types(platform) if "published" in record.manifest)
 
 
 def manifest_of(plan: Plan) -> Json:
-    """The plan as an agent with one capability: its inputs are the arguments, its outputs the answer."""
+    """Describe the plan as an agent with one capability, which takes the plan's inputs and returns its outputs."""
     properties = {
         name: spec.schema
         if spec.required or spec.default is None
@@ -135,13 +135,13 @@ def manifest_of(plan: Plan) -> Json:
 
 
 def _shown(manifest: Mapping[str, Any]) -> PublishedRow:
-    [(capability, said)] = manifest["capabilities"].items()
+    [(capability, described)] = manifest["capabilities"].items()
     record = manifest["published"]
     return {
         "plan": record["plan"],
         "tool": capability,
-        "description": said["doc"],
-        "inputs": said["input"],
+        "description": described["doc"],
+        "inputs": described["input"],
         "by": record["by"],
         "at_s": record["at_s"],
     }

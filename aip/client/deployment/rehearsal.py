@@ -1,7 +1,7 @@
-"""Turns the specification of a plan into that of its rehearsal, and reads the cases of one.
+"""Builds the run spec for a plan's rehearsal, and reads the cases of a rehearsal.
 
-The agents of each version get pools of their own, whose cells cannot act (`actors/cell/rehearsal`). The run has a task for
-each such pool, and ids of transcripts as its items. Each outcome is a transcript of the same person and message.
+Each version's agents get separate pools, whose cells cannot cause side effects (`actors/cell/rehearsal`). The run has one task
+per pool, with transcript ids as its items. Each outcome is stored as a transcript of the same person and message.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ from ...runtime.transcripts.transcript import work_id
 from ...storage.settings import DEFAULT_LIMITS, Home
 
 CASES_MAX = 10_000
-AT_ONCE = 16  # Turns. Those that a crash or the budget cuts off ask their model again.
+# The number of turns rehearsed concurrently. A turn cut off by a crash or the budget calls its model again.
+AT_ONCE = 16
 GONE = "its transcript is gone"
 _SIDES = "rehearsed", "control"
 MEMORY_WRITES = ("remember", "relate", "forget", "erase")
@@ -69,9 +70,9 @@ class Options(msgspec.Struct, frozen=True):
 def rehearsal_of(
     home: Home, spec: RunSpec, given: dict[str, Any], viewer: Viewer | None = None, counts: bool = False
 ) -> RunSpec:
-    """Raises `NotFound` if no turn fits, `UsageError` and `BundleRejected`.
+    """Return the spec of a rehearsal of `spec`. Raises `NotFound` if no turn matches, `UsageError` or `BundleRejected`.
 
-    The turns that the viewer may not read are skipped cases, unless they may have `counts` of them.
+    Turns that the viewer may not read become skipped cases, unless `counts` lets the viewer see statistics about them.
     """
     try:
         options = msgspec.convert(given, Options)
@@ -84,32 +85,33 @@ def rehearsal_of(
             f"{spec.plan_file} has `transcripts: off`, and the outcomes of a rehearsal are transcripts",
             hint="write a short time instead, such as `transcripts: 1h`",
         )
-    found = list(islice(_turns(home, spec, options, viewer), options.limit))
-    turns = [one[:3] for one in found if one[3] or counts]
+    matches = list(islice(_turns(home, spec, options, viewer), options.limit))
+    turns = [turn[:3] for turn in matches if turn[3] or counts]
     if not turns:
         raise NotFound(
-            f"no recorded turn of {spec.plan} fits" + (" that this key may read" if found else ""),
-            hint=_grant_hint(spec.project, spec.plan) if found else "see `aip transcript list`",
+            f"no recorded turn of {spec.plan} fits" + (" that this key may read" if matches else ""),
+            hint=_grant_hint(spec.project, spec.plan) if matches else "see `aip transcript list`",
         )
     before = read_spec(home, max(run for _, _, run in turns))
     has_new_rules = config != in_force or spec.rules != before.rules
     rules_only = options.rules_only or (
         has_new_rules and _without_rules(home, spec) == _without_rules(home, before)
     )
-    sample = [] if rules_only else sorted(turns)[: options.noise]  # Ids are hashes.
+    # Ids are hashes, so sorting them gives a random sample.
+    sample = [] if rules_only else sorted(turns)[: options.noise]
     versions, pools, types, items = {}, dict[str, PoolUse](), dict[str, str](), dict[str, list[str]]()
-    for side, version, some in (("control", before, sample), ("rehearsed", spec, turns)):
-        if not some:
+    for side, version, chosen in (("control", before, sample), ("rehearsed", spec, turns)):
+        if not chosen:
             continue
         version = versions[side] = _confined(version, spec.run, side)
         for use in version.pools:
             pool, manifests = (
                 use.spec,
                 {} if use.spec.rehearses else use.manifests,
-            )  # No caller finds its types.
+            )  # Rehearsal pools register no manifests, so no caller can find their types.
             types |= {name: kind for name, kind in version.types.items() if kind in manifests}
             if pool.rehearses and (
-                ids := [id for id, name, _ in some if version.types.get(name) in pool.types]
+                ids := [id for id, name, _ in chosen if version.types.get(name) in pool.types]
             ):
                 task = f"{side}_{len(items)}" if side in items else side
                 types[task], items[task] = REHEARSER_TYPE + pool.pool, ids
@@ -135,14 +137,14 @@ def rehearsal_of(
     view["untried"] += [] if options.allow_side_effects else _changed_programs(tried, before)
     view["allows_side_effects"], unread = (
         options.allow_side_effects,
-        [one[0] for one in found if not (one[3] or counts)],
+        [turn[0] for turn in matches if not (turn[3] or counts)],
     )
     return RunSpec(
         spec.run, source, "rehearsal.yaml", msgspec.msgpack.encode(items), types, list(pools.values()),
         spec.submitted_by, spec.submitted_at, project=spec.project, plan=plan.name, submitter=spec.submitter,
         demand=Demand(len(types) + 1, usd_micro=plan.limits.budget.get("usd_micro")),
         rehearsal=Rehearsal(
-            [one[0] for one in found], versions, config, has_new_rules, rules_only, view, options.allow_side_effects, unread,
+            [turn[0] for turn in matches], versions, config, has_new_rules, rules_only, view, options.allow_side_effects, unread,
             keeps_policy=config == in_force,
         ),
     )  # fmt: skip
@@ -153,17 +155,17 @@ def _grant_hint(project: str, plan: str) -> str:
 
 
 def _budget(plan: Plan, given: dict[str, int | float]) -> dict[str, int | float]:
-    """The given limits, and for each other unit the plan's strictest one that is not of a single person."""
-    found: dict[str, int | float] = {}
+    """Return the given limits plus, for every other unit, the plan's strictest limit that is not per person."""
+    limits: dict[str, int | float] = {}
     for name, amount in plan.limits.budget.items():
         period, _, unit = name.rpartition(".")
         if period in ("", PER_DAY, PER_MONTH) and unit_name(unit) not in map(unit_name, given):
-            found[unit] = min(amount, found.get(unit, amount))
-    return found | given
+            limits[unit] = min(amount, limits.get(unit, amount))
+    return limits | given
 
 
 def _changed_programs(plan: Plan, before: RunSpec) -> list[str]:
-    """The tool servers whose recorded tools may not be theirs any more."""
+    """List the changes to tool servers after which their recorded tools may be out of date."""
     old = agents.programs_of(parse(before.plan_source, before.plan_file).agents.values())
     return [
         f"the {key} of {name}"
@@ -184,7 +186,7 @@ def _refuse_unpriced(pools: Iterable[PoolUse]) -> None:
 
 
 def _policies(home: Home, spec: RunSpec, plan: Plan) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The configuration of the policy that judges rehearsed calls, and that in force."""
+    """Return the policy configuration that judges rehearsed calls, and the configuration of the active policy."""
     active = rollout.active_bundle(home)
     config = in_force = config_of(active.data) if active else {}
     files = (home.code / spec.bundle / name for name in RULES_FILES if name != _rules_file(plan))
@@ -211,25 +213,27 @@ def _untried(
     in_force: dict[str, Any],
     turns: Iterator[str],
 ) -> list[str]:
-    """The changes of the policy of which these turns prove nothing: rules that none of their own calls meets, and settings."""
+    """List the policy changes that these turns do not exercise: changed rules that match none of their calls, and changed
+    settings.
+    """
     new, old = (
-        {(repr(replace(one, name="", file="", line=0)), one.capability) for one in book.rules}
+        {(repr(replace(rule, name="", file="", line=0)), rule.capability) for rule in book.rules}
         for book in (_book(config, spec), _book(in_force, before))
     )
     left, reader = {pattern for _, patterns in new ^ old for pattern in patterns}, transcript_reader(home)
     while left and (id := next(turns, "")):
         if log := reader.log(id):
-            calls = {(one.agent, one.capability) for one in RecordedTurn(log).calls.values() if one.agent}
-            for agent, asked in (*calls, (agent_name(log.work.agent), log.work.capability)):
+            calls = {(call.agent, call.capability) for call in RecordedTurn(log).calls.values() if call.agent}
+            for agent, capability in (*calls, (agent_name(log.work.agent), log.work.capability)):
                 names = agent, f"{spec.plan}.{agent}", plain_type(spec.types.get(agent, agent))
-                left = {one for one in left if not restricts([one], names, asked)}
+                left = {pattern for pattern in left if not restricts([pattern], names, capability)}
     others = {key for key in config | in_force if config.get(key) != in_force.get(key)} - {
         RULES,
         UNTRUSTED_TEXT,
     }
     return [
-        *(f"the rule on {one}" for one in sorted(left)),
-        *(f"the setting {one}" for one in sorted(others)),
+        *(f"the rule on {pattern}" for pattern in sorted(left)),
+        *(f"the setting {key}" for key in sorted(others)),
     ]
 
 
@@ -238,7 +242,7 @@ def _without_rules(home: Home, spec: RunSpec) -> object:
     if not spec.bundle or not folder.is_dir():
         return None
     left_out = {*RULES_FILES, _rules_file(parse(spec.plan_source, spec.plan_file)), Path(spec.plan_file).name}
-    files = [one for one in files_of(folder) if str(one) not in left_out]
+    files = [file for file in files_of(folder) if str(file) not in left_out]
     plan = read(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).plain() | {"rules": None}
     documents = read_documents(folder)
     return plan, digest_of(folder, sorted({*files, *map(Path, documents)}), documents)
@@ -247,7 +251,7 @@ def _without_rules(home: Home, spec: RunSpec) -> object:
 def _turns(
     home: Home, spec: RunSpec, options: Options, viewer: Viewer | None
 ) -> Iterator[tuple[str, str, str, bool]]:
-    """Id, agent and run of the plan's ended turns, the latest first, and whether the viewer may read each."""
+    """Yield the plan's finished turns, latest first, as (id, agent, run, whether the viewer may read the turn)."""
 
     @cache
     def is_of_plan(run: str) -> bool:
@@ -262,7 +266,7 @@ def _turns(
     before: str | None = ""
     while before is not None:
         page = reader.transcripts(agent=agent, rating=options.rating, limit=LISTED_MAX, before=before)
-        rows = [one for one in page["transcripts"] if one["updated_at_s"] >= earliest_s]
+        rows = [row for row in page["transcripts"] if row["updated_at_s"] >= earliest_s]
         for row in rows:
             is_turn = row["capability"] in ("ask", "ask_stream") and row["steps_total"]
             if is_turn and row["state"] in ("succeeded", "failed") and is_of_plan(row["run"]):
@@ -272,7 +276,7 @@ def _turns(
 
 
 def _confined(spec: RunSpec, run: str, side: str) -> RunSpec:
-    """A version whose agents have moved to pools of the rehearsal. Models, tool servers and folders stay."""
+    """Return the spec with its agents moved to rehearsal pools. Models, tool servers and folder agents are not moved."""
     shared, moved, pools = {*agents.MODEL_AGENTS, *agents.OUTSIDE, *SERVED_BY.values()}, dict[str, str](), []
     for use in spec.pools:
         old = use.spec
@@ -283,12 +287,12 @@ def _confined(spec: RunSpec, run: str, side: str) -> RunSpec:
             if entry not in shared and not is_well_known(kind)
         }
         moved |= kinds
-        if staying := {kind: one for kind, one in use.manifests.items() if kind not in kinds}:
+        if staying := {kind: manifest for kind, manifest in use.manifests.items() if kind not in kinds}:
             pools.append(PoolUse(old.without(kinds.keys()), staying))
         if kinds:
             parts: Any = old.types, old.configs, old.names, use.manifests
             types, configs, names, manifests = (
-                {kinds[kind]: one[kind] for kind in kinds if kind in one} for one in parts
+                {kinds[kind]: part[kind] for kind in kinds if kind in part} for part in parts
             )
             new = replace(old, pool=pool, types=types, configs=configs, names=names, rehearses=(run, side))
             pools.append(
@@ -299,7 +303,7 @@ def _confined(spec: RunSpec, run: str, side: str) -> RunSpec:
 
 
 def _plan(name: str, tasks: list[str], budget: dict[str, Any]) -> bytes:
-    each = {"capability": "rehearse", "with": {"transcript": "${{ item }}"}, "allow_failures": "100%"}
+    common = {"capability": "rehearse", "with": {"transcript": "${{ item }}"}, "allow_failures": "100%"}
     plan = {
         "apiVersion": "aip/v1",
         "kind": "Plan",
@@ -307,7 +311,7 @@ def _plan(name: str, tasks: list[str], budget: dict[str, Any]) -> bytes:
         "inputs": {task: {"type": "array"} for task in tasks},
         "limits": {"concurrency": AT_ONCE, **({"budget": budget} if budget else {})},
         "agents": {task: {"use": REHEARSER} for task in tasks},
-        "tasks": {task: {"agent": task, "for_each": f"${{{{ inputs.{task} }}}}", **each} for task in tasks},
+        "tasks": {task: {"agent": task, "for_each": f"${{{{ inputs.{task} }}}}", **common} for task in tasks},
     }
     return json.dumps(plan, indent=2).encode()
 
@@ -315,18 +319,23 @@ def _plan(name: str, tasks: list[str], budget: dict[str, Any]) -> bytes:
 def cases_of(
     home: Home, run: str, viewer: Viewer | None = None, counts: Callable[[str], bool] = lambda _: False
 ) -> Iterator[RehearsalCase]:
-    """The cases as far as the run has come. This needs no platform.
+    """Yield the cases of a rehearsal, with the outcomes recorded so far. This works without a running platform.
 
-    `counts` says of a plan whether the viewer gets the differences of the turns that they may not read.
+    `counts` returns, for a plan's name, whether the viewer may see the differences of turns that the viewer may not read.
     """
     if (rehearsal := (spec := read_spec(home, run)).rehearsal) is None:
         raise UsageError(f"{run} is not a rehearsal", hint="start one: aip rehearse FOLDER")
     reader, book = transcript_reader(home), _book(rehearsal.config, rehearsal.versions["rehearsed"])
-    manifests = [one.manifests() for one in rehearsal.versions.values()]
+    manifests = [version.manifests() for version in rehearsal.versions.values()]
 
     def shown(call: Call) -> RehearsedCall:
-        known = [one.get(call.agent, {}).get("capabilities", {}).get(call.capability) for one in manifests]
-        writes = not any(known) or any(one and (one.get("effect") or one.get("approval")) for one in known)
+        entries = [
+            agents_of.get(call.agent, {}).get("capabilities", {}).get(call.capability)
+            for agents_of in manifests
+        ]
+        writes = not any(entries) or any(
+            entry and (entry.get("effect") or entry.get("approval")) for entry in entries
+        )
         writes = call.capability in MEMORY_WRITES if call.kind == "memory" else writes or call.kind != "call"
         return {
             "capability": f"{call.agent}.{call.capability}"
@@ -341,8 +350,10 @@ def cases_of(
         }
 
     def side(course: Course) -> RehearsalSide:
-        # An agent with `memory.recall` remembers each answer, which is compared anyway.
-        calls = [shown(one) for one in course.calls if one.kind != "memory" or "session" not in one.arguments]
+        # Omit the memory write that an agent with `memory.recall` makes for each answer, since the answer is compared anyway.
+        calls = [
+            shown(call) for call in course.calls if call.kind != "memory" or "session" not in call.arguments
+        ]
         return {
             "answer": course.answer,
             "error": course.error,
@@ -373,7 +384,7 @@ def cases_of(
             turn, agent = RecordedTurn(log), agent_name(log.work.agent)
             case["agent"], case["prompt"] = agent, str(turn.arguments.get("prompt", ""))
             case["recorded"], case["rating"] = side(turn.course()), reader.rating_of(log.work)[0]
-            (case["rehearsed"], why), (case["control"], _) = (outcome(id, one, is_read) for one in _SIDES)
+            (case["rehearsed"], why), (case["control"], _) = (outcome(id, name, is_read) for name in _SIDES)
             case["skipped"] = why if agent in manifests[-1] else f"the plan has no agent {agent}"
             case["facts"] = sorted(turn.facts)
             case = case if is_read else _without_content(case)
@@ -391,12 +402,14 @@ def _without_content(case: RehearsalCase) -> RehearsalCase:
         }
 
     rehearsed, control = case["rehearsed"], case["control"]
-    found = {
-        name: [list(one) for one in differences(case["recorded"], side, case["facts"])] if side else []
+    by_side = {
+        name: [list(difference) for difference in differences(case["recorded"], side, case["facts"])]
+        if side
+        else []
         for name, side in zip(_SIDES, (rehearsed, control), strict=True)
     }
     return RehearsalCase(
         transcript=case["transcript"], agent=case["agent"], prompt="", rating="", skipped=case["skipped"], facts=[],
         recorded=bare(case["recorded"]), rehearsed=rehearsed and bare(rehearsed), control=control and bare(control),
-        differences=found,
+        differences=by_side,
     )  # fmt: skip

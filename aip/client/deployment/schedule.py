@@ -1,4 +1,4 @@
-"""Checks the schedules and triggers of a plan when they are made (`build.prepare_schedule`)."""
+"""Validates a plan's schedules and triggers when they are created (`build.prepare_schedule`)."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ Inputs = Mapping[str, Any]
 def check_schedule(
     plan_path: Path, source: bytes, inputs: Inputs, schedule: Schedule, by: str
 ) -> tuple[Inputs, Schedule]:
-    """The inputs of the template of a schedule's runs, and the schedule with its names. Raises `UsageError`.
+    """Validate a schedule, and return the inputs for its run template and the schedule with its names set. Raises `UsageError`.
 
-    The schedule fills the input `scheduled_at` of each run; here it gets a time of the right form, so that all inputs can be
+    The schedule sets the `scheduled_at` input of each run. The template gets a placeholder time, so that all inputs can be
     checked.
     """
     plan = parse(source, str(plan_path), DEFAULT_LIMITS)
@@ -34,31 +34,39 @@ def check_schedule(
             f"{plan.name} has no tasks to run at set times",
             hint=f"others call its agents: aip submit {plan_path}",
         )
-    given = dict(inputs)
+    values = dict(inputs)
     if SCHEDULED_AT in plan.inputs:
-        if SCHEDULED_AT in given:
+        if SCHEDULED_AT in values:
             raise UsageError(f"the schedule sets the input {SCHEDULED_AT} itself", hint="leave it out")
         if plan.inputs[SCHEDULED_AT].schema.get("type") != "string":
             raise UsageError(f"inputs.{SCHEDULED_AT} is not a string", hint="declare it as {type: string}")
-        given[SCHEDULED_AT] = stamp(int(schedule.created_at), schedule.timezone)
+        values[SCHEDULED_AT] = stamp(int(schedule.created_at), schedule.timezone)
     named = msgspec.structs.replace(schedule, name=schedule.name or plan.name.lower(), plan=plan.name, by=by)
-    return given, checked(named)
+    return values, checked(named)
 
 
 def of_triggers(plan: Plan, spec: RunSpec, project: str, by: str, now: float) -> Iterator[Schedule]:
-    """Check that each trigger fits its agent, and give the schedules of those with `cron`. Raises `UsageError`."""
-    for one in msgspec.convert(plan.triggers, list[Trigger]):
+    """Check each trigger against its agent, and yield a schedule for each trigger that has `cron`. Raises `UsageError`."""
+    for trigger in msgspec.convert(plan.triggers, list[Trigger]):
         try:
-            if not one.delivers:
-                one.call(spec.manifests()[one.agent], {})
-            if any(one.name == other.name for other, _ in plan.schedules):
+            if not trigger.delivers:
+                trigger.call(spec.manifests()[trigger.agent], {})
+            if any(trigger.name == other.name for other, _ in plan.schedules):
                 raise UsageError("a schedule has the same name", hint="rename one of them")
         except AIPError as error:
-            raise UsageError(f"triggers.{one.name}: {error.message}", hint=error.hint) from None
-        if one.cron:
-            name = f"{project}.{plan.name}.{one.name}".lstrip(".")
+            raise UsageError(f"triggers.{trigger.name}: {error.message}", hint=error.hint) from None
+        if trigger.cron:
+            name = f"{project}.{plan.name}.{trigger.name}".lstrip(".")
             yield checked(
                 Schedule(
-                    name, one.cron, now, "", plan.name, by, one.timezone, project=project, trigger=one.name
+                    name,
+                    trigger.cron,
+                    now,
+                    "",
+                    plan.name,
+                    by,
+                    trigger.timezone,
+                    project=project,
+                    trigger=trigger.name,
                 )
             )

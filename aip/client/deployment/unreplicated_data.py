@@ -1,4 +1,4 @@
-"""The warning for a plan with `data:` on a home with replicas, which do not hold agents' own files."""
+"""Warns about a plan that uses `data:` in a replicated data directory, because replicas do not copy agents' own files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def data_warnings(home: Home, spec: RunSpec) -> list[str]:
-    """One warning for each data folder of a run, also of the plans that it runs or schedules."""
+    """Return a warning for each data folder of a run, including those of the plans that it runs or schedules."""
     return [
         f"`data: {name}` is not replicated, so the folder is empty when another node becomes the head; "
         "keep these files in a database server, or run `aip backup` regularly"

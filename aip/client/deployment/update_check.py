@@ -1,4 +1,4 @@
-"""Plays the waiting work of a service back with the code of its update, before the platform gets that update.
+"""Replays a service's waiting work against the code of an update, before the update is submitted to the platform.
 
     with the new code    with the running code    the update
     it reaches its wait                           goes on
@@ -28,7 +28,8 @@ from ...runtime.transcripts.transcript import StepsDiverged
 from ...storage.settings import Home
 
 PROGRAM = "aip.cli.run.replay.waiting"
-PLAYBACK_S_MAX = 120.0  # The work that one version has not played by then is counted in a warning.
+# The time limit for replaying with one version. Work not replayed by then is reported in a warning.
+PLAYBACK_S_MAX = 120.0
 SEARCH_S_MAX = 30.0
 NAMED_MAX = 5
 
@@ -41,7 +42,10 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """`code` is that of the error that has ended a playback. A `message` without one says what was not checked."""
+    """The result of replaying one piece of work.
+
+    `code` is the code of the error that ended the replay; a `message` without a code explains why the work was not checked.
+    """
 
     work: str
     code: str = ""
@@ -49,13 +53,13 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def check_update(home: Home, update: RunSpec) -> list[str]:
-    """Return warnings. Raises `StepsDiverged` for an update under `aip/v2` that would stop work which waits."""
+    """Check an update and return warnings. Raises `StepsDiverged` if an `aip/v2` update would break waiting work."""
     if not parse(update.plan_source, update.plan_file).is_explicit or not (run := _service(home, update)):
         return []
-    works, is_whole = _waiting(home, run)
+    works, is_complete = _waiting(home, run)
     warnings = (
         []
-        if is_whole
+        if is_complete
         else [f"only the latest transcripts of {update.plan} were searched for work that waits"]
     )
     new = _played(home, run, update, list(works)) if works else {}
@@ -77,14 +81,14 @@ def check_update(home: Home, update: RunSpec) -> list[str]:
 
 
 def _service(home: Home, update: RunSpec) -> str:
-    """The run of the service that this update is for; "" if there is none."""
+    """Return the id of the running service that this update is for, or "" if there is none."""
     rows = (row for row in RunIndex(home).rows() if row["finished_at_s"] is None)
     runs = (row["run"] for row in rows if (row["project"], row["plan"]) == (update.project, update.plan))
     return next((run for run in runs if read_spec(home, run).serves), "")
 
 
 def _waiting(home: Home, run: str) -> tuple[dict[str, str], bool]:
-    """The agent and capability of each work that waits, by its id, and whether all transcripts were looked at."""
+    """Return the agent and capability of each piece of waiting work by its id, and whether all transcripts were searched."""
     reader, until_s, works = transcript_reader(home), time.monotonic() + SEARCH_S_MAX, dict[str, str]()
     before: str | None = ""
     while before is not None and time.monotonic() < until_s:

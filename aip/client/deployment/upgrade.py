@@ -1,4 +1,4 @@
-"""New code for agents and runs that exist already: `aip upgrade`, and `aip resume` or `aip retry` with `--code current`.
+"""Gives new code to existing agents and runs: `aip upgrade`, and `aip resume` or `aip retry` with `--code current`.
 
 **Agents outside of runs** move to the new version of their class with their checkpoints (semantics A6), in three steps:
 
@@ -9,9 +9,9 @@
 One of the two versions is always in charge. An upgrade that stops half-way is completed by running it again: before step 2 no
 name leads to the new version, and from then on the shard redirects requests for an old one.
 
-With a *share* below 100 % the new version is on trial. It gets the agents that `aip/runtime/state/succession.py` chooses, names
-without a digest go on meaning the old one, and the shard redirects requests for either version. The way *back* has the steps of
-an upgrade, in the other direction. It needs no code: both versions are deployed.
+With a *share* below 100 %, the new version is a canary. It gets the agents that `aip/runtime/state/succession.py` chooses,
+names without a digest still resolve to the old version, and the shard redirects requests for either version. A *rollback*
+performs the steps of an upgrade in the other direction. It needs no code, because both versions are deployed.
 
 **A run** keeps its plan, for which its journal was written, and by default its code. `with_current_code` prepares its agents
 again from the plan's folder (semantics A6″). Finished tasks stay finished, and agents keep their checkpoints and the record of
@@ -54,14 +54,14 @@ from ...runtime.state.succession import ALL
 from ...storage.settings import DEFAULT_LIMITS, Home
 from .build import invalid, prepare, read_plan, single
 
-# On a cluster a cell may have to wait for a machine; the old version serves meanwhile.
+# On a cluster, a new cell may have to wait for a machine. The old version keeps serving meanwhile.
 START_WITHIN_S = 120.0
 POLL_EVERY_S = 0.2
-WATCHED_SHARE = 10  # Percent, if only a watch is asked for.
-IDLE_GONE_S = 1.0  # Idle agents have moved by then; those that are left are in a turn.
-EDITS_NAMED_MAX = 10  # In one error.
+WATCHED_SHARE = 10  # The canary's share in percent, if a watch is requested without a share.
+IDLE_GONE_S = 1.0  # Idle agents move within this time, so any agent that remains is in a turn.
+EDITS_NAMED_MAX = 10  # The most edited keys that one error message lists.
 ENDING = frozenset({RunState.COMPENSATING, RunState.CLOSING})
-# Of a JSON Schema: they do not change what is valid.
+# The JSON Schema keywords that do not affect validation.
 ANNOTATIONS = ("title", "description", "default", "examples")
 
 Json = dict[str, Any]
@@ -98,7 +98,7 @@ class Version(NamedTuple):
 
 
 class WatchFor(NamedTuple):
-    """How long a new version on trial is watched, and whether its way back leads to the states from before."""
+    """How long a canary is watched, and whether a rollback restores the agents' states from before the upgrade."""
 
     duration_s: float
     before: bool = False
@@ -115,12 +115,13 @@ def upgrade(
     project: str = "",
     by: str = "",
 ) -> list[UpgradeRow]:
-    """Upgrade the agents of one class (`module:Class`), or of every class of the folder; a row for each class.
+    """Upgrade the agents of one class (`module:Class`), or of every class in the folder. Return one row per class.
 
-    They are those of the home's own project, or of another one. `share` is the percentage of the agents that the new version gets
-    at first, and `watch` lets its turns decide on the others (`aip/runtime/state/trial.py`). `by` is the person who does it.
+    The agents belong to `project`, or to the default project. `share` is the percentage of agents that the new version gets at
+    first. With `watch`, the outcomes of its turns decide whether it gets the rest (`aip/runtime/state/trial.py`). `by` is the
+    person who requests the upgrade.
 
-    Raises `NotFound` if none of the classes is deployed, and `UsageError` while another version of one is on trial.
+    Raises `NotFound` if none of the classes is deployed, and `UsageError` if a class already has a canary of another version.
     """
     if not 1 <= share <= ALL:
         raise UsageError(f"{share} % is not a valid share of the agents", hint="give 1 to 100")
@@ -133,8 +134,8 @@ def upgrade(
     entries = [entry] if entry else _deployed_entries(platform, folder, pools)
     # All versions are prepared before the first upgrade, so that an error in one changes nothing.
     standing = platform.get(platform.shard.standing())
-    versions = [_version(platform.home, folder, one, pools, project, standing) for one in entries]
-    charges = [platform.get(platform.shard.versions(one.kind, one.older, share)) for one in versions]
+    versions = [_version(platform.home, folder, name, pools, project, standing) for name in entries]
+    charges = [platform.get(platform.shard.versions(new.kind, new.older, share)) for new in versions]
     rows = [
         _upgrade(platform, version, charge, pools, share, watch, by)
         for version, charge in zip(versions, charges, strict=True)
@@ -153,31 +154,31 @@ def take_back(
     project: str = "",
     by: str = "",
 ) -> list[UpgradeRow]:
-    """Take back the last upgrade of one class, or of every class of the folder that had one; a row for each.
+    """Roll back the last upgrade of one class, or of every upgraded class in the folder. Return one row per class.
 
-    The agents keep the state that they have now, or get the one from `before` the upgrade. Raises `NotFound` if there is nothing
-    to go back to.
+    The agents keep their current state or, if `before` is set, get their state from before the upgrade. Raises `NotFound` if
+    there is no version to roll back to.
     """
     pools = _pools_of(platform, project)
     upgrades = platform.get(platform.shard.upgrades())
-    found = {
+    previous = {
         kind: upgrades[kind].before
         for pool in pools
-        for kind, one in _entries(pool).items()
-        if kind in upgrades and (one == entry if entry else _is_in(folder, one))
+        for kind, use in _entries(pool).items()
+        if kind in upgrades and (use == entry if entry else _is_in(folder, use))
     }
-    if not found:
+    if not previous:
         raise NotFound(
             f"{entry or folder} has no upgrade that could be rolled back",
             hint="an upgrade is final a day after all agents have moved: upgrade with the older code instead",
         )
-    rows = [_take_back(platform, pools, new, old, before, by) for new, old in found.items()]
+    rows = [_take_back(platform, pools, new, old, before, by) for new, old in previous.items()]
     _await_idle(platform, rows, drain)
     return rows
 
 
 def _pools_of(platform: Platform, project: str) -> list[PoolSpec]:
-    """The pools of a project. Raises `NotFound` if there is no such project."""
+    """Return the pools of a project. Raises `NotFound` if there is no such project."""
     if project:
         ProjectStore(platform.home).page().project(project)
     pools = platform.get(platform.orchestrator.declared())
@@ -185,7 +186,7 @@ def _pools_of(platform: Platform, project: str) -> list[PoolSpec]:
 
 
 def _await_idle(platform: Platform, rows: list[UpgradeRow], drain: bool) -> None:
-    """Wait until idle agents have moved, or, with `drain`, all."""
+    """Wait until the idle agents have moved to the new version or, with `drain`, until all agents have."""
     until = time.monotonic() + IDLE_GONE_S
     while any(row["at_work"] for row in rows) and (drain or time.monotonic() < until):
         time.sleep(POLL_EVERY_S)
@@ -194,10 +195,10 @@ def _await_idle(platform: Platform, rows: list[UpgradeRow], drain: bool) -> None
 
 
 def _deployed_entries(platform: Platform, folder: Path, pools: list[PoolSpec]) -> list[str]:
-    """The classes of this folder that have agents outside of runs."""
+    """Return the classes in this folder that have agents outside of runs."""
     standing = platform.get(platform.shard.standing())
-    found = {entry for pool in pools for kind, entry in _entries(pool).items() if kind in standing}
-    here = sorted(entry for entry in found if _is_in(folder, entry))
+    entries = {entry for pool in pools for kind, entry in _entries(pool).items() if kind in standing}
+    here = sorted(entry for entry in entries if _is_in(folder, entry))
     if not here:
         raise NotFound(
             f"no class in {folder} has agents outside of runs",
@@ -207,18 +208,18 @@ def _deployed_entries(platform: Platform, folder: Path, pools: list[PoolSpec]) -
 
 
 def _entries(pool: PoolSpec) -> dict[str, str]:
-    """The `module:Class` of each type of a pool, sandboxed or not.
+    """Return the `module:Class` of each type in a pool, sandboxed or not.
 
     Types that a plan configured belong to that plan and are left out.
     """
-    found = {}
+    entries = {}
     for kind, entry in pool.types.items():
         config = pool.configs.get(kind, {})
         if is_sandboxed(entry):
             entry, config = config["entry"], config["config"]
         if not config:
-            found[kind] = entry
-    return found
+            entries[kind] = entry
+    return entries
 
 
 def _not_deployed(name: str, hint: str) -> NotFound:
@@ -238,24 +239,24 @@ def _version(
     project: str = "",
     standing: Container[str] = (),
 ) -> Version:
-    """The new version of a class. It gets isolation and resources of the newest version among those with `standing` agents."""
-    deployed = [(kind, pool) for pool in pools for kind, one in _entries(pool).items() if one == entry]
+    """Prepare the new version of a class. It inherits isolation and resources from the newest version that is in `standing`."""
+    deployed = [(kind, pool) for pool in pools for kind, use in _entries(pool).items() if use == entry]
     kind, like = next(((kind, pool) for kind, pool in reversed(deployed) if kind in standing), ("", None))
     if like is None and project:
-        # Whether its code is to be in a sandbox follows from the version that a plan of the project has deployed.
+        # Without a version deployed by one of the project's plans, it is unknown whether the code must be sandboxed.
         raise _not_deployed(entry, f"a plan of {project} deploys it: give the agent a key")
     last = like or (deployed[-1][1] if deployed else None)
     isolation = Isolation(last.isolation) if last else Isolation.CELL
     image = str(like.configs[kind].get("image", "")) if like and is_sandboxed(like.types[kind]) else ""
     spec, new_manifests = single(home, folder, entry, isolation, project, like, image)
     new = next(iter(spec.types))
-    # By the class, since two classes may share a name; by the name, if the class came from another module.
-    known = [kind for kind, _ in deployed] or [
+    # Match by class, since two classes may share a name. Fall back to the name, in case the class has moved to another module.
+    kinds = [kind for kind, _ in deployed] or [
         kind for pool in pools for kind in pool.types if base_type(kind) == base_type(new)
     ]
-    if not known:
+    if not kinds:
         raise _not_deployed(base_type(new), f"the first call deploys it: aip agents call {entry}.CAPABILITY")
-    return Version(spec, new_manifests, [kind for kind in reversed(known) if kind != new])
+    return Version(spec, new_manifests, [kind for kind in reversed(kinds) if kind != new])
 
 
 def _upgrade(
@@ -274,14 +275,15 @@ def _upgrade(
     get, registry = platform.get, platform.registry
     get(platform.orchestrator.declare_pool(spec, {}, {new: older}))
     _start_cell(platform, new, spec.pool)
-    # Types of projects come from plans, and are offered to nobody else.
+    # A project's types come from its plans, and are not offered to other callers.
     in_plans_only, manifest = bool(project_of(new)), version.manifests[new]
     if beside:
         _let_precede(platform, pools, beside, [new])
         get(registry.declare(new, spec.pool, manifest, in_plans_only, behind=beside))
     row["moved"], row["kept"] = get(platform.shard.succeed(new, older, share, seen, watch=watch, by=by))
     if not beside:
-        get(registry.retract(new))  # A version that was registered before would not become the newest.
+        # Retract first, or a version that was registered earlier would not become the newest.
+        get(registry.retract(new))
         if in_plans_only:
             get(registry.declare(new, spec.pool, manifest, in_plans_only))
         else:
@@ -295,7 +297,7 @@ def _take_back(
 ) -> UpgradeRow:
     row = _row(old, [new], ALL)
     _start_cell(platform, old, _let_precede(platform, pools, old, [new]))
-    # Before the switch: until then the shard redirects messages to the new version.
+    # Update the registry before the switch. Until the switch, the shard redirects messages to the new version.
     platform.get(platform.registry.make_newest(name=old))
     row["moved"], row["kept"] = platform.get(platform.shard.take_back(successor=new, before=before, by=by))
     row["at_work"] = platform.get(platform.shard.staying([new]))
@@ -315,7 +317,7 @@ def _row(to: str, older: list[str], share: int) -> UpgradeRow:
 
 
 def _let_precede(platform: Platform, pools: list[PoolSpec], kind: str, others: list[str]) -> str:
-    """Let a deployed version take over the mail of others. Returns its pool."""
+    """Let a deployed version take over the messages of the versions `others`, and return its pool."""
     pool = next(pool for pool in pools if kind in pool.types)
     platform.get(platform.orchestrator.declare_pool(pool, {}, {kind: others}))
     return pool.pool
@@ -339,10 +341,11 @@ def _start_cell(platform: Platform, kind: str, pool: str) -> None:
 def with_current_code(
     home: Home, view: RunView, retried: str = "", density: int = DEFAULT_LIMITS.density
 ) -> RunSpec | None:
-    """The run's spec with the code that is in its plan's folder now; None if that is the code it has. `retried`: the task to
-    run again.
+    """Return the run's spec with the current code from its plan's folder, or None if the code is unchanged.
 
-    Raises `UsageError` and `PlanInvalid`, which name what does not fit.
+    `retried` names the task to run again.
+
+    Raises `UsageError` or `PlanInvalid` if the new code does not fit the run.
     """
     if retried and not _has_ended(view["tasks"].get(retried)):
         return None  # The run itself refuses to retry this task.
@@ -381,7 +384,7 @@ def with_current_code(
 
 
 def _remaining_tasks(tasks: Mapping[str, TaskView], plan: Plan, retried: str) -> dict[str, TaskView]:
-    """The tasks that have yet to run, or will run again."""
+    """Return the tasks that have yet to run, or will run again."""
     again = {retried}
     for name in order(edges(plan)):
         if again.intersection(plan.tasks[name].needs):
@@ -412,7 +415,7 @@ def _refuse_edits(remaining: Mapping[str, TaskView], plan: Plan, submitted: byte
     old, new = (read(text, str(file), DEFAULT_LIMITS).plain() for text in (submitted, source))
     for name, task in plan.tasks.items():
         if name not in current.tasks and task.compensate is None:
-            del old["tasks"][name]  # It has finished, and has nothing to undo.
+            del old["tasks"][name]  # The task has finished, and has no compensation.
     edits = [key for key in _edited_keys(old, new) if key != "metadata.description"]
     if edits:
         more = f" and {len(edits) - EDITS_NAMED_MAX} more" if len(edits) > EDITS_NAMED_MAX else ""
@@ -427,7 +430,7 @@ def _refuse_edits(remaining: Mapping[str, TaskView], plan: Plan, submitted: byte
 
 
 def _edited_keys(old: Json, new: Json, prefix: str = "") -> Iterator[str]:
-    """The paths of the keys that were added, removed or changed. Values are left out: they may be confidential."""
+    """Yield the paths of the keys that were added, removed or changed. Values are omitted because they may be confidential."""
     for key in {**old, **new}:
         if isinstance(old.get(key), dict) and isinstance(new.get(key), dict):
             yield from _edited_keys(old[key], new[key], f"{prefix}{key}.")
@@ -438,15 +441,16 @@ def _edited_keys(old: Json, new: Json, prefix: str = "") -> Iterator[str]:
 def _changed_arguments(
     remaining: Mapping[str, TaskView], old: Mapping[str, Json], new: Mapping[str, Json]
 ) -> Iterator[Problem]:
-    """Calls that the new code declares with other arguments. Values are checked later, when they exist."""
+    """Yield a problem for each remaining call whose arguments the new code changes. Values are checked later, at run time."""
     for name, task in remaining.items():
         agent, capability = task["agent"], task["capability"]
         if agent is None or capability is None:
-            continue  # A gate, or a task whose agent the registry finds.
+            continue  # The task is a gate, or its agent is looked up in the registry.
         before = old[agent]["capabilities"].get(capability)
         now = new[agent]["capabilities"].get(capability)
         if before is None or before == now:
-            continue  # Undeclared: the agent handles any capability.
+            # The capability is unchanged, or is undeclared because the agent handles any capability.
+            continue
         for change in ["is gone"] if now is None else _schema_changes(before["input"], now["input"]):
             file, line, column = task["position"].rsplit(":", 2)
             yield Problem(
@@ -477,16 +481,16 @@ def _validation_of(schema: Any) -> Any:
 
 
 def _types_of(spec: RunSpec) -> Any:
-    """The plan, the rules and the agent types of a run, with those of the plans that its tasks run."""
+    """Return the source, rules and agent types of a run's plan and of its sub-plans."""
     inner = {path: _types_of(inner) for path, inner in spec.plans.items()}
     return spec.plan_source, spec.rules, spec.types, inner
 
 
 def _older_types(spec: RunSpec, new: RunSpec) -> dict[str, list[str]]:
-    """The older types of each new type, newest first. A run may get new code more than once."""
-    found: dict[str, list[str]] = {}
+    """Map each new type to its older types, newest first. A run may get new code more than once."""
+    by_type: dict[str, list[str]] = {}
     for name, kind in new.types.items():
-        last = spec.types.get(name, kind)  # New code may name a new folder.
+        last = spec.types.get(name, kind)  # New code may name a new folder, whose agent has no older type.
         older = [last, *spec.predecessors.get(last, ())]
-        found[kind] = list(dict.fromkeys(one for one in (*found.get(kind, ()), *older) if one != kind))
-    return {kind: older for kind, older in found.items() if older}
+        by_type[kind] = list(dict.fromkeys(old for old in (*by_type.get(kind, ()), *older) if old != kind))
+    return {kind: older for kind, older in by_type.items() if older}

@@ -1,4 +1,4 @@
-"""Plans that arrive at a gateway with their code in a zip file. The same upload is unpacked once, while its bundle is kept."""
+"""Stores plans uploaded to a gateway with their code in a zip file. A repeated upload reuses its bundle while that exists."""
 
 from __future__ import annotations
 
@@ -12,32 +12,33 @@ from ...orchestration.parse import parse
 CACHED_BYTES_MAX = 1 << 20
 ENTRY_BYTES = 1_024
 
-# By store, file name and the digests of plan and archive: the bundle's digest, and whether it has code.
+# Maps (store, file name, plan digest, archive digest) to the bundle's digest and whether the bundle contains code.
 _stored: SizedCache[tuple[Path, str, bytes, bytes], tuple[str, bool]] = SizedCache(CACHED_BYTES_MAX)
 
 
 class Upload:
-    """An upload on its way through an empty folder into the store of bundles. Raises `InvalidPayload`."""
+    """An uploaded plan, which is unpacked into an empty folder and then stored as a bundle. Raises `InvalidPayload`."""
 
     def __init__(self, plan: bytes, file: str, archive: bytes, folder: Path, store: Path) -> None:
         self._plan, self._file, self._folder, self._store = plan, file, folder, store
         self._key = store, file, hashlib.sha256(plan).digest(), hashlib.sha256(archive).digest()
-        known = _stored.get(self._key)
-        if known is None or not renewed(store / known[0]):
-            known = "", bool(archive) and unpack(archive, folder)
+        cached = _stored.get(self._key)
+        if cached is None or not renewed(store / cached[0]):
+            cached = "", bool(archive) and unpack(archive, folder)
             (folder / file).write_bytes(plan)
-        self._digest, self.has_code = known
+        self._digest, self.has_code = cached
 
     def bundle(self) -> tuple[str, Path]:
-        """Digest and place of its bundle."""
+        """Store the upload as a bundle if necessary, and return the bundle's digest and path."""
         if not self._digest:
             plan = parse(self._plan, self._file)
             self._digest, _ = pack(self._folder, self._store, is_upload=True)
-            # The plans that its tasks and schedules run are read from the folder, each time.
+            # Do not cache a plan with sub-plans, schedules or triggers: the plans that it runs are read from the folder each
+            # time.
             if not (
                 plan.schedules
                 or plan.triggers
-                or any(one.plan for one in {**plan.tasks, **plan.closing}.values())
+                or any(task.plan for task in {**plan.tasks, **plan.closing}.values())
             ):
                 _stored.put(self._key, (self._digest, self.has_code), ENTRY_BYTES)
         return self._digest, self._store / self._digest

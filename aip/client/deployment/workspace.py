@@ -1,4 +1,4 @@
-"""Adds the agent of `workspace: true` to a plan. All agents of the plan that have the setting share it."""
+"""Adds the workspace agent to a plan. All of the plan's agents that set `workspace: true` share this agent."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ...orchestration.plan import AgentSpec, Isolation, Plan, Restart
 def with_workspace(
     plan: Plan, users: list[str], manifests: Mapping[str, Mapping[str, Any]]
 ) -> tuple[Plan, list[Problem]]:
-    """`users` are the agents that have the setting. Raises `HostFeatureMissing`."""
+    """Return the plan with a workspace agent for the agents in `users`, and any problems. Raises `HostFeatureMissing`."""
     require_commands(host_features())
     agents, problems, skills = dict(plan.agents), [], {}
     for agent in (plan.agents[name] for name in users):
@@ -49,6 +49,6 @@ def with_workspace(
             f"agents.{WORKSPACE}: this name is that of the plan's workspace",
         )
         problems.append(Problem("plan.value", at.file, at.line, at.column, message, "rename the agent"))
-    one = AgentSpec(WORKSPACE, WORKSPACE_CLASS, 1, 1, Isolation.CELL, None, None, None, {}, Restart(), at)
-    agents[WORKSPACE] = replace(one, config={"skills": skills} if skills else {})
+    spec = AgentSpec(WORKSPACE, WORKSPACE_CLASS, 1, 1, Isolation.CELL, None, None, None, {}, Restart(), at)
+    agents[WORKSPACE] = replace(spec, config={"skills": skills} if skills else {})
     return replace(plan, agents=agents), problems

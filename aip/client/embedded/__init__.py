@@ -1,7 +1,8 @@
-"""`aip.embed`: the platform inside the application's own process (docs/guides/embedded.md).
+"""`aip.embed` runs the platform inside the application's own process (docs/guides/embedded.md).
 
-Begin with `Embedded`, which opens and closes it. `application.py` reads and deploys the application's plan, and `worker.py`
-decides which of several workers holds the data directory. `actors/launch/embedded_host.py` runs the platform's processes.
+Start with `Embedded`, which opens and closes the platform. `application.py` reads and deploys the application's plan, and
+`worker.py` decides which of several workers holds the data directory. `actors/launch/embedded_host.py` runs the platform's
+processes.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def embed(
 
 
 class Embedded:
-    """A platform in this process. `with` gives a `Platform`, and `async with` an `AsyncPlatform`."""
+    """A platform that runs in this process. `with` returns a `Platform`, and `async with` returns an `AsyncPlatform`."""
 
     def __init__(
         self, plan: str | os.PathLike[str] | Mapping[str, Any], home: Home | Path | str | None
@@ -44,7 +45,7 @@ class Embedded:
         self._opened: tuple[Worker | None, Platform] | None = None
 
     def open(self) -> Platform:
-        """Start the platform, or join the worker that has started it. It closes when the main thread ends.
+        """Start the platform, or join the worker that has started it. The platform closes when the main thread ends.
 
         Raises:
             PlanInvalid: The plan has mistakes.
@@ -58,17 +59,19 @@ class Embedded:
         if self._opened is not None:
             raise UsageError("this platform is open already", hint="share its client")
         if not (self._home or os.environ.get("AIP_HOME") or LocalConnection.test_home):
-            raise UsageError(  # Two checkouts that shared ~/.aip would take each other for workers.
+            # Two checkouts that shared ~/.aip would mistake each other for workers of one application.
+            raise UsageError(
                 "aip.embed needs a data directory of this application's own",
                 hint='pass home=".aip", or set AIP_HOME',
             )
         home = Home.find(self._home)
-        worker = None if LocalConnection.test_home else Worker(home, self._plan)  # A test has its own.
+        # A test runs its own platform.
+        worker = None if LocalConnection.test_home else Worker(home, self._plan)
         self._opened = worker, connect(home, lazy=True)
         return self._opened[1]
 
     def close(self) -> None:
-        """Give work in progress 20 s to end, and leave the data directory to the next worker."""
+        """Give work in progress 20 s to finish, then release the data directory to the next worker."""
         opened, self._opened = self._opened, None
         if opened is not None:
             worker, platform = opened

@@ -1,4 +1,4 @@
-"""The plan and the code of an application that embeds the platform, and their deployment at each start."""
+"""Loads the plan and the code of an application that embeds the platform, and deploys them at each start."""
 
 from __future__ import annotations
 
@@ -44,7 +44,10 @@ class Application:
     file: str
 
     def spec(self, density: int = DEFAULT_LIMITS.density) -> RunSpec:
-        """Check the plan with the imported classes. A plan with tasks gets its inputs when it is submitted."""
+        """Check the plan against the imported classes and return its spec.
+
+        A plan with tasks gets its inputs later, at submission.
+        """
         inputs: dict[str, Any] | None = {} if parse(self.source, self.file).serves else None
         return build.prepare(
             self.home, self.source, self.file, self.code.folder, inputs, by=whoami(), density=density
@@ -64,7 +67,7 @@ class Application:
         return self.home.code / f"{digest}.embedded-{parse(self.source, self.file).name}"
 
     def host(self, host_type: HostType, site: NodePaths, code: ImportedCode) -> EmbeddedHost:
-        """Make the host. It knows the earlier versions before the orchestrator catches up on schedules."""
+        """Create the host, and give it the application's earlier bundles before the orchestrator catches up on schedules."""
         bundles = self.earlier_bundles()
         self._mark(code.digest).touch(0o600)
         host = host_type(site, code)
@@ -85,11 +88,12 @@ class Application:
             )
 
     def earlier_bundles(self) -> set[str]:
-        """Return the versions of this application that runs or schedules name. Raises `Unavailable` for other code."""
+        """Return this application's bundles that runs or schedules refer to. Raises `Unavailable` if they refer to other code."""
         runs = [*self._unfinished_runs(), *self._templates()]
         name = parse(self.source, self.file).name
-        own = [run for run in runs if run.plan == name and not run.project]
-        folders = {str(self.code.folder), *(run.code_from for run in own)}  # A release may have a new folder.
+        own_runs = [run for run in runs if run.plan == name and not run.project]
+        # Each release may be installed in a new folder.
+        folders = {str(self.code.folder), *(run.code_from for run in own_runs)}
         bundles = {
             self.code.digest,
             *(run.bundle for run in runs if run.code_from in folders and not run.project),
@@ -101,12 +105,12 @@ class Application:
                     f"{self.home.root} has unfinished work of other code: the plan {run.plan} ({run.run})",
                     hint=f"give the application its own data directory with home=…, or {TO_RAY}",
                 )
-            if not (run in own and run.serves):  # The deployment replaces the service's settings.
+            if not (run in own_runs and run.serves):  # The deployment replaces the service's settings.
                 check_settings(run)
         return bundles
 
     def deploy(self, record: PlatformRecord) -> None:
-        """Start or update the service. The former code is gone, so neither a playback nor a rollback could keep it running."""
+        """Start or update the service. The update is neither replayed nor watched for rollback, since the old code is gone."""
         with Platform(self.home, record) as platform:
             platform.get(platform.orchestrator.audited())
             if (spec := self.spec(record.in_force.density)).serves:
@@ -147,7 +151,7 @@ def imported(home: Home, plan: PlanSource) -> Iterator[Application]:
         application.earlier_bundles()
         for warning in application.warnings():
             logging.getLogger("aip.embedded").warning("%s", warning)
-        renewed(code.bundle)  # A later submission that is refused must not remove it.
+        renewed(code.bundle)  # Renew the bundle, so that a later refused submission does not remove it.
         yield application
     finally:
         del build.IMPORTED[home.root]
@@ -165,7 +169,9 @@ def _refuse_unguarded_tools() -> None:
 
 
 def _name_the_program(folder: Path) -> None:
-    """Give `__main__` the name under which Ray would import it. Otherwise a record of its class would import it again."""
+    """Register `__main__` under the name by which Ray would import it, so that loading a record of its classes does not import
+    it again.
+    """
     program = sys.modules["__main__"]
     path = Path(getattr(program, "__file__", None) or "").resolve()
     if path.suffix == ".py" and path.is_relative_to(folder):
@@ -175,7 +181,10 @@ def _name_the_program(folder: Path) -> None:
 
 
 def _of_map(plan: Mapping[str, Any]) -> tuple[bytes, Path, dict[str, type[Agent]]]:
-    """Return the text of a plan with classes, the folder from which they were imported, and the classes by their entries."""
+    """Convert a plan given as a map.
+
+    Return its source, the folder from which its classes were imported, and the classes by entry.
+    """
     agents, classes, folders = plan.get("agents"), dict[str, type[Agent]](), list[Path]()
     if not isinstance(agents, Mapping):
         raise UsageError("the plan has no map of agents", hint='write {"agents": {"support": Support}}')
@@ -203,7 +212,7 @@ def _of_map(plan: Mapping[str, Any]) -> tuple[bytes, Path, dict[str, type[Agent]
 
 
 def _entry_of(name: str, kind: type[Agent]) -> tuple[str, Path]:
-    """Return `module:Class` of a class, and the folder on the import path that has its module."""
+    """Return a class's `module:Class`, and the folder on the import path that contains its module."""
     module = sys.modules.get(kind.__module__)
     file = getattr(module, "__file__", None)
     is_made_by_aip = build.is_own(f"{kind.__module__}:") and getattr(module, kind.__name__, None) is not kind

@@ -1,6 +1,6 @@
 """One worker of an application that embeds the platform. It holds the data directory, or stands by as a client of the holder.
 
-Each worker has a thread that watches the holder. When that has ended, the first worker to get the directory's lock starts the
+Each worker has a thread that watches the holder. When the holder exits, the first worker to get the directory's lock starts the
 platform from its journals, and deploys the code that it has imported. A forked child of a worker is only a client.
 """
 
@@ -26,14 +26,18 @@ from ...storage.settings import Home
 from .application import PlanSource, imported
 
 LOOK_EVERY_S = 0.1
-START_AGAIN_S = 5.0  # A takeover that has failed is tried again after this pause.
-RENEW_EVERY_S = 60.0  # Retention would remove the code of a worker that has never deployed it.
+START_AGAIN_S = 5.0  # The pause before a failed takeover is retried.
+# How often a worker renews its bundle. Retention would otherwise remove code that was never deployed.
+RENEW_EVERY_S = 60.0
 
 _log = logging.getLogger("aip.embedded")
 
 
 class Worker:
-    """Its constructor returns when the platform answers. A process has only one, since agents use `Home.find`."""
+    """A worker of an embedding application. The constructor returns once the platform responds.
+
+    A process can have only one worker, because agents find their data directory through `Home.find`.
+    """
 
     current: ClassVar[Worker | None] = None
     _inherited: ClassVar[list[Worker]] = []  # A forked child must not finalize its parent's platform.
@@ -107,7 +111,7 @@ class Worker:
                     renewed_at_s = time.monotonic()
 
     def _can_join(self) -> bool:
-        """Tell whether the holder still runs. Raises `Unavailable` if it is no worker of an application."""
+        """Return whether the holder is still running. Raises `Unavailable` if the holder is a platform on Ray."""
         if (record := find(self.home)) is not None and not record.is_embedded:
             raise Unavailable(
                 f"the platform of {self.home.root} runs on Ray",
@@ -130,5 +134,5 @@ def _at_exit() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
-# Executors refuse work before `atexit` runs, and a drain needs them. These handlers run earlier, the newest first.
+# Draining needs executors, which refuse work by the time `atexit` runs. These handlers run earlier, newest first.
 threading._register_atexit(_at_exit)  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""What evidence says about a guest, in one form for both vendors."""
+"""The claims that attestation evidence makes about a guest, in one form for both AMD and Intel."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ class NotAttested(Refused):
 
 @dataclass(frozen=True, slots=True)
 class Claims:
-    """Bytes are in lower-case hexadecimal."""
+    """The claims that attestation evidence makes about a guest. Byte values are lower-case hexadecimal strings."""
 
     kind: str  # SEV_SNP or TDX.
     image: Mapping[str, str]  # Measurements by the name of their register.
     data: str  # The 64 bytes that the guest chose.
-    debug: bool  # The host can read and change the guest's memory.
+    debug: bool  # True if the host can read and change the guest's memory.
     firmware: Mapping[str, int] = field(default_factory=dict)  # SEV-SNP: security versions by component.
     tcb: str = ""  # TDX: Intel's verdict on the firmware, such as `UpToDate`.
     advisories: tuple[str, ...] = ()  # TDX: Intel's security advisories that concern this machine.
@@ -31,7 +31,7 @@ class Claims:
 
 
 def refuse_debug(claims: Claims) -> None:
-    """Raise `NotAttested` for a guest that keeps nothing from its host. No rule allows one."""
+    """Raise `NotAttested` if the host can read the guest's memory. No rule can allow such a guest."""
     if claims.debug:
         raise NotAttested(
             "this guest may be debugged, so that its host can read its memory",

@@ -1,15 +1,15 @@
-"""Evidence of a guest: from its kernel, and from files.
+"""Gets a guest's attestation evidence from its kernel, and stores and reads evidence files.
 
-The kernel has one interface for SEV-SNP and TDX, since Linux 6.7. To make a folder below `REPORTS` is to open a request:
+Since Linux 6.7, the kernel has one interface for SEV-SNP and TDX. Creating a folder under `REPORTS` opens a request:
 
     mkdir aip-…       the kernel fills the folder with files
     inblob            written: 64 bytes of the guest's choice
     outblob           read: the report or quote, made by this read
     auxblob           read: certificates from the host; SEV-SNP only, and empty if the host has none
-    generation        the number of writes to this request: more than one are another program's
+    generation        the number of writes to this request: more than one means that another program interfered
     rmdir aip-…       ends the request
 
-A folder with copies of `outblob` and `auxblob` is stored evidence.
+Evidence is stored as a folder with copies of `outblob` and `auxblob`.
 
 Source: Documentation/ABI/testing/configfs-tsm-report and drivers/virt/coco/guest/report.c of Linux.
 """
@@ -32,20 +32,20 @@ from .claims import NotAttested
 
 REPORTS = Path("/sys/kernel/config/tsm/report")
 REPORT, CERTIFICATES = "outblob", "auxblob"
-DATA_BYTES = 64  # Both processors sign exactly this many.
-# A quote has 5 KiB, certificates of the host at most 16 KiB; and text is longer.
+DATA_BYTES = 64  # Both SEV-SNP and TDX sign exactly this many bytes of guest data.
+# A quote takes 5 KiB and the host's certificates at most 16 KiB. Evidence saved as text is longer.
 EVIDENCE_BYTES_MAX = 256 * 2**10
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """What a guest sends: the signed report, and the certificates that its host has given it."""
+    """The evidence that a guest sends: the signed report, and the certificates from its host."""
 
     report: bytes
     certificates: bytes = b""
 
 
 def ask_kernel(data: bytes, reports: Path = REPORTS) -> Evidence:
-    """Evidence of this machine over 64 bytes. Takes up to some seconds. Raises `Unavailable` on a machine that has none."""
+    """Request this machine's evidence over 64 bytes of data, which may take seconds. Raises `Unavailable` if unsupported."""
     require_linux(
         "attestation of this machine", "`aip attest verify` checks the evidence of other machines here too"
     )
@@ -72,14 +72,14 @@ def ask_kernel(data: bytes, reports: Path = REPORTS) -> Evidence:
 
 
 def save(evidence: Evidence, folder: Path) -> None:
-    """Store evidence in a folder, which is made if it is missing."""
+    """Store evidence in a folder, creating the folder if necessary."""
     folder.mkdir(parents=True, exist_ok=True)
     write_private(folder / REPORT, evidence.report, replace=True)
     write_private(folder / CERTIFICATES, evidence.certificates, replace=True)
 
 
 def read(path: Path) -> Evidence:
-    """Stored evidence: a folder, or a file with the report alone. Raises `NotFound`, or `NotAttested` for other content."""
+    """Read stored evidence from a folder, or from a file with only the report. Raises `NotFound` or `NotAttested`."""
     if path.is_dir():
         return Evidence(_content(path / REPORT), _content(path / CERTIFICATES, b""))
     return Evidence(_content(path))
@@ -97,17 +97,17 @@ def _content(path: Path, default: bytes | None = None) -> bytes:
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
     if len(data) > EVIDENCE_BYTES_MAX:
-        raise NotAttested(f"{path} is no evidence: it has more than {EVIDENCE_BYTES_MAX} bytes")
+        raise NotAttested(f"{path} is not evidence: it has more than {EVIDENCE_BYTES_MAX} bytes")
     return from_text(data)
 
 
 def from_text(data: bytes) -> bytes:
-    """The bytes of evidence that was saved as hexadecimal or Base64 text. Other data is returned as it is."""
+    """Decode evidence that was saved as hexadecimal or Base64 text. Other data is returned unchanged."""
     try:
         text = "".join(decoded(data).split())
     except NotText:
         return data
-    if text.startswith("-----"):  # Certificates in PEM text.
+    if text.startswith("-----"):  # PEM certificates stay as they are.
         return data
     try:
         return bytes.fromhex(text.removeprefix("0x").removeprefix("0X"))

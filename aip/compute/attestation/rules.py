@@ -1,4 +1,4 @@
-"""The owner's rules for guests, and the verification of evidence by them.
+"""Loads the owner's rules for guests, and verifies evidence against them.
 
     sev_snp:
       images: [{measurement: "5fee…"}]
@@ -7,8 +7,8 @@
       images: [{mr_td: "91eb…", rtmr1: "0084…", rtmr2: "d833…"}]
       collateral: tdx.json
 
-A processor without a section is refused, and so is every guest that may be debugged. Files are looked for beside the rules, and
-read each time: certificates and collateral can be renewed at any moment.
+A kind of processor without a section is refused, as is every guest that can be debugged. Files are looked up relative to the
+rules and read on each use, so certificates and collateral can be renewed at any time.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from . import sev_snp, tdx
 from .claims import SEV_SNP, TDX, Claims, NotAttested
 from .evidence import Evidence
 
-IMAGES_MAX = 100  # Versions of an image that are in use at the same time.
+IMAGES_MAX = 100  # The most image versions that the rules can allow at the same time.
 FILES_MAX = 100
 FILE_BYTES_MAX = 2**20
 EXAMPLE = "docs/operate/security.md has an example; `aip attest show` on the machine prints rules for it"
@@ -35,7 +35,8 @@ EXAMPLE = "docs/operate/security.md has an example; `aip attest show` on the mac
 
 def _hex(digits: int) -> Callable[[Any], str]:
     def check(value: Any) -> str:
-        if isinstance(value, int):  # A register that was never extended is all zeros.
+        # A register that was never extended is all zeros, which YAML parses as a number.
+        if isinstance(value, int):
             raise ValueError("put it in quotes, because YAML takes these digits for a number")
         if not isinstance(value, str) or not re.fullmatch(r"[0-9a-fA-F]*", value):
             raise ValueError(f"write {digits} hexadecimal digits")
@@ -63,7 +64,7 @@ class SnpImage(Section):
 
 
 class Firmware(Section):
-    """The lowest version of each component. `fmc` exists since the processors of the family Turin."""
+    """The minimum version of each firmware component. `fmc` exists on Turin and later processors."""
 
     bootloader: Version = 0
     tee: Version = 0
@@ -79,7 +80,10 @@ class SnpRules(Section):
 
 
 class TdxImage(Section):
-    """`mr_td` is the virtual firmware alone: kernel and command line are in the two others."""
+    """The measurements of an allowed TDX image.
+
+    `mr_td` covers only the virtual firmware; `rtmr1` and `rtmr2` cover the kernel and its command line.
+    """
 
     mr_td: Measurement
     rtmr1: Measurement
@@ -88,7 +92,7 @@ class TdxImage(Section):
     rtmr3: Measurement | None = None
 
 
-# All but `Revoked`.
+# All of Intel's TCB statuses except `Revoked`.
 Verdict = Literal[
     "UpToDate",
     "SWHardeningNeeded",
@@ -115,26 +119,26 @@ class Rules:
 
 
 def load(path: Path) -> Rules:
-    """Raises `NotFound`, or `SettingsInvalid` with all problems and their places."""
+    """Load a rules file. Raises `NotFound`, or `SettingsInvalid` with all problems and their positions."""
     if not path.is_file():
         raise NotFound(f"there are no rules {path}", hint=EXAMPLE)
     try:
-        found: dict[str, Any] = read_other(path, {SEV_SNP: SnpRules, TDX: TdxRules})
+        sections: dict[str, Any] = read_other(path, {SEV_SNP: SnpRules, TDX: TdxRules})
     except SettingsInvalid as error:
         if error.hint == SettingsInvalid.default_hint:
             error.hint = EXAMPLE
         raise
-    return Rules(path, **found)
+    return Rules(path, **sections)
 
 
 def claims_of(evidence: Evidence) -> Claims:
-    """What evidence says, without any verification. Raises `NotAttested` if it is none."""
+    """Return the claims in evidence, without verifying it. Raises `NotAttested` if the data is not evidence."""
     report = evidence.report
     return sev_snp.claims_of(report) if sev_snp.is_report(report) else tdx.claims_of(report)
 
 
 def verify(evidence: Evidence, rules: Rules, at_s: float, data: bytes | None = None) -> Claims:
-    """The claims of evidence that the rules allow, over this `data` if it is given. Raises `NotAttested`."""
+    """Verify evidence against the rules, and against `data` if given, and return its claims. Raises `NotAttested`."""
     if sev_snp.is_report(evidence.report):
         claims = _verify_snp(evidence, rules, at_s)
     else:
@@ -153,8 +157,12 @@ def _verify_snp(evidence: Evidence, rules: Rules, at_s: float) -> Claims:
     if allowed is None:
         raise _not_allowed(rules, SEV_SNP)
     files = [_file(rules, name) for name in allowed.certificates]
-    known = [one for source in (evidence.certificates, *files) for one in sev_snp.certificates_in(source)]
-    claims = sev_snp.verify(evidence.report, known, at_s)
+    certificates = [
+        certificate
+        for source in (evidence.certificates, *files)
+        for certificate in sev_snp.certificates_in(source)
+    ]
+    claims = sev_snp.verify(evidence.report, certificates, at_s)
     _check_image(claims, allowed.images)
     lowest = allowed.firmware.model_dump()
     for name, version in claims.firmware.items():
@@ -167,7 +175,7 @@ def _verify_snp(evidence: Evidence, rules: Rules, at_s: float) -> Claims:
 
 
 def _verify_tdx(evidence: Evidence, rules: Rules, at_s: float) -> Claims:
-    tdx.claims_of(evidence.report)  # Says what is no evidence at all.
+    tdx.claims_of(evidence.report)  # Raise the clearer error first if the data is not evidence at all.
     allowed = rules.tdx
     if allowed is None:
         raise _not_allowed(rules, TDX)
@@ -188,7 +196,7 @@ def _not_allowed(rules: Rules, kind: str) -> NotAttested:
 
 
 def _check_image(claims: Claims, images: Sequence[Section]) -> None:
-    """Check that all registers of one image are as the rules name them."""
+    """Raise `NotAttested` unless the guest's registers match all the measurements of one allowed image."""
     for image in images:
         wanted: Mapping[str, str] = image.model_dump(exclude_none=True)
         if all(claims.image[name] == value for name, value in wanted.items()):
@@ -219,7 +227,7 @@ def _file(rules: Rules, name: str) -> bytes:
 
 
 def rules_for(claims: Claims) -> dict[str, Any]:
-    """Rules that allow this guest, and others with the same image and no older firmware."""
+    """Return rules that allow this guest, and other guests with the same image and the same or newer firmware."""
     if claims.kind == SEV_SNP:
         image = {"measurement": claims.image["measurement"]}
         return {SEV_SNP: {"images": [image], "firmware": dict(claims.firmware)}}

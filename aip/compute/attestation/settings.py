@@ -1,4 +1,4 @@
-"""The section `nodes` of aip.yaml: the kinds of nodes that have to prove what they are, and the rules for each."""
+"""The `nodes` section of aip.yaml: the kinds of nodes that must pass attestation, and the rules for each kind."""
 
 from __future__ import annotations
 
@@ -35,6 +35,6 @@ class NodeSettings(Section):
 
 
 def rules_of(home: Home, kinds: Iterable[str]) -> list[Path]:
-    """The rules that a node of these kinds has to fulfil. Raises `SettingsInvalid`."""
-    known = section(home, NAME, NodeSettings).__pydantic_extra__
-    return [home.root / Path(known[kind].attest).expanduser() for kind in sorted(kinds) if kind in known]
+    """Return the rules files that a node of these kinds must satisfy. Raises `SettingsInvalid`."""
+    by_kind = section(home, NAME, NodeSettings).__pydantic_extra__
+    return [home.root / Path(by_kind[kind].attest).expanduser() for kind in sorted(kinds) if kind in by_kind]

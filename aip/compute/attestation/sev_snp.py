@@ -2,9 +2,8 @@
 
     AMD root key (ARK) ─ signs ─► ASK or ASVK ─ signs ─► VCEK or VLEK ─ signs ─► report
 
-The VCEK is a key of one chip and one version of its firmware; a cloud provider may use a VLEK in its place. Old firmware with a
-flaw can sign any report, but only with the key of its own version. So the versions in the certificate must be those in the
-report.
+The VCEK is specific to one chip and one firmware version; a cloud provider may use a VLEK instead. Flawed old firmware can sign
+any report, but only with the key of its own version. The versions in the certificate must therefore match those in the report.
 
 The roots are pinned by the SHA-256 of their public keys. Certificates come from the host with the report, or from the owner.
 Revocation lists of AMD are not read. Processors after Turin are refused: their roots and the layout of their versions differ.
@@ -37,21 +36,21 @@ ROOTS = frozenset(
     }
 )
 REPORT_BYTES, SIGNED_BYTES = 1184, 0x2A0
-NUMBER_BYTES = 72  # Of each half of the signature.
+NUMBER_BYTES = 72  # The size of each of the signature's two numbers, r and s.
 VERSIONS = range(2, 6)
 ECDSA_P384_SHA384 = 1
 DEBUG, MIGRATION = 1 << 19, 1 << 18  # Bits of the guest's policy.
-ZEN_5 = 0x1A  # The processor family since which the versions have another order.
-# The first model of Venice, which is of the same family (`Generation` in the crate sev of VirTEE).
+ZEN_5 = 0x1A  # From this processor family on, a TCB_VERSION has a different layout.
+# The first model number of Venice, which is in the same family as Turin (see `Generation` in VirTEE's `sev` crate).
 VENICE_MODEL = 0x50
-VLEK = 1  # SIGNING_KEY of a report that the key of a cloud provider has signed.
-CERTIFICATES_MAX = 16  # A host sends three.
+VLEK = 1  # The SIGNING_KEY value of a report signed with a cloud provider's key.
+CERTIFICATES_MAX = 16  # A host normally sends three certificates.
 TABLE_ENTRY = struct.Struct("<16sII")
 
-# Where the version of each component is in a TCB_VERSION.
+# The byte offset of each component's version in a TCB_VERSION.
 BEFORE_ZEN_5 = {"bootloader": 0, "tee": 1, "snp": 6, "microcode": 7}
 SINCE_ZEN_5 = {"fmc": 0, "bootloader": 1, "tee": 2, "snp": 3, "microcode": 7}
-# The extensions of AMD's certificates.
+# The OIDs of the extensions in AMD's certificates.
 AMD = "1.3.6.1.4.1.3704.1"
 COMPONENTS = {"bootloader": "3.1", "tee": "3.2", "snp": "3.3", "microcode": "3.8", "fmc": "3.9"}
 CHIP = "4"
@@ -71,7 +70,7 @@ def is_report(report: bytes) -> bool:
 
 
 def claims_of(report: bytes) -> Claims:
-    """The fields of a report, without verification. Raises `NotAttested` for a version or processor that is not known here."""
+    """Return a report's claims, without verifying it. Raises `NotAttested` for an unknown version or processor."""
     (version,) = struct.unpack_from("<I", report)
     if version not in VERSIONS:
         raise NotAttested(
@@ -90,14 +89,14 @@ def claims_of(report: bytes) -> Claims:
         image={"measurement": report[0x90:0xC0].hex(), "host_data": report[0xC0:0xE0].hex()},
         data=report[0x50:0x90].hex(),
         debug=bool(policy & (DEBUG | MIGRATION)),  # A migration agent can read the memory, too.
-        # Later firmware does not heal a guest that was started by an older one.
+        # Use the lower version, because a firmware update does not make a guest launched under older firmware safe.
         firmware={name: min(reported[name], launched[name]) for name in reported},
         chip=report[0x1A0:0x1E0].hex(),
     )
 
 
 def verify(report: bytes, certificates: Sequence[x509.Certificate], at_s: float) -> Claims:
-    """The claims of a report that a genuine processor has signed. Raises `NotAttested`."""
+    """Verify that a genuine processor has signed a report, and return the report's claims. Raises `NotAttested`."""
     claims = claims_of(report)
     key = _signer(report, certificates)
     issuer = _issuer(key, certificates, report)
@@ -123,25 +122,27 @@ def verify(report: bytes, certificates: Sequence[x509.Certificate], at_s: float)
 
 
 def certificates_in(data: bytes) -> list[x509.Certificate]:
-    """All certificates in PEM text, in DER, or in the table that a host gives its guests. Other content has none."""
+    """Parse the certificates in PEM, DER, or the table that a host gives its guests. Other content gives an empty list."""
     with warnings.catch_warnings():
-        # The serial number of each VCEK is 0, against RFC 5280.
+        # Every VCEK has the serial number 0, which violates RFC 5280 and triggers a warning.
         warnings.simplefilter("ignore", CryptographyDeprecationWarning)
         if b"-----BEGIN CERTIFICATE" in data:
             try:
                 return [
-                    one for one in x509.load_pem_x509_certificates(data)[:CERTIFICATES_MAX] if _is_whole(one)
+                    cert
+                    for cert in x509.load_pem_x509_certificates(data)[:CERTIFICATES_MAX]
+                    if _is_whole(cert)
                 ]
             except ValueError:
                 return []
         try:
-            return [one for one in (x509.load_der_x509_certificate(data),) if _is_whole(one)]
+            return [cert for cert in (x509.load_der_x509_certificate(data),) if _is_whole(cert)]
         except ValueError:
-            return [one for entry in _entries(data) for one in certificates_in(entry)]
+            return [cert for entry in _entries(data) for cert in certificates_in(entry)]
 
 
 def _is_whole(certificate: x509.Certificate) -> bool:
-    """Whether its parts can be read, which are parsed only when they are used."""
+    """Return whether a certificate's fields can be read. The library parses them only on first use."""
     try:
         return bool(certificate.subject and certificate.issuer and certificate.public_key())
     except (ValueError, UnsupportedAlgorithm):
@@ -149,7 +150,7 @@ def _is_whole(certificate: x509.Certificate) -> bool:
 
 
 def _entries(table: bytes) -> Iterator[bytes]:
-    """The entries of a host's table: a list of ids, offsets and lengths, which ends with an empty one, then the content."""
+    """Yield the entries of a host's certificate table: (id, offset, length) rows, then an empty row, then the content."""
     for number in range(CERTIFICATES_MAX):
         if (number + 1) * TABLE_ENTRY.size > len(table):
             return
@@ -157,80 +158,86 @@ def _entries(table: bytes) -> Iterator[bytes]:
         if not any(id_) and not offset and not length:
             return
         entry = table[offset : offset + length]
-        if 0 < len(entry) < len(table):  # Never the table itself again.
+        if 0 < len(entry) < len(table):  # An entry as large as the table would cause endless recursion.
             yield entry
 
 
 def _versions(report: bytes, offset: int) -> dict[str, int]:
-    """The versions in a TCB_VERSION of the report. Reports name the processor since version 3, and Zen 5 has no older ones."""
+    """Return the component versions in one of a report's TCB_VERSION fields.
+
+    Reports name the processor from version 3 on, and Zen 5 produces no older reports.
+    """
     places = SINCE_ZEN_5 if report[0] > 2 and report[0x188] >= ZEN_5 else BEFORE_ZEN_5
     return {name: report[offset + place] for name, place in places.items()}
 
 
 def _signer(report: bytes, certificates: Iterable[x509.Certificate]) -> x509.Certificate:
-    """The certificate of the key that has signed the report."""
+    """Return the certificate of the key that signed the report."""
     (algorithm,) = struct.unpack_from("<I", report, 0x34)
     numbers = report[SIGNED_BYTES : SIGNED_BYTES + 2 * NUMBER_BYTES]
     r, s = (int.from_bytes(half, "little") for half in (numbers[:NUMBER_BYTES], numbers[NUMBER_BYTES:]))
     signature = utils.encode_dss_signature(r, s)
-    found = False
+    has_candidate = False
     for certificate in certificates:
         key = certificate.public_key()
         if algorithm == ECDSA_P384_SHA384 and isinstance(key, ec.EllipticCurvePublicKey):
-            found = True
+            has_candidate = True
             try:
                 key.verify(signature, report[:SIGNED_BYTES], ec.ECDSA(hashes.SHA384()))
             except InvalidSignature:
                 continue
             return certificate
-    if found:
+    if has_candidate:
         raise NotAttested(
             "the signature of the report is not valid: it was altered, or the certificate is of another chip or firmware",
-            hint=_where(report),
+            hint=_certificate_hint(report),
         )
-    raise NotAttested("the certificate of the chip's key is missing", hint=_where(report))
+    raise NotAttested("the certificate of the chip's key is missing", hint=_certificate_hint(report))
 
 
 def _issuer(
     certificate: x509.Certificate, known: Iterable[x509.Certificate], report: bytes
 ) -> x509.Certificate:
-    for one in known:
-        if one.subject == certificate.issuer:
+    for issuer in known:
+        if issuer.subject == certificate.issuer:
             try:
-                certificate.verify_directly_issued_by(one)
+                certificate.verify_directly_issued_by(issuer)
             except (InvalidSignature, TypeError, ValueError):
                 continue
-            return one
-    raise NotAttested(f"the certificate that has issued {_name(certificate)} is missing", hint=_where(report))
+            return issuer
+    raise NotAttested(
+        f"the certificate that has issued {_name(certificate)} is missing", hint=_certificate_hint(report)
+    )
 
 
 def _check_binding(certificate: x509.Certificate, report: bytes) -> None:
     """Check that the key belongs to the chip and the versions that the report names."""
-    extensions = {one.oid.dotted_string: one.value for one in certificate.extensions}
+    extensions = {extension.oid.dotted_string: extension.value for extension in certificate.extensions}
 
     def value(name: str) -> bytes:
-        found = extensions.get(f"{AMD}.{name}")
-        return found.value if isinstance(found, x509.UnrecognizedExtension) else b""
+        extension = extensions.get(f"{AMD}.{name}")
+        return extension.value if isinstance(extension, x509.UnrecognizedExtension) else b""
 
     for name, version in _versions(report, 0x180).items():
-        # After tag and length of the INTEGER.
+        # Skip the tag and length bytes of the DER INTEGER.
         if int.from_bytes(value(COMPONENTS[name])[2:], "big") != version:
             raise NotAttested(
                 f"the report claims {name} {version}, but the key that signed it is of another version",
                 hint="do not trust this machine: its firmware lies",
             )
     chip = value(CHIP)
-    chip = chip[2:] if len(chip) in (10, 66) else chip  # With or without tag and length.
+    # The chip id may be stored with or without DER tag and length bytes.
+    chip = chip[2:] if len(chip) in (10, 66) else chip
     named = report[0x1A0 : 0x1A0 + len(chip)]
     if any(named) and named != chip:
         raise NotAttested("the report names another chip than the key that signed it")
 
 
-def _where(report: bytes) -> str:
-    """Where AMD gives out the certificates for this report."""
+def _certificate_hint(report: bytes) -> str:
+    """Return a hint on where to get the certificates for this report."""
     family, model = report[0x188], report[0x189]
     line = "Turin" if family >= ZEN_5 else "Milan" if model < 0x10 else "Genoa"
-    if report[0x48] >> 2 & 0b111 == VLEK:  # AMD gives it to the provider alone.
+    if report[0x48] >> 2 & 0b111 == VLEK:  # AMD gives a VLEK's certificate only to the cloud provider.
         chain = f"{VLEK_SERVER}/{'PROCESSOR' if report[0] == 2 else line}/cert_chain"
         return (
             f"a cloud provider's key (VLEK) has signed: its certificate comes from the host, in `auxblob`; save {chain},"
@@ -239,7 +246,7 @@ def _where(report: bytes) -> str:
     if report[0] == 2 or not any(report[0x1A0:0x1E0]):
         return f"name AMD's certificates of this processor under `{SEV_SNP}.certificates` in the rules"
     chip = report[0x1A0 : 0x1A0 + (8 if family >= ZEN_5 else 64)].hex()
-    versions = "&".join(f"{URL_NAMES[name]}={one}" for name, one in _versions(report, 0x180).items())
+    versions = "&".join(f"{URL_NAMES[name]}={version}" for name, version in _versions(report, 0x180).items())
     return (
         f"save {KEY_SERVER}/{line}/{chip}?{versions} and {KEY_SERVER}/{line}/cert_chain, and name the files under"
         f" `{SEV_SNP}.certificates` in the rules"

@@ -1,6 +1,6 @@
 """Verifies quotes of Intel TDX with `dcap-qvl`, and with Intel's collateral: certificates, revocation lists, known versions.
 
-Intel signs collateral for 30 days, for each kind of machine.
+Intel's collateral is valid for 30 days, and for one kind of machine.
 """
 
 from __future__ import annotations
@@ -13,12 +13,13 @@ from ...errors import Unavailable
 from .claims import TDX, Claims, NotAttested, refuse_debug
 
 REGISTERS = ("mr_td", "rtmr0", "rtmr1", "rtmr2", "rtmr3")
-DEBUG = 0xFF  # The lowest byte of the attributes: each of its bits lets the host into the guest.
-TEE_TYPE = b"\x81\0\0\0"  # In the header, after version and type of the key.
+DEBUG = 0xFF  # Any bit in the lowest byte of the attributes gives the host access to the guest.
+# The TEE type of TDX, which follows the version and the key type in a quote's header.
+TEE_TYPE = b"\x81\0\0\0"
 
 
 def claims_of(quote: bytes) -> Claims:
-    """What a quote says, without any verification. Raises `NotAttested` if it is none."""
+    """Return a quote's claims, without verifying it. Raises `NotAttested` if the data is not a quote."""
     parsed = None
     if quote[4:8] == TEE_TYPE:
         with contextlib.suppress(ValueError):
@@ -39,7 +40,7 @@ def claims_of(quote: bytes) -> Claims:
 
 
 def verify(quote: bytes, collateral: str, at_s: float) -> Claims:
-    """The claims of a quote that a genuine processor has signed. Raises `NotAttested`."""
+    """Verify that a genuine processor has signed a quote, and return the quote's claims. Raises `NotAttested`."""
     claims, library = claims_of(quote), _library()
     refuse_debug(claims)
     if not collateral:
@@ -49,14 +50,14 @@ def verify(quote: bytes, collateral: str, at_s: float) -> Claims:
         )
     at = int(at_s)
     try:
-        known = library.QuoteCollateralV3.from_json(collateral)
+        parsed = library.QuoteCollateralV3.from_json(collateral)
     except ValueError as error:
         raise NotAttested(
             f"the collateral is not valid: {error}", hint="fetch it anew (docs/operate/security.md)"
         ) from None
     try:
         verified = library.QuoteVerifier().verify_with_policy(
-            quote, known, at, library.QuotePolicy.claims_only(at)
+            quote, parsed, at, library.QuotePolicy.claims_only(at)
         )
     except ValueError as error:
         raise NotAttested(

@@ -1,4 +1,4 @@
-"""The steps that confine a sandboxed process. Each narrows what the next could undo; a failed step ends the process.
+"""The steps that confine a sandboxed process, in order. If a step fails, the process exits.
 
     step         by         effect                                                          feature
     enter        launcher   namespaces, the map of users                                    user, pids, network, ipc, names
@@ -10,8 +10,9 @@
     files        agent's    Landlock                                                        landlock
     calls        agent's    the filter of system calls, which forbids most of the above     seccomp
 
-There is no best effort: a `LaunchSpec` names the features, and each is in force or the process ends with the step's name. The
-agent's process never gets /proc, /sys, a program to run, or a descriptor except its socket and its output.
+There is no best effort: a `LaunchSpec` names the features, and either each is enforced or the process exits with the name of
+the failed step. The agent's process never gets /proc, /sys, a program to run, or any descriptor except its socket and its
+output.
 
 **Landlock** restricts files a second time, in another part of the kernel than mounts. Its ABI decides what it covers:
 
@@ -41,14 +42,14 @@ from . import kernel, seccomp
 from .host_features import TRANSIENT, HostFeature
 from .limits import SandboxLimits
 
-CODE = "/code"  # The agent's own files. It is given no path of the host.
+CODE = "/code"  # The mount point of the agent's code. The agent never sees the host's path.
 TMP = "/tmp"  # noqa: S108 - a private one, made for this process alone
-DATA, SCRATCH = f"{TMP}/.data", f"{TMP}/.scratch"  # Of a playback.
-PACKAGE = Path(__file__).parents[2]  # `aip`.
+DATA, SCRATCH = f"{TMP}/.data", f"{TMP}/.scratch"  # The data and scratch folders of a replay.
+PACKAGE = Path(__file__).parents[2]  # The folder of the `aip` package.
 _STAGE = "/tmp"  # noqa: S108 - any folder that every Linux has: the new root is built over it, in a mount namespace of our own
 HOST = "/.host"
 QUIET = kernel.MS_NOSUID | kernel.MS_NODEV
-_ROOT_BYTES = 2**20  # Folders and links; everything else is mounted on them.
+_ROOT_BYTES = 2**20  # The root holds only folders and links; everything else is mounted on them.
 DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 _NAMESPACES = {
     HostFeature.MOUNTS: kernel.CLONE_NEWNS,
@@ -57,18 +58,18 @@ _NAMESPACES = {
     HostFeature.IPC: kernel.CLONE_NEWIPC,
     HostFeature.NAMES: kernel.CLONE_NEWUTS,
 }
-_LINKS_MAX = 40  # The kernel's own limit; more links are a circle.
+_LINKS_MAX = 40  # The kernel's own limit. A longer chain of links is a cycle.
 
 
 class Playback(msgspec.Struct, frozen=True):
-    """The additions for trusted code that is played back (`playback.py`)."""
+    """The extra settings for a sandbox that replays trusted code (`playback.py`)."""
 
     environment: dict[str, str]
-    data_root: str  # On the host; "" for none. It is copied to DATA.
+    data_root: str  # The host folder that is copied to DATA, or "" for none.
 
 
 class LaunchSpec(msgspec.Struct, frozen=True):
-    """The order to the launcher: one line of JSON on its standard input, from its trusted parent."""
+    """The launcher's instructions, which its trusted parent sends as one line of JSON on standard input."""
 
     features: list[str]  # `HostFeature` values to enforce.
     user: str  # TRANSIENT or NAMESPACE.
@@ -76,17 +77,17 @@ class LaunchSpec(msgspec.Struct, frozen=True):
     machine: str
     landlock_abi: int
     socket: int  # The child's end of the socketpair.
-    code_root: str  # On the host; "" for none.
-    view: list[str]  # Trees of the host that it may read.
-    imports: list[str]  # Its `sys.path`, after CODE.
+    code_root: str  # The host folder with the agent's code, or "" for none.
+    view: list[str]  # The host directories that the agent may read.
+    imports: list[str]  # The agent's `sys.path`, after CODE.
     limits: SandboxLimits
     playback: Playback | None = None
 
 
 def interpreter_view() -> tuple[list[str], list[str]]:
-    """The trees that a sandboxed interpreter may read, and its import path: the packages of this one, and of our code only `aip`.
+    """Return the directories that a sandboxed interpreter may read, and its import path: installed packages and `aip`.
 
-    The rest of `sys.path` is left out: those folders may hold anything.
+    The rest of `sys.path` is omitted, because those folders may contain anything.
     """
     standard = {sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")}
     packages = {sysconfig.get_path("purelib"), sysconfig.get_path("platlib")}
@@ -102,19 +103,19 @@ def interpreter_view() -> tuple[list[str], list[str]]:
 
 
 def outermost(paths: Iterable[str]) -> list[str]:
-    """Without those that lie below another one."""
-    kept: list[str] = []
+    """Return the paths that are not inside another of the paths."""
+    roots: list[str] = []
     for path in sorted(paths):
-        if not any(path == known or path.startswith(known + "/") for known in kept):
-            kept.append(path)
-    return kept
+        if not any(path == root or path.startswith(root + "/") for root in roots):
+            roots.append(path)
+    return roots
 
 
 # Steps ------------------------------------------------------------------------------------------------------------------
 
 
 def enter(spec: LaunchSpec) -> None:
-    """Enter new namespaces, for the processes that are forked from here on."""
+    """Enter new namespaces, which apply to the processes forked afterwards."""
     flags = 0
     for feature, flag in _NAMESPACES.items():
         if feature in spec.features:
@@ -130,10 +131,10 @@ def enter(spec: LaunchSpec) -> None:
 
 
 def root(spec: LaunchSpec) -> None:
-    """Change to a new root with the view, the code, stateless devices and an empty /tmp, and remove the old one."""
+    """Switch to a new root that has the readable host directories, the code, stateless devices and an empty /tmp."""
     begin_root()
     limits = spec.limits
-    # Before the view: an interpreter may lie below the host's /tmp, and then appears below this one.
+    # Mount /tmp first: an interpreter under the host's /tmp is then mounted inside the new /tmp.
     os.mkdir(TMP)
     owner = f"uid={spec.uid},gid={spec.uid},mode=0700"
     size = f"size={limits.tmp_bytes},nr_inodes={limits.tmp_files}"
@@ -146,7 +147,7 @@ def root(spec: LaunchSpec) -> None:
     os.mkdir(CODE)
     kernel.mount("aip", CODE, "tmpfs", QUIET, f"size={limits.code_bytes + 2**20},mode=0755")
     if spec.code_root:
-        # A copy, since the bundle may be closed to other users, and the agent is another user.
+        # Copy instead of mounting, since the agent runs as another user who may be unable to read the bundle.
         _copy(HOST + spec.code_root, CODE)
     kernel.seal(CODE)
     if spec.playback is not None:
@@ -158,7 +159,7 @@ def root(spec: LaunchSpec) -> None:
 
 
 def begin_root() -> None:
-    """Change to an empty root, in which the old one lies at `HOST`."""
+    """Switch to an empty root, with the old root mounted at `HOST`."""
     kernel.mount("none", "/", "", kernel.MS_REC | kernel.MS_PRIVATE)
     kernel.mount("aip", _STAGE, "tmpfs", QUIET, f"size={_ROOT_BYTES},mode=0755")
     os.mkdir(_STAGE + HOST)
@@ -174,9 +175,9 @@ def end_root() -> None:
 
 
 def _copy(source: str, target: str) -> None:
-    """Copy files and folders, readable for all.
+    """Copy files and folders, and make them world-readable.
 
-    Links are left out: the host is still mounted, and they could lead to any file.
+    Links are skipped, because the host is still mounted and they could point to any file.
     """
     for entry in os.scandir(source):
         place = os.path.join(target, entry.name)
@@ -185,13 +186,13 @@ def _copy(source: str, target: str) -> None:
             _copy(entry.path, place)
         elif entry.is_file(follow_symlinks=False):
             source_fd = os.open(entry.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
-            with os.fdopen(source_fd, "rb") as given, open(place, "xb") as taken:
-                shutil.copyfileobj(given, taken)
-                os.fchmod(taken.fileno(), 0o644)
+            with os.fdopen(source_fd, "rb") as reader, open(place, "xb") as writer:
+                shutil.copyfileobj(reader, writer)
+                os.fchmod(writer.fileno(), 0o644)
 
 
 def show(path: str, shown: list[str]) -> None:
-    """Mount a tree of the host under its own path, read-only, with the links on the way to it as links."""
+    """Mount a host directory read-only under its own path, and recreate the symbolic links along that path."""
     real = path
     for _ in range(_LINKS_MAX):
         link = _first_link(real)
@@ -202,19 +203,19 @@ def show(path: str, shown: list[str]) -> None:
             os.makedirs(os.path.dirname(link), mode=0o755, exist_ok=True)
             os.symlink(target, link)
         real = os.path.normpath(os.path.join(os.path.dirname(link), target) + real[len(link) :])
-    if not any(real == known or real.startswith(known + "/") for known in shown):
+    if not any(real == root or real.startswith(root + "/") for root in shown):
         bind(HOST + real, real)
         kernel.seal(real)
         shown.append(real)
 
 
 def _first_link(path: str) -> str | None:
-    """The outermost part of a host's path that is a link."""
-    whole = ""
+    """Return the shortest prefix of a host path that is a symbolic link, or None."""
+    prefix = ""
     for name in path.strip("/").split("/"):
-        whole += "/" + name
-        if os.path.islink(HOST + whole):
-            return whole
+        prefix += "/" + name
+        if os.path.islink(HOST + prefix):
+            return prefix
     return None
 
 
@@ -228,7 +229,7 @@ def bind(source: str, target: str) -> None:
 
 
 def identity(spec: LaunchSpec) -> None:
-    """Give up groups, capabilities and the uid, for one that owns nothing. In a user namespace `enter` has mapped the uid."""
+    """Drop groups and capabilities, and switch to a uid that owns nothing. In a user namespace, `enter` has mapped the uid."""
     if sys.platform != "linux":
         raise OSError("Linux only")
     if spec.user == TRANSIENT:
@@ -256,7 +257,7 @@ def limit(spec: LaunchSpec) -> None:
 
 
 def set_limits(given: Mapping[int, int]) -> None:
-    """Set these limits of resources, and those that all confined processes have."""
+    """Set these resource limits, and the limits that apply to all confined processes."""
     if sys.platform != "linux":
         raise OSError("Linux only")
     wanted = {
@@ -270,8 +271,8 @@ def set_limits(given: Mapping[int, int]) -> None:
     }
     for kind, most in wanted.items():
         hard = resource.getrlimit(kind)[1]
-        kept = most if hard == resource.RLIM_INFINITY else min(most, hard)
-        resource.setrlimit(kind, (kept, kept))
+        value = most if hard == resource.RLIM_INFINITY else min(most, hard)
+        resource.setrlimit(kind, (value, value))
 
 
 def files(spec: LaunchSpec) -> None:
@@ -295,15 +296,16 @@ def calls(spec: LaunchSpec) -> None:
 _EXECUTE, _WRITE_FILE, _READ_FILE, _READ_DIR = 1, 2, 4, 8
 _ALL_FILES = {1: 2**13 - 1, 2: 2**14 - 1, 3: 2**15 - 1, 4: 2**15 - 1}
 _FILES_FROM_5 = 2**16 - 1
-_TCP = 1 | 2  # Bind, connect.
-_SCOPES = 1 | 2  # Abstract Unix sockets, signals.
-_FILE_ONLY = _EXECUTE | _WRITE_FILE | _READ_FILE  # The kernel refuses a file's rule with rights of folders.
+_TCP = 1 | 2  # The Landlock rights to bind and to connect.
+_SCOPES = 1 | 2  # The Landlock scopes for abstract Unix sockets and for signals.
+# The kernel rejects a rule that grants directory rights on a file.
+_FILE_ONLY = _EXECUTE | _WRITE_FILE | _READ_FILE
 READ = _READ_FILE | _READ_DIR
-USE = READ | _WRITE_FILE  # For device files.
+USE = READ | _WRITE_FILE  # The rights granted on device files.
 
 
 def handled(abi: int) -> int:
-    """All rights about files that this ABI can refuse."""
+    """Return the mask of all file system rights that this Landlock ABI can deny."""
     return _ALL_FILES.get(abi, _FILES_FROM_5)
 
 
@@ -315,7 +317,11 @@ def restrict(
     *,
     runs_programs: bool = False,
 ) -> None:
-    """Allow only these trees from here on: to read, to read and write existing files, to do anything but run programs."""
+    """Restrict file access with Landlock.
+
+    `readable` trees can be read, `usable` files can also be written, and `writable` trees allow everything except running
+    programs.
+    """
     refused = handled(abi) & ~_EXECUTE if runs_programs else handled(abi)
     ruleset = kernel.landlock_ruleset(refused, _TCP, _SCOPES, abi)
     try:

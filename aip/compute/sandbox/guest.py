@@ -1,9 +1,9 @@
-"""The guest: the agent within its sandbox, with its turns, whose every action is a host call to the parent.
+"""The guest runs an agent's turns inside its sandbox, and turns each of the agent's actions into a host call to the parent.
 
-It runs after the last step of `confinement.py`. No security depends on this code: the parent treats each of its frames as
-untrusted. For the agent's author it is like a cell: `async def` runs on the loop, `def` in a thread, an async generator gives
-parts that wait for their reader; arguments are typed, and errors have the author's own file:line. Only `subprocess`, sockets,
-and files beyond /code and /tmp raise `PermissionError` or are not there.
+It runs after the last step of `confinement.py`. No security depends on this code: the parent treats every frame as untrusted.
+To the agent's author it behaves like a cell: `async def` runs on the loop, `def` runs in a thread, an async generator yields
+parts with backpressure, arguments are typed, and errors carry the author's own file:line. The only difference is that
+`subprocess`, sockets, and files outside /code and /tmp raise `PermissionError` or do not exist.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ from .limits import (
 )
 
 Stream = Literal["stdout", "stderr"]
-# Host calls during which code of the agent runs, and makes further ones.
+# The host calls during which the agent's own code runs and can make further host calls.
 NESTING = ("call_own", "step", "update")
 STEPS = (
     *NESTING,
@@ -84,7 +84,7 @@ STEPS = (
     "ask_caller",
     "effect",
     "ask_effect",
-)  # Of durable work.
+)  # The host calls that are recorded as steps of durable work.
 _CURRENT: ContextVar[GuestTurn | None] = ContextVar("aip_guest_turn", default=None)
 TURNS.append(_CURRENT)
 
@@ -105,11 +105,11 @@ async def _run(descriptor: int, playback: Playback | None) -> None:
     keep_enabled(FAILURES, logging.ERROR)
     sys.stdout, sys.stderr = _Output(guest, "stdout", sys.stdout), _Output(guest, "stderr", sys.stderr)
     inherit(_CURRENT, processes=False)
-    catch_programs(_CURRENT)  # Only in an image can it start programs.
+    catch_programs(_CURRENT)  # An agent can start programs only if it runs in an image.
     contain(asyncio.get_running_loop(), lambda: None if _CURRENT.get() is None else CODE)
     if playback is not None:
         guest.play_back(playback)
-    # A sandbox cannot write beside its code, and its log is that of the run.
+    # Disable log files: a sandbox cannot write beside its code, and its log goes to the run's log.
     with without_log_files():
         await guest.serve()
 
@@ -124,7 +124,7 @@ class Guest:
         self._thread = threading.get_ident()
         self._numbers = itertools.count(1)
         self._answers: dict[int, asyncio.Future[wire.Answer]] = {}
-        # Each with the variables of its caller, and the task that does it.
+        # The pending actions with their callers' context variables, and the tasks that run them, by host call number.
         self._actions: dict[int, tuple[Callable[[], Any], contextvars.Context]] = {}
         self._acting: dict[int, asyncio.Task[None]] = {}
         self._turns: dict[int, GuestTurn] = {}
@@ -134,17 +134,18 @@ class Guest:
         self._effecting = asyncio.Semaphore(EFFECTS_MAX)
         self._timing = asyncio.Semaphore(TIMERS_MAX)
         self._printed: list[tuple[int, Stream, str]] = []
-        self._agents: dict[str, Agent] = {}  # By address; "" for the only one.
+        # Agents by address. The key is "" if the sandbox has a single agent.
+        self._agents: dict[str, Agent] = {}
         self._blocked_at_import: list[str] = []
         self.is_playback = False
-        # By actions of a playback, whose callers get them as they would in a cell.
+        # The exceptions that actions raised during a replay. Callers get the originals, as they would in a cell.
         self._raised: dict[int, BaseException] = {}
 
     def agent_at(self, address: str) -> Agent | None:
         return self._agents.get(address, self._agents.get(""))
 
     def play_back(self, playback: Playback) -> None:
-        """Give trusted code its environment, and report its attempts to act."""
+        """Prepare to replay trusted code: set its environment, and report its attempts to cause side effects."""
 
         def report(attempt: str) -> None:
             if (turn := _CURRENT.get()) is not None:
@@ -171,12 +172,12 @@ class Guest:
 
     def from_any_thread(self, frame: wire.Frame) -> None:
         if threading.get_ident() == self._thread:
-            self.send(frame)  # At once, so that a turn's output comes before its end.
+            self.send(frame)  # Send immediately, so that a turn's output arrives before its result.
         else:
             self._loop.call_soon_threadsafe(self.send, frame)
 
     def printed(self, turn: GuestTurn, stream: Stream, text: str) -> None:
-        """Send output to the parent's log of this turn's run, together with all that is printed before the loop continues."""
+        """Send printed text to the run's log in the parent, batched with everything else printed in this loop iteration."""
         self._printed.append((turn.number, stream, text))
         if len(self._printed) == 1:
             self._loop.call_soon_threadsafe(self._send_printed)
@@ -213,11 +214,11 @@ class Guest:
                 if (running := self._turns.get(number)) is not None:
                     self._start(self._settle(running, frame.inspects))
             case wire.Act(call=number):
-                if (asked := self._actions.get(number)) is not None:
-                    if (asking := asked[1].get(_CURRENT)) is not None and asking.code is not None:
+                if (pending := self._actions.get(number)) is not None:
+                    if (asking := pending[1].get(_CURRENT)) is not None and asking.code is not None:
                         asking.code.behind = frame.behind
                         asking.code.performs()
-                    self._acting[number] = asked[1].run(self._start, self._act(number, asked[0]))
+                    self._acting[number] = pending[1].run(self._start, self._act(number, pending[0]))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
@@ -259,7 +260,8 @@ class Guest:
             failed = to_record(cancelled(turn.agent) if is_unwound else Cancelled("the turn was ended"))
             if code is not None and code.has_other_tasks:
                 with contextlib.suppress(asyncio.CancelledError):
-                    await code.settle()  # Their `finally` blocks may change the agent's attributes too.
+                    # The `finally` blocks of those tasks may also change the agent's attributes.
+                    await code.settle()
         except BaseException as error:  # noqa: BLE001 - any exception of an agent goes to its caller
             raised, failed = error, _record(error, turn.keys.rules.hint_for(error) if code else "")
             if turn.run:
@@ -318,15 +320,15 @@ class Guest:
                 error = from_record(begin.error) if begin.error else AgentFailed("unknown")
                 return await agent.on_failure(turn.context, error)
         spec = type(agent).capabilities.get(begin.capability)
-        given = codec.decode(begin.arguments)
+        arguments = codec.decode(begin.arguments)
         if spec is not None:
-            return await self._invoke(turn, agent, spec, given, begin.what == "stream")
+            return await self._invoke(turn, agent, spec, arguments, begin.what == "stream")
         if not agent.open_ended:
             raise unknown_capability(type(agent), begin.capability)
         if begin.what == "stream":
-            parts = agent.handle_stream(begin.capability, given, turn.context)
+            parts = agent.handle_stream(begin.capability, arguments, turn.context)
             return await self._stream(turn, _as_it_is, parts, True)
-        return await agent.handle(begin.capability, given, turn.context)
+        return await agent.handle(begin.capability, arguments, turn.context)
 
     async def _invoke(
         self, turn: GuestTurn, agent: Agent, spec: Capability, given: Any, streaming: bool
@@ -369,7 +371,8 @@ class Guest:
                 promised = promise(part)
                 await turn.room.acquire()
                 self.send(wire.Part(turn.number, data := codec.encode(promised)))
-                if needs_receipt(data):  # The whole window is free once the host has passed it on.
+                # Wait until the window is entirely free, which means that the host has passed the part on.
+                if needs_receipt(data):
                     for _ in range(STREAM_WINDOW):
                         await turn.room.acquire()
                     turn.room = asyncio.Semaphore(STREAM_WINDOW)
@@ -402,10 +405,10 @@ class Guest:
         origin: Origin | None,
         action: Callable[[], Any] | None = None,
     ) -> Any:
-        # Calls whose code runs here have places of their own, or none might be left for the calls of that code.
+        # Calls that run the agent's code use separate semaphores, or no slot might be left for the calls that this code makes.
         slots = self._effecting if verb == "effect" else self._nesting if verb in NESTING else self._asking
         if verb == "timer" and (slots := self._timing).locked():
-            raise UsageError(f"{TIMERS_MAX} timers are set, the limit")
+            raise UsageError(f"too many timers: {TIMERS_MAX} timers are set, the limit")
         async with slots:
             number = next(self._numbers)
             if action is not None:
@@ -482,7 +485,7 @@ class Guest:
 
 
 def _with_raised(error: AIPError) -> Exception:
-    """The recorded exception of a step, or the error of a tool with that as its cause."""
+    """Return a step's recorded exception, or a tool's error with the recorded exception as its cause."""
     if (raised := error.details.pop(wire.RAISED, None)) is None:
         return error
     error.__cause__ = cause = unpack_error(bytes.fromhex(raised[0]))
@@ -498,7 +501,7 @@ def _record(error: BaseException, hint: str = "") -> ErrorRecord:
 
 
 def _returned(convert: Callable[[Any], Any], result: Any) -> Any:
-    """Check or encode a result. An error here does not mean that the code has had no effect (E4)."""
+    """Check or encode a result. An error here is marked as an unknown outcome, since the code may have had its effect (E4)."""
     try:
         return convert(result)
     except Exception as error:  # noqa: BLE001 - also one of the author's validators
@@ -508,17 +511,17 @@ def _returned(convert: Callable[[Any], Any], result: Any) -> Any:
 
 
 async def _only(answer: Any) -> AsyncIterator[Any]:
-    """The answer as a stream of one part."""
+    """Yield the answer as a stream of one part."""
     yield answer
 
 
 def _as_it_is(part: Any) -> Any:
-    """The part unchanged: an undeclared capability has no schema for its parts."""
+    """Return the part unchanged, since an undeclared capability has no schema for its parts."""
     return part
 
 
 class _Settled:
-    """The result of `ctx.progress`, which may be awaited and is done already."""
+    """An awaitable that is already done. `ctx.progress` returns it, so that awaiting the result is optional."""
 
     def __await__(self) -> Generator[None, None, None]:
         return
@@ -526,7 +529,7 @@ class _Settled:
 
 
 class GuestTurn:
-    """The `Turn` of `aip.agent` in a sandbox."""
+    """Implements the `Turn` of `aip.agent` inside a sandbox."""
 
     def __init__(
         self,
@@ -561,7 +564,7 @@ class GuestTurn:
         self.code: Branches | None = None
         self.stopped: Literal["", "waiting", "cut"] = ""
         self.instance = guest.agent_at(about.agent)
-        if guest.is_playback:  # Without it the agent leads no team.
+        if guest.is_playback:  # An agent needs `find` in order to lead a team.
             self.find = functools.partial(self._host_call, "find")
         self._began = time.monotonic()
         self._until = float("inf") if about.remaining_s is None else time.monotonic() + about.remaining_s
@@ -574,7 +577,10 @@ class GuestTurn:
         return max(0.0, self._until - time.monotonic())
 
     def objection_to(self, capability: str, terms: Terms, arguments: Mapping[str, Any]) -> str:
-        """As `CellTurn.objection_to`. A sandbox evaluates no conditions, and its code acts only through the guard."""
+        """Return why the call may be refused, like `CellTurn.objection_to`.
+
+        A sandbox evaluates no conditions, and its code acts only through the guard.
+        """
         return "" if terms.approval is None else "it may need an approval"
 
     def data_dir(self) -> Path:
@@ -616,8 +622,8 @@ class GuestTurn:
     ) -> Any:
         calls = self.keys.model_calls
         sent = calls.get(key) or dict(arguments)
-        given = capability, sent, key, action is not None, needs and needs.as_json(), function, key in calls
-        return await self._guest.host_call(self, "call_own", given, action, key)
+        fields = capability, sent, key, action is not None, needs and needs.as_json(), function, key in calls
+        return await self._guest.host_call(self, "call_own", fields, action, key)
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
         await self._host_call("tell", target, capability, dict(arguments))
@@ -696,7 +702,7 @@ class GuestTurn:
         return GuestTurn(self._guest, self._begin, part, keys=self.keys)
 
     def only(self, capabilities: Sequence[str]) -> GuestTurn:
-        condition(MAY, capabilities)  # Refuses an invalid name here; the parent enforces the limit.
+        condition(MAY, capabilities)  # Reject an invalid name early. The parent enforces the restriction.
         return GuestTurn(self._guest, self._begin, self.part, (*self.narrowed, capabilities), self.keys)
 
     async def store_file(self, name: str, data: bytes, is_read: bool) -> None:
@@ -782,7 +788,7 @@ class _Output(OutputStream):
         turn = _CURRENT.get()
         if turn is not None and printed_record() is not None:
             return len(text)
-        # A process that the agent forks, in an image, must not write into its socket.
+        # A process that the agent forks in an image must not write to the agent's socket.
         if turn is not None and os.getpid() == self._pid:
             self._guest.printed(turn, self._stream, text)
-        return self._beneath.write(text)  # Blocks an agent that prints without pause.
+        return self._beneath.write(text)  # This write blocks, which slows down an agent that prints nonstop.

@@ -1,4 +1,4 @@
-"""Host calls: requests of a sandboxed agent that its parent serves in the agent's own turn, so that the guard decides about each.
+"""Host calls: a sandboxed agent's requests, which its parent serves within the agent's turn so that the guard checks each.
 
     verb         arguments                                       done as
     call         target, capability, arguments, timeout_s, key   ctx.call
@@ -34,8 +34,9 @@
     add_tasks    tasks                                           ctx.add_tasks
     note         kind, detail, person, personal                  ctx.note
 
-Arguments are typed and bounded here; values are as in any message. An exception of a verb is the call's answer. When a turn
-ends, its remaining calls are cancelled, and budget that is held and not settled counts as spent.
+Arguments are type-checked and bounded here; values follow the rules of any message. If a verb raises, the exception is the
+call's response. When a turn ends, its remaining calls are cancelled, and budget that is reserved but not settled counts as
+spent.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ from .limits import (
 from .remote_code import ORIGIN, RemoteCode
 
 REASON_CHARS_MAX = 2_000  # The same limit as in a kill order.
-Text = Annotated[str, Meta(max_length=1_024)]  # Addresses, capabilities, keys.
+Text = Annotated[str, Meta(max_length=1_024)]  # The type of addresses, capability names and keys.
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 Amounts = Annotated[dict[Text, Annotated[int, Meta(ge=0, le=2**53)]], Meta(max_length=64)]
 Values = dict[str, Any]
@@ -111,7 +112,7 @@ class _CallOwn(_Arguments, frozen=True):
     arguments: Values
     key: Text
     has_action: bool
-    needs: dict[str, Any] | None = None  # An `Approval` of the action.
+    needs: dict[str, Any] | None = None  # The `Approval` that the action needs, as JSON.
     function: Function | None = None
     for_model: bool = False
 
@@ -246,7 +247,10 @@ Send = Callable[[wire.ToChild], Awaitable[None]]
 
 
 class HostCalls:
-    """The host calls of one turn. `send` sends a frame to the child; `saved` is called with each checkpoint that is durable."""
+    """Serves the host calls of one turn.
+
+    `send` sends a frame to the child; `saved` is called with each checkpoint once durable.
+    """
 
     def __init__(self, ctx: Context, send: Send, saved: Callable[[Any], None], turn: int = 0) -> None:
         self.code = RemoteCode(self._settle, self._unwind)
@@ -259,12 +263,12 @@ class HostCalls:
         self._held: dict[int, Reservation] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._actions: dict[int, asyncio.Future[wire.Acted]] = {}
-        self._effects: set[int] = set()  # Those of the actions that are effects.
+        self._effects: set[int] = set()  # The numbers of the actions that are effects.
         self._nexts: dict[int, asyncio.Event] = {}
         self._argument_bytes = 0
         self._number = 0
-        self._given: set[str] = set()  # Codes of errors that the child got in this turn.
-        self._asking: dict[str, ErrorRecord] = {}  # By code, the last error that waits for a person.
+        self._given: set[str] = set()  # The codes of the errors sent to the child in this turn.
+        self._asking: dict[str, ErrorRecord] = {}  # For each code, the latest error that makes the work wait.
 
     def _unwind(self, place: float) -> None:
         self._unwinding = place
@@ -278,16 +282,16 @@ class HostCalls:
 
     def noted(self, note: bytes) -> None:
         if (write := getattr(turn_of(self._contexts[0]), "note_state", None)) is not None:
-            with suppress(AIPError):  # The next step meets it.
+            with suppress(AIPError):  # The next step raises the same error.
                 write(note)
 
     # Frames of the child --------------------------------------------------------------------------------------------
 
     def start(self, call: wire.HostCall) -> None:
-        """Serve a call. Raises `BrokenFrame` where the child exceeds bounds that its own side keeps."""
+        """Start serving a host call. Raises `BrokenFrame` if the child exceeds a limit that its own code normally enforces."""
         is_timer = (
             call.verb == "timer" and len(self._timers) < 2 * TIMERS_MAX
-        )  # Dropped ones end a moment later.
+        )  # Allow twice the limit, because cancelled timers are removed with a short delay.
         if call.number in self._tasks or (
             not is_timer and len(self._tasks) - len(self._timers) >= HOST_CALLS_MAX
         ):
@@ -327,16 +331,16 @@ class HostCalls:
             future.set_result(frame)
 
     def lost(self) -> None:
-        """The child is gone: what it was doing for an effect is not known."""
+        """Mark the outcomes of the child's pending actions as unknown, because the child has exited."""
         for future in self._actions.values():
             if not future.done():
                 future.set_exception(
                     EffectInDoubt("the sandbox ended while it did this effect; its outcome is not known")
                 )
-                future.exception()  # Else asyncio would log it as never retrieved.
+                future.exception()  # Retrieve the exception, or asyncio would log it as never retrieved.
 
     async def close(self) -> None:
-        """The turn is over, and with it all that it asked for; an effect that is cut off here stays on record as begun."""
+        """End the turn: cancel its host calls and settle its reservations. An interrupted effect stays recorded as begun."""
         self.code.close()
         for task in list(self._tasks.values()):
             task.cancel()
@@ -347,7 +351,8 @@ class HostCalls:
 
     def trusted_error(self, record: ErrorRecord) -> AIPError:
         if (asking := self._asking.get(record.code)) is not None:
-            return from_record(asking)  # A person must read the guard's text, not the child's.
+            # Use the guard's original error, since a person must not be shown the child's text.
+            return from_record(asking)
         return trusted_error(record, self._given)
 
     # Verbs ----------------------------------------------------------------------------------------------------------
@@ -383,33 +388,33 @@ class HostCalls:
             return await verb(self, ctx, call)
 
     async def _call(self, ctx: Context, call: wire.HostCall) -> Any:
-        given = _read(call, _Call)
-        with _as_called(ctx, given):
+        args = _read(call, _Call)
+        with _as_called(ctx, args):
             return await ctx.call(
-                given.target,
-                given.capability,
-                given.arguments,
-                timeout_s=given.timeout_s,
-                idempotency_key=given.key,
+                args.target,
+                args.capability,
+                args.arguments,
+                timeout_s=args.timeout_s,
+                idempotency_key=args.key,
             )
 
     async def _call_own(self, ctx: Context, call: wire.HostCall) -> Any:
-        given = _read(call, _CallOwn)
-        action = self._action(call) if given.has_action else None
-        needs = None if given.needs is None else Approval.from_json(given.needs)
-        with _as_called(ctx, given):
+        args = _read(call, _CallOwn)
+        action = self._action(call) if args.has_action else None
+        needs = None if args.needs is None else Approval.from_json(args.needs)
+        with _as_called(ctx, args):
             return await turn_of(ctx).call_own(
-                given.capability, given.arguments, given.key, action, needs, given.function
+                args.capability, args.arguments, args.key, action, needs, args.function
             )
 
     async def _tell(self, ctx: Context, call: wire.HostCall) -> None:
-        given = _read(call, _Tell)
-        await ctx.tell(given.target, given.capability, given.arguments)
+        args = _read(call, _Tell)
+        await ctx.tell(args.target, args.capability, args.arguments)
 
     async def _stream(self, ctx: Context, call: wire.HostCall) -> None:
-        given = _read(call, _Call)
+        args = _read(call, _Call)
         wanted = self._nexts[call.number] = asyncio.Event()
-        parts: Any = ctx.stream(given.target, given.capability, given.arguments, timeout_s=given.timeout_s)
+        parts: Any = ctx.stream(args.target, args.capability, args.arguments, timeout_s=args.timeout_s)
         async with aclosing(parts):
             async for part in parts:
                 wanted.clear()
@@ -420,22 +425,22 @@ class HostCalls:
         return await turn_of(ctx).step(_read(call, _Step).name, self._action(call))
 
     async def _update(self, ctx: Context, call: wire.HostCall) -> Any:
-        given = _read(call, _Update)
-        return await turn_of(ctx).update(given.name, given.key, self._action(call))
+        args = _read(call, _Update)
+        return await turn_of(ctx).update(args.name, args.key, self._action(call))
 
     async def _sleep(self, ctx: Context, call: wire.HostCall) -> None:
-        given = _read(call, _Sleep)
-        await turn_of(ctx).sleep(given.name, given.duration_s)
+        args = _read(call, _Sleep)
+        await turn_of(ctx).sleep(args.name, args.duration_s)
 
     async def _event(self, ctx: Context, call: wire.HostCall) -> list[Any]:
-        given = _read(call, _Event)
-        return await turn_of(ctx).event(given.step, given.name, given.timeout_s)
+        args = _read(call, _Event)
+        return await turn_of(ctx).event(args.step, args.name, args.timeout_s)
 
     async def _timer(self, ctx: Context, call: wire.HostCall) -> None:
-        given, timer = _read(call, _Sleep), getattr(turn_of(ctx), "timer", None)
-        if timer is None or not given.name.startswith(("sleep ", "timeout ")):
-            raise UsageError(f"{given.name!r} is no timer of durable work")
-        await timer(self.code.origin(), given.name, given.duration_s)
+        args, timer = _read(call, _Sleep), getattr(turn_of(ctx), "timer", None)
+        if timer is None or not args.name.startswith(("sleep ", "timeout ")):
+            raise UsageError(f"{args.name!r} is no timer of durable work")
+        await timer(self.code.origin(), args.name, args.duration_s)
 
     async def _labels(self, ctx: Context, call: wire.HostCall) -> Any:
         return await _trusted(ctx, call).data_labels(_read(call, _Labels).more)
@@ -448,24 +453,24 @@ class HostCalls:
             await drain()
 
     async def _ask_caller(self, ctx: Context, call: wire.HostCall) -> Any:
-        asked = _read(call, _AskCaller).asked
-        match asked.kind:
+        question = _read(call, _AskCaller).asked
+        match question.kind:
             case "question":
-                return await ctx.question(asked.text, asked.schema, name=asked.name)
+                return await ctx.question(question.text, question.schema, name=question.name)
             case "sample":
                 return await ctx.sample(
-                    asked.text, system=asked.system, tokens_max=asked.tokens_max, name=asked.name
+                    question.text, system=question.system, tokens_max=question.tokens_max, name=question.name
                 )
             case "roots":
                 return await ctx.roots()
 
     async def _spawn(self, ctx: Context, call: wire.HostCall) -> str:
-        given = _read(call, _Spawn)
-        return await ctx.spawn(given.kind, given.key)
+        args = _read(call, _Spawn)
+        return await ctx.spawn(args.kind, args.key)
 
     async def _kill(self, ctx: Context, call: wire.HostCall) -> None:
-        given = _read(call, _Kill)
-        await ctx.kill(given.target, given.reason)
+        args = _read(call, _Kill)
+        await ctx.kill(args.target, args.reason)
 
     async def _checkpoint(self, ctx: Context, call: wire.HostCall) -> None:
         state = _read(call, _Checkpoint).state
@@ -473,7 +478,7 @@ class HostCalls:
         self._saved(state)
 
     def _action(self, call: wire.HostCall) -> Callable[[], Awaitable[Any]]:
-        """A function that has the child do the action of this call."""
+        """Return a function that makes the child run this call's action, and returns the result."""
         done = self._actions.setdefault(call.number, asyncio.get_running_loop().create_future())
 
         async def action() -> Any:
@@ -485,18 +490,18 @@ class HostCalls:
 
         return action
 
-    # Not by `ctx.effect`: the child has numbered the effects without a key.
+    # These two verbs bypass `ctx.effect`, because the child has already numbered the effects that have no key.
 
     async def _effect(self, ctx: Context, call: wire.HostCall) -> Any:
-        given = _read(call, _Effect)
+        args = _read(call, _Effect)
         action = self._action(call)
         return await turn_of(ctx).effect(
-            given.name, action, given.key, given.idempotent, given.timeout_s, given.arguments
+            args.name, action, args.key, args.idempotent, args.timeout_s, args.arguments
         )
 
     async def _ask_effect(self, ctx: Context, call: wire.HostCall) -> Any:
-        given = _read(call, _AskEffect)
-        return await turn_of(ctx).ask_effect(given.connector, given.request, given.key, given.timeout_s)
+        args = _read(call, _AskEffect)
+        return await turn_of(ctx).ask_effect(args.connector, args.request, args.key, args.timeout_s)
 
     async def _spend(self, ctx: Context, call: wire.HostCall) -> None:
         await ctx.spend(**_read(call, _Spend).amounts)
@@ -511,18 +516,18 @@ class HostCalls:
         return self._number
 
     async def _unhold(self, ctx: Context, call: wire.HostCall) -> None:
-        given = _read(call, _Unhold)
-        reservation = self._held.pop(given.number, None)
+        args = _read(call, _Unhold)
+        reservation = self._held.pop(args.number, None)
         if reservation is None:
-            raise UsageError(f"no budget is reserved under {given.number}")
-        reservation.settle(**given.spent)
+            raise UsageError(f"no budget is reserved under {args.number}")
+        reservation.settle(**args.spent)
         await reservation.__aexit__(None, None, None)
 
     async def _split(self, ctx: Context, call: wire.HostCall) -> int:
-        given = _read(call, _Split)
+        args = _read(call, _Split)
         if len(self._contexts) > PARTS_MAX:
-            raise UsageError(f"{PARTS_MAX} parts are split off in one turn, the limit")
-        part = await ctx.split(given.name, **given.amounts)
+            raise UsageError(f"too many budget parts: {PARTS_MAX} parts are split off in one turn, the limit")
+        part = await ctx.split(args.name, **args.amounts)
         self._number += 1
         self._contexts[self._number] = part
         return self._number
@@ -531,15 +536,15 @@ class HostCalls:
         await ctx.resource_updated(_read(call, _Updated).uri)
 
     async def _send_message(self, ctx: Context, call: wire.HostCall) -> str:
-        given = _read(call, _Send)
-        timer = given.timer
+        args = _read(call, _Send)
+        timer = args.timer
         if timer.cancels:
             await ctx.cancel_timer(timer.key)
             return ""
         return await ctx.send(
-            given.target,
-            given.message,
-            given.capability,
+            args.target,
+            args.message,
+            args.capability,
             at=timer.at,
             after=timer.after_s,
             every=timer.every_s,
@@ -552,20 +557,21 @@ class HostCalls:
         await ctx.add_tasks(_read(call, _AddTasks).tasks)
 
     async def _note(self, ctx: Context, call: wire.HostCall) -> None:
-        given = _read(call, _Note)
-        await ctx.note(given.kind, given.detail, person=given.person, personal=given.personal)
+        args = _read(call, _Note)
+        await ctx.note(args.kind, args.detail, person=args.person, personal=args.personal)
 
 
 def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
-    """The error with which the child ended a turn, as far as it can be trusted.
+    """Convert the error with which the child ended a turn into an error that can be trusted.
 
-    The child's own errors can only be `AgentFailed`, a `UserError`, `EffectFailed` or `StepsDiverged`. Errors of the
-    platform, such as a kill, a budget or a fence, it can pass on (`given`) but not invent: callers act on them.
+    The child's own errors can only be `AgentFailed`, a `UserError`, `EffectFailed` or `StepsDiverged`. The child may pass on
+    platform errors that it received (`given`), such as a kill, an exhausted budget or a fence, but may not invent them, because
+    callers act on them.
     """
     try:
         small = len(codec.encode(record.details)) <= ERROR_BYTES_MAX
     except InvalidPayload:
-        small = False  # They are nested too deep for a value.
+        small = False  # The details are nested too deeply to be encoded.
     unknown: dict[str, Any] = {UNKNOWN: True} if record.details.get(UNKNOWN) is True else {}
     hint, code = record.hint[:TEXT_CHARS_MAX], record.code[:CODE_CHARS_MAX]
     error = from_record(
@@ -573,14 +579,15 @@ def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
     )
     kind = error.details.get("type")
     if isinstance(error, AgentFailed) and isinstance(kind, str) and "." not in kind:
-        error.details["type"] = f"sandboxed.{kind}"  # Types without a module are the platform's own.
+        # Add a prefix, because a type without a module would pass for one of the platform's.
+        error.details["type"] = f"sandboxed.{kind}"
     if isinstance(error, AgentFailed | UserError | EffectFailed | StepsDiverged) or code in given:
         return error
     return AgentFailed(record.message, hint=hint, type="sandboxed.claim", claimed=code, **unknown)
 
 
 def _trusted(ctx: Context, call: wire.HostCall) -> Any:
-    """The turn, for a verb that untrusted code does not have."""
+    """Return the turn for a verb that only trusted code may use. Raises `UsageError` for untrusted code."""
     if not getattr(turn_of(ctx).instance, "_is_trusted", False):
         raise UsageError(f"{call.verb!r} is not a host call of a sandboxed agent")
     return turn_of(ctx)
@@ -588,7 +595,7 @@ def _trusted(ctx: Context, call: wire.HostCall) -> Any:
 
 @contextmanager
 def _as_called(ctx: Context, given: _Call | _CallOwn) -> Iterator[None]:
-    """Mark a model's call. The child is not trusted, so it cannot have other arguments sent than are recorded."""
+    """Mark a call as made by a model. The child is untrusted, so it cannot send arguments that differ from the recorded ones."""
     calls = turn_of(ctx).keys.model_calls
     if given.for_model and given.key:
         calls[given.key] = {}

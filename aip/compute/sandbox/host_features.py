@@ -1,4 +1,4 @@
-"""Host features that confine a sandboxed process: which exist, which this machine has, which are required. Pure.
+"""The host features that confine a sandboxed process, and the check that a machine has the required ones. No I/O is done here.
 
     feature        what it keeps from the agent                                  how
     user           signals to others, files of others                            a transient uid, or a user namespace
@@ -12,11 +12,11 @@
     seccomp        sockets, processes, the calls of break-outs (`seccomp.py`)    a filter in the kernel
     landlock       the same files, TCP, sockets and signals a second time        Landlock, as far as its ABI has it
 
-A delegated `cgroup` is found and reported, but not used: a sandbox is one process without children, and its limits do the same.
-`podman` confines the containers of images by its own means (`image/`), all of which must work; a `Demand` does not cover them.
+A delegated `cgroup` is detected and reported but not used: a sandbox is a single process, so its resource limits suffice.
+`podman` confines image containers with its own mechanisms (`image/`), all of which must work; a `Demand` does not cover them.
 
-A `Demand` names the features that must be there: always those of `FLOOR`, without which nothing is confined, and mostly
-`DEFAULT`. Further features are used where they exist. A missing one raises `HostFeatureMissing` before anything is run.
+A `Demand` names the required features: always `FLOOR`, without which nothing is confined, and usually `DEFAULT`. Other features
+are used where available. A missing required feature raises `HostFeatureMissing` before anything is run.
 """
 
 from __future__ import annotations
@@ -43,11 +43,12 @@ class HostFeature(StrEnum):
     LANDLOCK = "landlock"
 
 
-# Without these, other processes and files stay within reach, whatever else is confined.
+# Without these features, a sandbox can still reach other processes and files, whatever else is confined.
 FLOOR = frozenset(
     {HostFeature.USER, HostFeature.MOUNTS, HostFeature.PIDS, HostFeature.LIMITS, HostFeature.NO_NEW_PRIVS}
 )
-# Landlock restricts files a second time, after `mounts`: used where the kernel has it (5.13), required only on demand.
+# Landlock only repeats the file restrictions of `mounts`, so it is used if the kernel has it (5.13) but is not required by
+# default.
 DEFAULT = frozenset(HostFeature) - {HostFeature.LANDLOCK}
 
 TRANSIENT = "transient uid"
@@ -62,22 +63,22 @@ class HostFeatureMissing(Unavailable):
 
 @dataclass(frozen=True, slots=True)
 class HostFeatures:
-    """The features of a machine. `why` has the kernel's answer for each missing one."""
+    """The sandbox features that a machine has. `why` holds the kernel's error for each missing feature."""
 
     has: frozenset[HostFeature]
     user: str = ""  # TRANSIENT, NAMESPACE, or "" for neither.
-    uids: tuple[int, int] = (0, 0)  # First and last that a transient one is drawn from.
+    uids: tuple[int, int] = (0, 0)  # The first and last uid of the range from which transient uids are drawn.
     landlock_abi: int = 0
     machine: str = ""
     cgroup: str = ""  # The folder of a cgroup v2 that is delegated to us, or "".
-    podman: str = ""  # Its path, or "".
+    podman: str = ""  # The path of the podman program, or "".
     why: dict[HostFeature, str] = field(default_factory=dict)
 
     def missing(self, demand: Demand) -> list[HostFeature]:
         return sorted(demand.features - self.has)
 
     def require(self, demand: Demand) -> None:
-        """Raise `HostFeatureMissing` where this machine lacks a required feature."""
+        """Raise `HostFeatureMissing` if this machine lacks a required feature."""
         require_linux(
             "`isolation: container`", "for code that you trust, use `isolation: process`", HostFeatureMissing
         )
@@ -91,13 +92,13 @@ class HostFeatures:
             )
 
     def plain(self) -> dict[str, Any]:
-        """The report for `aip doctor`: each feature with True or the reason why it is missing."""
-        found: dict[str, Any] = {
+        """Return the report for `aip doctor`, which maps each feature to True or to the reason why it is missing."""
+        features: dict[str, Any] = {
             feature.value: feature in self.has or self.why.get(feature, "not there")
             for feature in HostFeature
         }
         return {
-            "means": found,
+            "means": features,
             "user": self.user,
             "landlock_abi": self.landlock_abi,
             "machine": self.machine,
@@ -109,13 +110,13 @@ class HostFeatures:
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """The features that must be enforced: at least `FLOOR`."""
+    """The features that a sandbox must enforce, which include at least `FLOOR`."""
 
     features: frozenset[HostFeature] = DEFAULT
 
     @classmethod
     def of(cls, names: Iterable[str]) -> Demand:
-        """The demand of a configuration. Raises `UsageError` for an unknown feature."""
+        """Build a demand from the feature names in a configuration. Raises `UsageError` for an unknown feature."""
         wanted = set(names)
         unknown = sorted(wanted - {feature.value for feature in HostFeature})
         if unknown:

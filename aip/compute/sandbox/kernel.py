@@ -1,4 +1,4 @@
-"""System calls that Python's library lacks, each as a function that raises `OSError`. Linux only."""
+"""Wrappers for the Linux system calls that Python's standard library lacks. Each raises `OSError` on failure."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ _AT_FDCWD = -100
 _AT_RECURSIVE = 0x8000
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_CAPBSET_DROP, _PR_SET_NO_NEW_PRIVS = 1, 4, 24, 38
 _PR_SET_CHILD_SUBREAPER, _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL = 36, 47, 4
-_CAPABILITIES_MAX = 64  # The kernel has 41 today, and answers EINVAL beyond its last one.
+_CAPABILITIES_MAX = 64  # The kernel has 41 capabilities, and returns EINVAL for higher numbers.
 _CAPABILITY_VERSION_3 = 0x2008_0522
 _SECCOMP_SET_MODE_FILTER, _SECCOMP_GET_ACTION_AVAIL, _SECCOMP_FILTER_FLAG_TSYNC = 1, 2, 1
 _LANDLOCK_VERSION, _LANDLOCK_PATH_BENEATH = 1, 1
 
-# The other calls here have the same number on all machines.
+# The numbers that differ by architecture. The other system calls used here have the same number everywhere.
 _NUMBERS = {
     "x86_64": {"seccomp": 317, "pivot_root": 155, "capset": 126},
     "aarch64": {"seccomp": 277, "pivot_root": 41, "capset": 91},
@@ -41,7 +41,7 @@ _libc.syscall.restype = ctypes.c_long
 
 
 def machine() -> str:
-    """The machine's name as in `seccomp.py`; "" where that has no table for it."""
+    """Return the architecture's name as `seccomp.py` uses it, or "" for a 32-bit process."""
     return platform.machine() if struct.calcsize("P") == 8 else ""
 
 
@@ -53,9 +53,9 @@ def _check(result: int, what: str) -> int:
 
 
 def _syscall(number: int, what: str, *arguments: int | bytes | None) -> int:
-    """Call with numbers as longs: a variadic call would leave the upper half of a register unchanged."""
-    given = [ctypes.c_long(a) if isinstance(a, int) else ctypes.c_char_p(a) for a in arguments]
-    return _check(int(_libc.syscall(ctypes.c_long(number), *given)), what)
+    """Make a system call. Integers are passed as longs, since a variadic call would leave the upper half of a register unset."""
+    values = [ctypes.c_long(a) if isinstance(a, int) else ctypes.c_char_p(a) for a in arguments]
+    return _check(int(_libc.syscall(ctypes.c_long(number), *values)), what)
 
 
 def _own(name: str) -> int:
@@ -70,8 +70,8 @@ def unshare(flags: int) -> None:
 
 
 def mount(source: str, target: str, kind: str, flags: int, data: str = "") -> None:
-    given = (source.encode(), target.encode(), kind.encode(), ctypes.c_ulong(flags), data.encode())
-    _check(_libc.mount(*given), f"mount {target}")
+    arguments = (source.encode(), target.encode(), kind.encode(), ctypes.c_ulong(flags), data.encode())
+    _check(_libc.mount(*arguments), f"mount {target}")
 
 
 def unmount(target: str) -> None:
@@ -83,10 +83,10 @@ def pivot_root(new: str, old: str) -> None:
 
 
 def seal(target: str) -> None:
-    """Make a mount and all below it read-only, without set-user-id and devices (Linux 5.12)."""
+    """Make a mount and its submounts read-only, nosuid and nodev. This needs Linux 5.12."""
     attributes = struct.pack("=QQQQ", 1 | 2 | 4, 0, 0, 0)
-    given = (_AT_FDCWD, target.encode(), _AT_RECURSIVE, attributes, len(attributes))
-    _syscall(_MOUNT_SETATTR, f"mount_setattr {target}", *given)
+    arguments = (_AT_FDCWD, target.encode(), _AT_RECURSIVE, attributes, len(attributes))
+    _syscall(_MOUNT_SETATTR, f"mount_setattr {target}", *arguments)
 
 
 def _prctl(what: str, *arguments: int) -> None:
@@ -95,12 +95,12 @@ def _prctl(what: str, *arguments: int) -> None:
 
 
 def die_with_parent(signal: int) -> None:
-    """Have the kernel send `signal` when the parent dies. A change of credentials drops this, so call it after them."""
+    """Have the kernel send `signal` when the parent dies. A change of credentials clears this, so call it afterwards."""
     _prctl("PR_SET_PDEATHSIG", _PR_SET_PDEATHSIG, signal)
 
 
 def pidfd_open(pid: int) -> int:
-    """Open a descriptor of a process. A Python that was built for old kernels, such as conda-forge's, lacks `os.pidfd_open`."""
+    """Open a pidfd for a process. A Python built for old kernels, such as conda-forge's, lacks `os.pidfd_open`."""
     return _syscall(_PIDFD_OPEN, "pidfd_open", pid, 0)
 
 
@@ -119,14 +119,14 @@ def not_dumpable() -> None:
 
 
 def drop_bounding_set() -> None:
-    """Remove all capabilities from programs that are run later. Needs a capability itself: call it before `drop_capabilities`."""
+    """Deny all capabilities to programs run later. This needs a capability itself, so call it before `drop_capabilities`."""
     for capability in range(_CAPABILITIES_MAX):
         try:
             _prctl("PR_CAPBSET_DROP", _PR_CAPBSET_DROP, capability)
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
-            return  # Beyond the last that this kernel has.
+            return  # This kernel has no more capabilities.
 
 
 def drop_capabilities() -> None:
@@ -136,28 +136,28 @@ def drop_capabilities() -> None:
 
 
 def can_filter() -> None:
-    """Raise `OSError` where the kernel has no filters that kill."""
+    """Raise `OSError` if the kernel's seccomp filters cannot kill a process."""
     action = struct.pack("=I", 0x8000_0000)
     _syscall(_own("seccomp"), "seccomp", _SECCOMP_GET_ACTION_AVAIL, 0, action)
 
 
 def filter_calls(program: bytes, *, all_threads: bool = True) -> None:
-    """Install a filter (`seccomp.packed`) on every thread of this process, or on this one and those that it starts."""
-    kept = ctypes.create_string_buffer(program, len(program))
-    header = struct.pack("=HxxxxxxQ", len(program) // 8, ctypes.addressof(kept))
-    given = (_SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_TSYNC * all_threads, header)
-    if thread := _syscall(_own("seccomp"), "seccomp", *given):
+    """Install a seccomp filter (`seccomp.packed`) on all threads, or only on this thread and the threads that it starts."""
+    buffer = ctypes.create_string_buffer(program, len(program))
+    header = struct.pack("=HxxxxxxQ", len(program) // 8, ctypes.addressof(buffer))
+    arguments = (_SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_TSYNC * all_threads, header)
+    if thread := _syscall(_own("seccomp"), "seccomp", *arguments):
         raise OSError(f"seccomp: thread {thread} cannot be brought under the filter")
 
 
 def landlock_abi() -> int:
-    """The version of Landlock. Raises `OSError` where there is none."""
+    """Return the kernel's Landlock ABI version. Raises `OSError` if the kernel lacks Landlock."""
     return _syscall(_LANDLOCK_CREATE, "landlock", None, 0, _LANDLOCK_VERSION)
 
 
 def landlock_ruleset(files: int, network: int, scopes: int, abi: int) -> int:
-    whole = struct.pack("=QQQ", files, network, scopes)
-    attributes = whole[: 8 if abi < 4 else 16 if abi < 6 else 24]
+    packed = struct.pack("=QQQ", files, network, scopes)
+    attributes = packed[: 8 if abi < 4 else 16 if abi < 6 else 24]
     return _syscall(_LANDLOCK_CREATE, "landlock_create_ruleset", attributes, len(attributes), 0)
 
 

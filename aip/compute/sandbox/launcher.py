@@ -1,10 +1,11 @@
-"""The launcher of a sandbox: makes the namespaces, forks the agent's process into them, and reports how it ended.
+"""The launcher of a sandbox creates the namespaces, forks the agent's process into them, and reports how that process exited.
 
-Its standard input has a `LaunchSpec` and stays open: when it closes, the parent is gone or done, and the child is killed. Its
-standard output has a line of JSON for each `Event`. The kernel kills the child when the launcher dies: the child requests that
-before any untrusted code runs, and its filter of system calls keeps it from revoking the request.
+The launcher reads a `LaunchSpec` from its standard input, which then stays open. When the input closes, the parent has exited
+or finished, and the child is killed. The launcher writes each `Event` to its standard output as a JSON line. The kernel kills
+the child when the launcher dies: the child requests this before any untrusted code runs, and its seccomp filter keeps it from
+revoking the request.
 
-The interpreter is forked, not started again, since the confined process cannot run programs.
+The interpreter is forked rather than started again, because the confined process cannot run programs.
 """
 
 from __future__ import annotations
@@ -25,17 +26,17 @@ from .confinement import CODE, LaunchSpec
 from .host_features import HostFeature
 
 SPEC_BYTES_MAX = 2**20
-# Descriptors of the agent's process, which keeps only the first.
+# The descriptor numbers in the agent's process. Only SOCKET stays open once the agent runs.
 SOCKET, STATUS, _REQUESTED, _CONFIRMED = 3, 4, 5, 6
-_FREE = 64  # Descriptors are moved up here before they are put in place.
-NICE = 5  # Cells and guards come first.
+_FREE = 64  # Descriptors are first moved above this number, so that renumbering them cannot overwrite one.
+NICE = 5  # Sandboxes run at a lower priority than cells and guards.
 
-# Imports leave little garbage, and to look for it would take a sixth of a start.
+# Garbage collection is disabled during the imports, where it would free little and take a sixth of the start time.
 BOOT = "import gc, sys; gc.disable(); sys.path[:] = sys.argv[1:]; from aip.compute.sandbox.launcher import main; main()"
 
 
 class Event(msgspec.Struct, frozen=True):
-    """`ready`; `failed` at a step of `confinement.py`; `ended` by an exit code or a signal."""
+    """A status report of a sandbox: `ready`, `failed` at a step of `confinement.py`, or `ended` with an exit code or a signal."""
 
     event: str
     step: str = ""
@@ -69,14 +70,14 @@ def main() -> None:
     os.close(requested)
     os.close(confirmed)
     os.close(spec.socket)
-    if os.read(request, 1):  # The child dies with this process from here on.
+    if os.read(request, 1):  # The child has asked the kernel to kill it when this process dies.
         os.write(confirm, b"g")
     os.close(confirm)
     _report(1, _waited(pid))
 
 
 def _waited(pid: int) -> Event:
-    """Wait for the end of the child, or kill it when the parent has ended."""
+    """Wait for the child to exit, and kill it first if the parent closes this process's input."""
     if sys.platform != "linux":
         raise OSError("Linux only")
     child = kernel.pidfd_open(pid)
@@ -95,7 +96,7 @@ def _waited(pid: int) -> Event:
 
 
 def _become(spec: LaunchSpec, requested: int, confirmed: int) -> NoReturn:
-    """Run the agent's process. It never returns: the launcher's code after the fork must not run in it."""
+    """Confine this forked process and run the agent. It never returns, so the launcher's later code cannot run here."""
     status = 1
     try:
         _arrange(spec.socket, 1, requested, confirmed)
@@ -113,7 +114,7 @@ def _become(spec: LaunchSpec, requested: int, confirmed: int) -> NoReturn:
 
 
 def _arrange(*kept: int) -> None:
-    """Arrange descriptors: an empty input, one output, then the `kept` ones in this order. All others are closed."""
+    """Redirect stdin to /dev/null and stdout to stderr, renumber the `kept` descriptors from 3, and close all others."""
     high = [fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, _FREE) for descriptor in kept]
     os.dup2(os.open("/dev/null", os.O_RDONLY), 0)
     os.dup2(2, 1)
@@ -123,7 +124,7 @@ def _arrange(*kept: int) -> None:
 
 
 def _confined(spec: LaunchSpec) -> bool:
-    """Whether every step succeeded. A failed one is reported."""
+    """Run the confinement steps and return whether all succeeded. A failed step is reported to the parent."""
     for name, feature, step in _STEPS:
         if feature is None or feature.value in spec.features:
             try:
@@ -135,7 +136,10 @@ def _confined(spec: LaunchSpec) -> bool:
 
 
 def _tied(_: LaunchSpec) -> None:
-    """Die with the launcher. The request comes before the check that the launcher lives, so that no death falls between."""
+    """Ask the kernel to kill this process when the launcher dies.
+
+    Check afterwards that it is alive, so that no death is missed.
+    """
     kernel.die_with_parent(signal.SIGKILL)
     os.write(_REQUESTED, b"w")
     alive = os.read(_CONFIRMED, 1)
@@ -148,7 +152,7 @@ def _tied(_: LaunchSpec) -> None:
 _STEPS: tuple[tuple[str, HostFeature | None, Callable[[LaunchSpec], None]], ...] = (
     ("root", HostFeature.MOUNTS, confinement.root),
     ("identity", HostFeature.USER, confinement.identity),
-    ("tied", None, _tied),  # After the last change of credentials, at which the kernel drops the request.
+    ("tied", None, _tied),  # This must follow the last change of credentials, which would clear the request.
     ("privileges", HostFeature.NO_NEW_PRIVS, lambda _: kernel.no_new_privs()),
     ("limits", HostFeature.LIMITS, confinement.limit),
     ("files", HostFeature.LANDLOCK, confinement.files),

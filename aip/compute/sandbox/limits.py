@@ -10,56 +10,64 @@ MIB = 2**20
 
 # The pipe between parent and child ----------------------------------------------------------------------------------
 
-FRAME_BYTES_MAX = DEFAULT_LIMITS.checkpoint_bytes_max + 64 * 2**10  # The largest value, and its frame.
-HOST_CALLS_MAX = 128  # Host calls of one child at a time. The child holds back further ones.
-# The arguments of all open host calls together. A further call is answered with an error.
+# The largest value, plus room for the frame around it.
+FRAME_BYTES_MAX = DEFAULT_LIMITS.checkpoint_bytes_max + 64 * 2**10
+HOST_CALLS_MAX = 128  # The most concurrent host calls of one child. The child queues further calls.
+# The total size of the arguments of all pending host calls. A call beyond this limit gets an error.
 HOST_CALL_BYTES_MAX = 64 * MIB
-# Effects among them, counted apart: an effect's action makes host calls too, which must find room.
+# The most concurrent effects. They are counted separately, so that slots remain for the host calls of an effect's action.
 EFFECTS_MAX = 16
-NESTING_MAX = 64  # Own calls and steps, during which code of the agent runs and makes further host calls.
-TIMERS_MAX = 1_024  # Of durable work, beside the other host calls. The child's own loop fires further ones.
-PARTS_MAX = 256  # Budgets split off in one turn, as in a cell.
-FRAMES_PER_S = 2_000  # Averaged over one second. Above this rate the child's socket is read more slowly.
+# The most concurrent own calls and steps, during which the agent's code makes further host calls.
+NESTING_MAX = 64
+# The most timers of durable work, counted apart from other host calls. The child's own loop fires any others.
+TIMERS_MAX = 1_024
+PARTS_MAX = 256  # The most budgets that one turn may split off, as in a cell.
+FRAMES_PER_S = 2_000  # A child that exceeds this rate, averaged over one second, is read more slowly.
 BYTES_PER_S = 128 * MIB
-STREAM_WINDOW = 8  # Parts of one stream that are ahead of their reader.
-UNSENT_BYTES_MAX = 2 * FRAME_BYTES_MAX  # A child with more unread bytes than this is ended.
-ERROR_BYTES_MAX = 64 * 2**10  # Details of an error; larger ones are left out.
-CODE_CHARS_MAX = 128  # The code of an error.
-MANIFEST_BYTES_MAX = 2**20  # Manifests go into plans' checks and the registry.
-LOG_CHARS_MAX = 2_000  # One logged line, or one piece of output.
-CONTEXTS_MAX = 64  # Turns, including ended ones, whose threads still reach the log of their run.
-OUTPUT_KEPT_BYTES = 4 * 2**10  # The end of its output, for the error when it dies.
-OUTPUT_BYTES_PER_S = 256 * 2**10  # The pipe is read no faster, and faster output waits.
+STREAM_WINDOW = 8  # The most parts that a stream may be ahead of its reader.
+UNSENT_BYTES_MAX = 2 * FRAME_BYTES_MAX  # A child with more unread bytes than this is killed.
+ERROR_BYTES_MAX = 64 * 2**10  # The size limit of an error's details. Larger details are dropped.
+CODE_CHARS_MAX = 128  # The length limit of an error code.
+MANIFEST_BYTES_MAX = 2**20  # Manifests are limited because they go into plan checks and the registry.
+LOG_CHARS_MAX = 2_000  # The length limit of one log line, or one piece of output.
+# The most turns, including finished ones, whose threads can still write to their run's log.
+CONTEXTS_MAX = 64
+# How much of a child's latest output is kept for the error message when it dies.
+OUTPUT_KEPT_BYTES = 4 * 2**10
+OUTPUT_BYTES_PER_S = 256 * 2**10  # The output pipe is read at this rate, so a faster writer blocks.
 
 # Time ---------------------------------------------------------------------------------------------------------------
 
-START_S = 30.0  # The start of a confined interpreter and the import of the agent's module, on a busy machine.
-CANCEL_S = 1.0  # The end of a cancelled turn. A process that takes longer is killed.
-STOP_S = 2.0  # The end of a process after its socket was closed.
-IMAGE_STOP_S = 8.0  # The end of a container: podman also removes it.
+# The time allowed to start a confined interpreter and import the agent's module on a busy machine.
+START_S = 30.0
+CANCEL_S = 1.0  # The time that a cancelled turn has to stop. A process that takes longer is killed.
+STOP_S = 2.0  # The time that a process has to exit after its socket is closed.
+IMAGE_STOP_S = 8.0  # The time that a container has to exit, which includes its removal by podman.
 PROBE_S = 20.0
 
 
-# Agents in images, with all their programs together ---------------------------------------------------
+# Limits of an agent in an image, including all its programs -------------------------------------------
 
-# Processes and threads: enough for a compiler's helpers and an interpreter's threads.
+# The most processes and threads, which is enough for a compiler's helpers and an interpreter's threads.
 IMAGE_PROCESSES_MAX = 128
-IMAGE_CORES = 1  # Processor time at any moment.
-IMAGE_FILES_MAX = 1_024  # Open in one process: what programs expect.
-IMAGE_SHARED_BYTES = 16 * MIB  # /dev/shm: semaphores of Python's `multiprocessing`.
+IMAGE_CORES = 1  # The number of cores that a container may use at a time.
+IMAGE_FILES_MAX = 1_024  # The open file limit per process, set to the value that programs expect.
+IMAGE_SHARED_BYTES = 16 * MIB  # The size of /dev/shm, which Python's `multiprocessing` needs for semaphores.
 
 
 class SandboxLimits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The limits of one sandboxed process. It has no children, so they bound all that the agent uses."""
 
-    memory_bytes: int = 1_024 * MIB  # Address space: interpreter and `aip` map 41 MiB, each thread's stack 8.
-    cpu_s: int = 3_600  # Processor time in its whole life. Turns have deadlines; this limit also covers computing between turns.
-    files: int = 64  # Open at the same time.
-    # A cell's `limits.threads_max` for synchronous capabilities, and as many of the agent's own.
+    # The address space. The interpreter and `aip` map 41 MiB, each thread's stack 8 MiB.
+    memory_bytes: int = 1_024 * MIB
+    # The total CPU time of the process. Turns have deadlines, but this also covers work between turns.
+    cpu_s: int = 3_600
+    files: int = 64  # The most files open at the same time.
+    # Enough for a cell's `limits.threads_max` synchronous capabilities, plus as many threads of the agent's own.
     threads: int = 32
-    tmp_bytes: int = 64 * MIB  # /tmp, in memory.
+    tmp_bytes: int = 64 * MIB  # The size of /tmp, which is in memory.
     tmp_files: int = 4_096
-    code_bytes: int = DEFAULT_LIMITS.bundle_bytes_max  # The agent's code, copied in.
+    code_bytes: int = DEFAULT_LIMITS.bundle_bytes_max  # The space for the copy of the agent's code.
 
     def problems(self) -> list[str]:
         return [
@@ -69,7 +77,7 @@ class SandboxLimits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         ]
 
 
-# With less the interpreter itself does not start.
+# The minimum limits, below which the interpreter itself does not start.
 _LEAST = {
     "memory_bytes": 128 * MIB,
     "cpu_s": 2,

@@ -1,11 +1,12 @@
-"""Confines trusted code that is played back, so that it cannot act: in a rehearsal, and in a replay.
+"""Confines trusted code during a rehearsal or a replay, so that it cannot cause side effects.
 
     the code runs in             reads                                                   writes
     a sandbox, for a rehearsal   its folder, and its parent's import path, environment   a scratch folder, and a copy of
                                  and the files that this names, as the parent's user     its data folder
     a thread, for a replay       all that its user can, so that a debugger works         a scratch folder
 
-Neither has the network or starts programs. `aip/runtime/durable/blocked_io.py` finds the line of each attempt.
+In both cases the code has no network and cannot start programs. `aip/runtime/durable/blocked_io.py` finds the source line of
+each blocked attempt.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ from .confinement import CODE, TMP, LaunchSpec, Playback
 from .host_features import TRANSIENT, Demand, HostFeature, HostFeatureMissing, HostFeatures
 from .limits import MIB, SandboxLimits
 
-DATA_BYTES_MAX = 2**30  # Of a data folder that is copied.
-IMPORT_S = 180.0  # Several versions import their frameworks at once.
-# One process has all the turns that a cell would have. Libraries for numbers map far more memory than they use.
+DATA_BYTES_MAX = 2**30  # The size limit of a data folder that is copied into the sandbox.
+IMPORT_S = 180.0  # The import timeout is long because several versions import their frameworks at once.
+# The limits are high because one process runs all of a cell's turns, and numeric libraries map far more memory than they use.
 LIMITS = SandboxLimits(
     memory_bytes=256 * 2**30,
     cpu_s=7 * 86_400,
@@ -38,7 +39,8 @@ LIMITS = SandboxLimits(
     tmp_bytes=DATA_BYTES_MAX + 512 * MIB,
     tmp_files=1_000_000,
 )
-_NAMES_A_PATH = re.compile(r"_(FILE|DIR|PATH|BUNDLE|CERTS?|CONFIG|CREDENTIALS)\Z")  # As `SSL_CERT_FILE` does.
+# Matches variables that hold a path, such as `SSL_CERT_FILE`.
+_NAMES_A_PATH = re.compile(r"_(FILE|DIR|PATH|BUNDLE|CERTS?|CONFIG|CREDENTIALS)\Z")
 _OF_THE_SYSTEM = ("/etc/ssl", "/etc/pki", "/usr/share/ca-certificates", "/etc/localtime", "/etc/mime.types")
 _THREAD_NEEDS = Demand(frozenset({HostFeature.NO_NEW_PRIVS, HostFeature.SECCOMP, HostFeature.LANDLOCK}))
 
@@ -46,13 +48,13 @@ T = TypeVar("T")
 
 
 def require(features: HostFeatures, demand: Demand, what: str) -> None:
-    """Raise `HostFeatureMissing` with the way around it."""
+    """Raise `HostFeatureMissing`, with a hint at the workaround, if this machine lacks a required feature."""
     if missing := features.missing(demand):
         raise HostFeatureMissing(
             f"{what} cannot keep your code from acting on this machine, which lacks {', '.join(missing)}",
             hint=f"use a machine with a sandbox (`aip doctor`), or add {FLAG}: then all that the code does "
             "outside of tools and effects really happens, payments too",
-            missing={one.value: features.why.get(one, "not there") for one in missing},
+            missing={feature.value: features.why.get(feature, "not there") for feature in missing},
         )
 
 
@@ -61,9 +63,9 @@ def of_this_process(data: Path | None = None) -> Playback:
 
 
 def widened(spec: LaunchSpec, playback: Playback) -> LaunchSpec:
-    """The same sandbox with what the code would find in this process."""
+    """Return the launch spec, extended with the import path and the files that the code could read in this process."""
     paths = list(dict.fromkeys(filter(_can_be_shown, _import_path())))
-    named = [one for name, one in playback.environment.items() if _NAMES_A_PATH.search(name)]
+    named = [value for name, value in playback.environment.items() if _NAMES_A_PATH.search(name)]
     return msgspec.structs.replace(
         spec,
         uid=os.geteuid() if spec.user == TRANSIENT else spec.uid,
@@ -74,7 +76,7 @@ def widened(spec: LaunchSpec, playback: Playback) -> LaunchSpec:
 
 
 def _can_be_shown(path: str) -> bool:
-    """Whether a path of the host is data, and would hide none of the sandbox's own folders."""
+    """Return whether a host path is a regular file or folder that can be mounted without hiding the sandbox's own folders."""
     real = os.path.realpath(path)
     is_own = real in ("/", TMP) or f"{real}/".startswith(("/proc/", "/sys/", "/dev/", f"{CODE}/"))
     return path == os.path.abspath(path) and not is_own and (os.path.isdir(path) or os.path.isfile(path))
@@ -83,12 +85,16 @@ def _can_be_shown(path: str) -> bool:
 def _import_path() -> Iterator[str]:
     yield from sys.path
     for name, module in list(sys.modules.items()):
-        if name.startswith("__editable__"):  # The finders of setuptools, which a sandbox does not install.
+        # Add the paths of setuptools' editable finders, which a sandbox does not install.
+        if name.startswith("__editable__"):
             yield from map(os.path.dirname, getattr(module, "MAPPING", {}).values())
 
 
 def in_confined_thread(work: Callable[[], T], features: HostFeatures, scratch: Path) -> T:
-    """The result of `work`. Landlock and seccomp hold for one thread and those that it starts, so this one stays free."""
+    """Run `work` in a confined thread and return its result.
+
+    Landlock and seccomp apply only to that thread and the threads that it starts, so the calling thread stays unrestricted.
+    """
     require(features, _THREAD_NEEDS, "a replay")
     done: Future[T] = Future()
 

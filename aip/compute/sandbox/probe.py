@@ -1,7 +1,7 @@
-"""`probe`: which host features this machine has, by trying each in a process of its own. Takes about 0.2 s, and leaves nothing.
+"""Detects this machine's sandbox features by trying each in a separate process. This takes about 0.2 s and changes nothing.
 
-A kernel's configuration and a distribution's switches only show what should work. A trial shows what does, for this user and
-inside the container that may surround us.
+The kernel's configuration and the distribution's settings show only what should work. Trying a feature shows whether it does
+work, for this user and inside any surrounding container.
 """
 
 from __future__ import annotations
@@ -21,14 +21,17 @@ from .host_features import NAMESPACE, TRANSIENT, HostFeature, HostFeatures
 from .limits import PROBE_S, SandboxLimits
 
 BOOT = "import sys; sys.path[:] = sys.argv[1:]; from aip.compute.sandbox.probe import main; main()"
-# Transient uids: a wide range that no account has, or where that is not mapped the one that systemd keeps for the same purpose.
+# The ranges for transient uids: a wide range that no account uses or, if that is not mapped, systemd's range for dynamic users.
 _UIDS = ((1_900_000_000, 1_916_777_215), (61_184, 65_519))
 _INNER_UID = 1_000  # The agent's uid within a user namespace.
 _ERROR_BYTES_MAX = 400
 
 
 def probe() -> HostFeatures:
-    """The features of this machine, tried in a child process: this one may have threads and must keep its namespaces."""
+    """Return this machine's features.
+
+    They are tried in a child, since this process may have threads and must keep its namespaces.
+    """
     if sys.platform != "linux":
         return HostFeatures(frozenset(), why=dict.fromkeys(HostFeature, "Linux only"))
     _, imports = interpreter_view()
@@ -74,11 +77,11 @@ def _read(found: dict[str, object]) -> HostFeatures:
 
 
 def main() -> None:
-    """Entry of the child process."""
+    """Try each feature and print the results as JSON. This is the entry point of the child process."""
     uids = _uids()
     user = TRANSIENT if os.geteuid() == 0 and uids[0] else NAMESPACE
     if user == TRANSIENT and _tried(lambda: _user(user)):
-        user = NAMESPACE  # Root by name, as in a container without the capability.
+        user = NAMESPACE  # This root user cannot change uids, as in a container without that capability.
     failed = {
         feature.value: why
         for feature in HostFeature
@@ -91,23 +94,23 @@ def main() -> None:
 
 
 def _tried(trial: Callable[[], object]) -> str:
-    """Why the trial fails, or "". It runs in a fork, with which its changes end."""
+    """Run `trial` in a forked process, so that its changes are discarded. Return the reason why it failed, or ""."""
     read, write = os.pipe()
     pid = os.fork()
     if pid == 0:
-        said = b""
+        reason = b""
         try:
             trial()
         except Exception as error:  # noqa: BLE001 - any exception is the answer
-            said = str(error).encode()[:_ERROR_BYTES_MAX] or type(error).__name__.encode()
+            reason = str(error).encode()[:_ERROR_BYTES_MAX] or type(error).__name__.encode()
         finally:
-            os.write(write, said)
-            os._exit(0 if not said else 1)
+            os.write(write, reason)
+            os._exit(0 if not reason else 1)
     os.close(write)
     with os.fdopen(read, "rb") as answer:
-        said = answer.read()
+        reason = answer.read()
     _, status = os.waitpid(pid, 0)
-    return said.decode(errors="replace") or ("" if status == 0 else f"the trial ended with {status}")
+    return reason.decode(errors="replace") or ("" if status == 0 else f"the trial ended with {status}")
 
 
 def _spec(user: str, *features: HostFeature) -> LaunchSpec:
@@ -147,7 +150,7 @@ def _pids(user: str) -> None:
 def _limits(user: str) -> None:
     confinement.limit(_spec(user))
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] > SandboxLimits().files:
-        raise OSError("a limit did not take")
+        raise OSError("a limit did not take effect")
 
 
 def _seccomp(user: str) -> None:
@@ -158,7 +161,7 @@ def _seccomp(user: str) -> None:
         os.setpriority(os.PRIO_PROCESS, 0, 19)
     except PermissionError:
         return
-    raise OSError("the filter did not take")
+    raise OSError("the filter did not take effect")
 
 
 def _landlock(user: str) -> None:
@@ -168,7 +171,7 @@ def _landlock(user: str) -> None:
         os.listdir("/")
     except PermissionError:
         return
-    raise OSError("the rules did not take")
+    raise OSError("the rules did not take effect")
 
 
 _TRIALS: dict[HostFeature, Callable[[str], None]] = {
@@ -186,7 +189,7 @@ _TRIALS: dict[HostFeature, Callable[[str], None]] = {
 
 
 def _uids() -> tuple[int, int]:
-    """A range of uids that our own user namespace maps whole; (0, 0) where it maps none."""
+    """Return a range of transient uids that our user namespace maps completely, or (0, 0) if there is none."""
     extents = [tuple(map(int, line.split())) for line in Path("/proc/self/uid_map").read_text().splitlines()]
     for first, last in _UIDS:
         if any(start <= first and last < start + count for start, _, count in extents):
@@ -195,12 +198,12 @@ def _uids() -> tuple[int, int]:
 
 
 def _filtered() -> bool:
-    """Whether this process has a filter of system calls, as in most containers."""
+    """Return whether this process runs under a seccomp filter, as in most containers."""
     return "\nSeccomp:\t2\n" in Path("/proc/self/status").read_text()
 
 
 def _cgroup() -> str:
-    """Our cgroup v2, if it is delegated to us with the controllers `memory` and `pids`."""
+    """Return the folder of our cgroup v2 if it is delegated to us with the `memory` and `pids` controllers, or else ""."""
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         if line.startswith("0::"):
             folder = Path("/sys/fs/cgroup") / line[3:].strip().lstrip("/")

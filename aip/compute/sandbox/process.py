@@ -1,7 +1,8 @@
-"""`SandboxProcess`: a sandboxed process for its parent, which starts it, ends it, and learns why it ended.
+"""The parent's handle on a sandboxed process, with which it starts the process, stops it, and learns why it exited.
 
-When `start` returns, every feature of its `LaunchSpec` is in force (`launcher.py`), and no code of the agent has run. The
-process gets a clean environment, one socket and one output. The output is read slowly, and only its end is kept.
+When `start` returns, every feature of the `LaunchSpec` is in force (`launcher.py`), and none of the agent's code has run. The
+process gets a clean environment, one socket and one output stream. The output is read at a limited rate, and only its end is
+kept.
 """
 
 from __future__ import annotations
@@ -31,10 +32,10 @@ from .playback import widened
 from .wire import line
 
 _INNER_UID = 1_000
-# From the 65,536 uids of a user's containers; each is another user of the host.
+# A range within the 65,536 uids of a user's rootless containers, each of which maps to a different host user.
 _SUBORDINATE_UIDS = (1_000, 60_000)
 _CHUNK_BYTES = 64 * 2**10
-# The agent's whole environment. One arena of malloc, since each maps 64 MiB of address space, which is limited.
+# The agent's entire environment. malloc gets a single arena, since each arena maps 64 MiB of the limited address space.
 _ENVIRONMENT = {
     "HOME": TMP,
     "TMPDIR": TMP,
@@ -82,7 +83,7 @@ class SandboxProcess:
         image: str = "",
         playback: Playback | None = None,
     ) -> SandboxProcess:
-        """Raises `HostFeatureMissing` where the machine lacks a feature, and for an image `ImageUnavailable`."""
+        """Start a sandboxed process. Raises `HostFeatureMissing` for a missing feature, or `ImageUnavailable` for an image."""
         if not image:
             features.require(demand)
         elif not features.podman:
@@ -127,7 +128,7 @@ class SandboxProcess:
         return started
 
     async def _unusable(self, podman: str, image: str, event: Event) -> ImageUnavailable:
-        """The reason why no container could be made of this image."""
+        """Return an error that explains why no container could be started from this image."""
         await asyncio.wait([self._output], timeout=STOP_S / 4)
         await self.close()
         if event.step != "podman":
@@ -137,9 +138,9 @@ class SandboxProcess:
             await asyncio.to_thread(require_image, podman, image)
         except ImageUnavailable as error:
             return error
-        said = " ".join(self.output_end.splitlines()[-1:]) or event.error
+        reason = " ".join(self.output_end.splitlines()[-1:]) or event.error
         return ImageUnavailable(
-            f"image: {image} cannot be used here: podman says {line(said[:500])}",
+            f"image: {image} cannot be used here: podman says {line(reason[:500])}",
             hint="`aip doctor` tells what podman has here; or leave image out",
         )
 
@@ -159,14 +160,14 @@ class SandboxProcess:
             await asyncio.sleep(len(chunk) / OUTPUT_BYTES_PER_S)
 
     async def ended(self) -> SandboxLost:
-        """Kill the rest of the process, and return why it ended."""
+        """Kill the process if it is still running, and return an error that explains why it ended."""
         self._kill_child()
         try:
             async with asyncio.timeout(self._stop_s):
                 event = await self._next_event()
         except TimeoutError:
             event = Event("gone")
-        # The end of its output may still be in the pipe.
+        # Wait briefly, since the last output may still be in the pipe.
         await asyncio.wait([self._output], timeout=STOP_S / 4)
         self.kill()
         await self.close()
@@ -180,17 +181,17 @@ class SandboxProcess:
         )
 
     def _kill_child(self) -> None:
-        """Close the launcher's input: it kills the child and reports its end."""
+        """Close the launcher's input, which makes the launcher kill the child and report its exit."""
         if self._process.stdin is not None:
             self._process.stdin.close()
 
     def kill(self) -> None:
-        """Kill the launcher and the child at once, by their group."""
+        """Kill the launcher and the child at once, through their process group."""
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self._process.pid, signal.SIGKILL)
 
     async def close(self) -> None:
-        """Wait for the end of the process, whose socket was closed before, and kill it if it takes too long."""
+        """Wait for the process to exit after its socket was closed, and kill it if that takes too long."""
         try:
             async with asyncio.timeout(self._stop_s):
                 await self._process.wait()
@@ -245,7 +246,7 @@ def _container_spec(
 
 
 def place_of(package: str) -> tuple[str, str]:
-    """The file or folder name of an installed package, and its path."""
+    """Return the file or folder name of an installed package, and its path."""
     spec = importlib.util.find_spec(package)
     assert spec is not None, f"aip was installed without {package}"
     assert spec.origin is not None, f"{package} is not a package with code"

@@ -1,4 +1,4 @@
-"""The recorder's view of durable code in a sandbox, whose `Branches` are in the child."""
+"""Lets the step recorder control durable code that runs in a sandbox, where the code's `Branches` live in the child."""
 
 from __future__ import annotations
 
@@ -15,20 +15,24 @@ from ...runtime.transcripts.transcript import Origin
 
 ORIGIN: ContextVar[Origin | None] = ContextVar(
     "aip_origin", default=None
-)  # Of the host call that this task serves.
+)  # The origin of the host call that the current task serves.
 
 
 class RemoteCode:
-    """A `Code`. A child that lies about its branches confuses only its own replay: each step still passes the guard."""
+    """Implements `Code` for durable code that runs in a sandboxed child.
+
+    A child that lies about its branches disturbs only its own replay, because each step still passes the guard.
+    """
 
     is_remote = has_begun = True
 
     def __init__(self, ask_child: Callable[[bool], Awaitable[None]], unwind: Callable[[float], None]) -> None:
-        self.places: dict[int, float] = {}  # Of outcomes that are to be sent, by serial.
-        self.behind = 0  # The child learns it from `Act` and `Answer`.
+        self.places: dict[int, float] = {}  # The record positions of outcomes not yet sent, by serial number.
+        self.behind = 0  # This value is sent to the child in `Act` and `Answer` frames.
         self._ask_child, self._unwind = ask_child, unwind
         self._answer: asyncio.Future[Sequence[int]] | None = None
-        self._settling = asyncio.Lock()  # An answer does not say to which question it belongs.
+        # Allow one `Settle` at a time, since a response does not identify its request.
+        self._settling = asyncio.Lock()
         self._is_closed = False
 
     def origin(self, key: str | None = None, action: Any = None) -> Origin:
@@ -37,14 +41,14 @@ class RemoteCode:
     async def ask(
         self, origin: Origin, send: Send, action: Action | None = None, kind: str = "", is_part: bool = False
     ) -> Any:
-        """Results stay packed: their classes are the child's."""
+        """Perform a step. The result stays encoded, because its classes exist only in the child."""
         return await send(origin, action)
 
     def gives(self, origin: Origin, place: float) -> None:
         self.places[origin.serial] = place
 
     def performs(self) -> None:
-        """The child learns that from `Act`."""
+        """Do nothing, because the `Act` frame notifies the child."""
 
     def cancel(self, place: float) -> None:
         self._unwind(place)
@@ -58,7 +62,7 @@ class RemoteCode:
         await _let_host_calls_run()
         if not self._is_closed:
             self._answer = asyncio.get_running_loop().create_future()
-            with contextlib.suppress(AIPError):  # The turn learns of a lost child by itself.
+            with contextlib.suppress(AIPError):  # The turn detects a lost child by itself.
                 await self._ask_child(inspects)
                 working = await self._answer
             await _let_host_calls_run()

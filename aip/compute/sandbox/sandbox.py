@@ -1,4 +1,4 @@
-"""`Sandbox`: a sandboxed process with an agent in it, which gets turns and makes host calls, and is ended if it misbehaves.
+"""Runs an agent's turns in a sandboxed process, serves its host calls, and kills the process if it misbehaves.
 
     the process                                    what follows
     answers                                        the turn has its result
@@ -9,12 +9,13 @@
     dies                                           its turns fail with `SandboxLost`; an effect under way is in doubt
     sends without pause                            is read more slowly
 
-Values that come out are plain values within the bounds of any message. The process checks them against the agent's schemas,
-which is not to be trusted: the schemas are its own, and matching an untrusted pattern may never end. So receivers check values
-of an untrusted agent themselves.
+Values from the sandbox are plain values, within the limits of any message. The process checks them against the agent's schemas,
+but that check cannot be trusted: the schemas are its own, and matching an untrusted pattern may never finish. Receivers
+therefore check an untrusted agent's values themselves.
 
-`inspect_sandboxed` reads the manifests of untrusted agents, since importing a module runs its code. It answers like
-`aip.compute.inspection.inspect_code`, without a cache: callers keep the results apart from those found without a sandbox.
+`inspect_sandboxed` reads the manifests of untrusted agents in a sandbox, since importing a module runs its code. It returns the
+same as `aip.compute.inspection.inspect_code`, but has no cache: callers keep its results apart from those read without a
+sandbox.
 """
 
 from __future__ import annotations
@@ -64,19 +65,19 @@ _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 
 
 class _Turn:
-    """One turn in the process, with its host calls and its results that were not read yet."""
+    """The state of one turn in the sandbox: its host calls and its unread results."""
 
     def __init__(self, number: int, ctx: Context, host_calls: HostCalls) -> None:
         self.number = number
         self.ctx = ctx
         self.host_calls = host_calls
         self.outcomes: asyncio.Queue[_Outcome | SandboxLost] = asyncio.Queue()
-        self.unread = 0  # Parts in the queue.
-        self.over = False  # The process has ended the turn, or was ended itself.
+        self.unread = 0  # The number of stream parts in the queue.
+        self.over = False  # True once the process has finished the turn, or has died.
 
 
 class Sandbox:
-    """One sandboxed process that hosts one agent. Made by `open`."""
+    """A sandboxed process that hosts one agent. Create it with `open`."""
 
     def __init__(
         self, process: SandboxProcess, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -106,7 +107,7 @@ class Sandbox:
         image: str = "",
         playback: Playback | None = None,
     ) -> Sandbox:
-        """Start a process, in a container if an `image` is given. `saved` is called with each checkpoint that is durable.
+        """Start a sandbox, in a container if `image` is given. `saved` is called with each checkpoint once it is durable.
 
         Raises `HostFeatureMissing`, `ImageUnavailable`, `SandboxLost`.
         """
@@ -130,7 +131,7 @@ class Sandbox:
     ) -> dict[str, Any]:
         """Import the agent's class, create the agent if there is a configuration, and return its manifest.
 
-        Agents with an address share the sandbox, and their manifests are known already.
+        If `agent` is an address, the sandbox is shared between agents, and the already known manifest is not returned.
         """
         await self._send(wire.Load(entry, config, agent))
         try:
@@ -163,11 +164,11 @@ class Sandbox:
         async with self._running(ctx, what, capability, arguments, restored, error) as turn:
             outcome = await self._outcome(turn)
             if isinstance(outcome, wire.Part):
-                raise await self._end(wire.BrokenFrame("a turn that is no stream had a part"))
+                raise await self._end(wire.BrokenFrame("a turn that is not a stream sent a part"))
             return codec.decode(outcome.value or b"\xc0")
 
     async def stream(self, ctx: Context, capability: str, arguments: Any) -> AsyncGenerator[Any, None]:
-        """The parts of a streaming capability, at most `STREAM_WINDOW` ahead of their reader."""
+        """Yield the parts of a streaming capability. The sandbox runs at most `STREAM_WINDOW` parts ahead of the reader."""
         async with self._running(ctx, "stream", capability, arguments, None, None) as turn:
             while isinstance(outcome := await self._outcome(turn), wire.Part):
                 yield codec.decode(outcome.value)
@@ -204,7 +205,7 @@ class Sandbox:
             turn_of(ctx).keys.code, turn_of(ctx).keys.branches = turn.host_calls.code, None
         self._contexts[begin.turn] = contextvars.copy_context()
         if len(self._contexts) > CONTEXTS_MAX:
-            # The first, that of `on_start`, stays.
+            # Evict the oldest context except the first, which belongs to `on_start`.
             del self._contexts[next(itertools.islice(self._contexts, 1, None))]
         try:
             await self._send(begin)
@@ -228,7 +229,7 @@ class Sandbox:
         return outcome
 
     async def _cut(self, turn: _Turn) -> None:
-        """Cancel a turn that is over for its caller. A process that does not end it is ended."""
+        """Cancel a turn that its caller no longer waits for. If the turn does not stop in time, kill the process."""
         try:
             is_waiting = stop_of(getattr(turn_of(turn.ctx), "stopped", None)) == "waiting"
             await self._send(wire.Cancel(turn.number, is_waiting))
@@ -263,7 +264,7 @@ class Sandbox:
                 frame = wire.from_child(await self._reader.readexactly(size))
                 self._receive(frame)
                 count = 1 + frame.text.count("\n") if isinstance(frame, wire.Print) else 1
-                # Always sleep, even for 0 s: frames that are here already would keep others from the loop.
+                # Always sleep, even for 0 s, or buffered frames would starve the loop's other tasks.
                 await asyncio.sleep(allowance.spend(loop.time(), wire.cost_s(size, count)))
         except wire.BrokenFrame as error:
             broken = error
@@ -313,7 +314,7 @@ class Sandbox:
                 running.outcomes.put_nowait(frame)
 
     async def _end(self, broken: wire.BrokenFrame | None) -> SandboxLost:
-        """End the process, and return why it ended. The first caller's reason counts."""
+        """Kill the process and return an error that explains why. If called several times, the first reason is kept."""
         if self._ending is None:
             self._ending = asyncio.ensure_future(self._finish(broken))
         return await asyncio.shield(self._ending)
@@ -330,14 +331,14 @@ class Sandbox:
         self._writer.transport.abort()
         if not self._loaded.done():
             self._loaded.set_exception(lost)
-            self._loaded.exception()  # Else asyncio would log it as never retrieved.
+            self._loaded.exception()  # Retrieve the exception, or asyncio would log it as never retrieved.
         for turn in self._turns.values():
             turn.host_calls.lost()
             turn.outcomes.put_nowait(lost)
 
 
 def _say(frame: wire.Log | wire.Print) -> None:
-    """Log or print a turn's output, in the context of that turn. The run's log has a bound (`actors/base/run_log.py`)."""
+    """Log or print a turn's output, in that turn's context. The size of the run's log is limited (`actors/base/run_log.py`)."""
     if isinstance(frame, wire.Print):
         getattr(sys, frame.stream).write(wire.printed(frame.text))
     else:
@@ -346,7 +347,7 @@ def _say(frame: wire.Log | wire.Print) -> None:
 
 
 def _to_host_calls(host_calls: HostCalls, frame: wire.Drop | wire.Next | wire.Acted) -> None:
-    """Host calls are numbered across turns: those of other turns are unknown here, and ignored."""
+    """Pass a frame to a turn's host calls. Call numbers are unique across turns, so other turns ignore the frame."""
     match frame:
         case wire.Drop(call=number):
             host_calls.drop(number)
@@ -401,7 +402,7 @@ class _Capability(msgspec.Struct):
 
 
 class _Manifest(msgspec.Struct):
-    """`aip.agent.manifest`, from untrusted code. Its type becomes part of addresses."""
+    """The schema for the `aip.agent.manifest` of untrusted code. `type` is restricted because it becomes part of addresses."""
 
     type: Annotated[str, Meta(pattern=r"\A[a-z][a-z0-9-]*\Z", max_length=128)]
     doc: str
@@ -423,7 +424,7 @@ def inspect_sandboxed(
     rng: random.Random,
     image: str = "",
 ) -> dict[str, dict[str, Any]]:
-    """entry ("module:Class") -> manifest, read in a container if an `image` is given.
+    """Return the manifest of each entry (`module:Class`), read in a sandbox, or in a container if `image` is given.
 
     Raises `PlanInvalid` for an entry that cannot be loaded, `HostFeatureMissing` or `ImageUnavailable` before anything is run.
     """
@@ -438,17 +439,17 @@ async def _inspect(
     rng: random.Random,
     image: str,
 ) -> dict[str, dict[str, Any]]:
-    found: dict[str, dict[str, Any]] = {}
+    manifests: dict[str, dict[str, Any]] = {}
     for entry in entries:
-        # A sandbox for each, since a module may change its interpreter.
+        # Use a new sandbox for each entry, since a module may modify its interpreter.
         sandbox = await Sandbox.open(features, demand, SandboxLimits(), str(folder), rng, image=image)
         try:
-            found[entry] = _formed(entry, await sandbox.load(entry, None))
+            manifests[entry] = _formed(entry, await sandbox.load(entry, None))
         except AIPError as error:
             raise PlanInvalid(f"{entry}: {error.message}", hint=error.hint, entry=entry) from None
         finally:
             await sandbox.close()
-    return found
+    return manifests
 
 
 def inspect_for_playback(
@@ -458,15 +459,15 @@ def inspect_for_playback(
     rng: random.Random,
     variables: Mapping[str, str] | None = None,
 ) -> dict[str, dict[str, Any]]:
-    """The same for trusted code whose import must not act (`playback.py`)."""
+    """Return the manifests of trusted code, imported in a sandbox so that the import has no side effects (`playback.py`)."""
 
     async def inspect() -> dict[str, dict[str, Any]]:
-        found, given = {}, played.of_this_process()
-        given.environment.update(variables or {})
-        sandbox = await Sandbox.open(features, Demand(), played.LIMITS, str(folder), rng, playback=given)
+        manifests, playback = {}, played.of_this_process()
+        playback.environment.update(variables or {})
+        sandbox = await Sandbox.open(features, Demand(), played.LIMITS, str(folder), rng, playback=playback)
         try:
             for entry in entries:
-                found[entry] = await sandbox.load(entry, None, timeout_s=played.IMPORT_S)
+                manifests[entry] = await sandbox.load(entry, None, timeout_s=played.IMPORT_S)
         except AIPError as error:
             text = error.message if error.message.startswith(entry) else f"{entry}: {error.message}"
             raise PlanInvalid(
@@ -474,14 +475,14 @@ def inspect_for_playback(
             ) from None
         finally:
             await sandbox.close()
-        return found
+        return manifests
 
     played.require(features, Demand(), "a rehearsal")
     return _finished(inspect())
 
 
 def _finished(work: Coroutine[Any, Any, dict[str, dict[str, Any]]]) -> dict[str, dict[str, Any]]:
-    """As `asyncio.run`, also where a loop runs already, as in a notebook."""
+    """Run a coroutine like `asyncio.run`, even if a loop is already running, as in a notebook."""
     if asyncio._get_running_loop() is None:
         return asyncio.run(work)
     with ThreadPoolExecutor(1) as thread:
@@ -489,8 +490,8 @@ def _finished(work: Coroutine[Any, Any, dict[str, dict[str, Any]]]) -> dict[str,
 
 
 def _formed(entry: str, given: dict[str, Any]) -> dict[str, Any]:
-    """The manifest, checked and without unknown fields."""
-    codec.encode(given)  # Refuses a value that is nested too deep, before anything walks through it.
+    """Validate an untrusted manifest, and return it without unknown fields."""
+    codec.encode(given)  # Reject a value that is nested too deeply before anything traverses it.
     try:
         formed = msgspec.convert(given, _Manifest)
     except msgspec.ValidationError as error:

@@ -1,4 +1,4 @@
-"""Filters of system calls: for sandboxed processes and commands as classic BPF, for containers of images as an OCI profile. Pure.
+"""Builds seccomp filters, without I/O: classic BPF for sandboxed processes and commands, and an OCI profile for containers.
 
 **A sandboxed process** runs under a table of system calls:
 
@@ -17,11 +17,11 @@ targets can change after the check. A filter stays for the life of the process a
 Source: Linux `Documentation/userspace-api/seccomp_filter.rst`, `include/uapi/linux/seccomp.h`.
 
 **A container** may also start processes, send signals among them, and open sockets of three families: its network leads
-nowhere, but AF_VSOCK would lead from a virtual machine to its host. podman's own profile is wider: it allows new namespaces,
-mounts and keys to processes without capabilities, so that containers can hold others, which agents do not need.
+nowhere, but AF_VSOCK would lead from a virtual machine to its host. podman's own profile is wider: to support nested
+containers, which agents do not need, it allows new namespaces, mounts and keys to processes without capabilities.
 
-**A command of a workspace** has the calls of a container, as BPF, less those that need a control group. A call that is not listed
-gets ENOSYS, so that a program falls back on an older one.
+**A workspace command** gets a container's system calls, as BPF, except those that need a control group. An unlisted call gets
+ENOSYS, so that a program falls back to an older call.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ capset=126/91 personality=135/92 modify_ldt=154/- pidfd_open=434/434 pidfd_getfd
 pidfd_send_signal=424/424 process_madvise=440/440 lookup_dcookie=212/18 vhangup=153/58 nfsservctl=180/42
 fanotify_init=300/262
 """
-# The calls that programs need beside `_ALLOWED`.
+# The system calls that programs need in addition to `_ALLOWED`.
 _PROGRAMS = """
 execve=59/221 execveat=322/281 fork=57/- vfork=58/- kill=62/129 tkill=200/130 tgkill=234/131 setpgid=109/154
 setsid=112/157 sched_setaffinity=203/122 sched_setparam=142/118 sched_setscheduler=144/119 setpriority=141/140
@@ -101,7 +101,8 @@ flistxattr=196/13 removexattr=197/14 lremovexattr=198/15 fremovexattr=199/16 tee
 readahead=187/213 sched_rr_get_interval=148/127 sched_getattr=315/275 sched_setattr=314/274 set_mempolicy=238/237
 mbind=237/235 ioprio_get=252/31 ioprio_set=251/30 capget=125/90
 """
-# Only for containers, which have a control group: these take memory that no process is charged for, or work on the host's disks.
+# These calls are allowed only in containers, which have a control group: they use memory that no process is charged for, or the
+# host's disks.
 _WITH_A_CGROUP = """
 memfd_create sync syncfs shmget shmat shmdt shmctl semget semop semctl semtimedop msgget msgsnd msgrcv msgctl mq_open
 mq_unlink mq_timedsend mq_timedreceive mq_notify mq_getsetattr
@@ -112,13 +113,13 @@ _SOCKET = "socket=41/198"
 
 def _numbers(table: str, machine: str) -> dict[str, int]:
     column = MACHINES.index(machine)
-    found = {}
+    by_name = {}
     for item in table.split():
         name, _, numbers = item.partition("=")
         number = numbers.split("/")[column]
         if number != "-":
-            found[name] = int(number)
-    return found
+            by_name[name] = int(number)
+    return by_name
 
 
 def allowed(machine: str) -> dict[str, int]:
@@ -153,27 +154,28 @@ _AT_LEAST = 0x35  # BPF_JMP | BPF_JGE | BPF_K
 _ANY_BIT = 0x45  # BPF_JMP | BPF_JSET | BPF_K
 _RETURN = 0x06  # BPF_RET | BPF_K
 CLONE_THREAD = 0x0001_0000
-# New namespaces: a thread with one would be a process with other rights.
+# The flags for new namespaces, which are refused because a thread in its own namespace could have different rights.
 CLONE_NEW = 0x0002_0000 | 0x0200_0000 | 0x0400_0000 | 0x0800_0000 | 0x1000_0000 | 0x2000_0000 | 0x4000_0000
 AF_UNIX = 1
 # PR_GET_PDEATHSIG, PR_GET_DUMPABLE, PR_SET_NAME, PR_GET_NAME, PR_GET_SECCOMP, PR_GET_TIMERSLACK, PR_GET_NO_NEW_PRIVS,
-# PR_SET_VMA (names for memory areas). Not PR_SET_PDEATHSIG: the process could outlive its launcher.
+# PR_SET_VMA (names for memory areas). PR_SET_PDEATHSIG is refused, or the process could outlive its launcher.
 PRCTL = (2, 3, 15, 16, 21, 30, 39, 0x53564D41)
-# TCGETS and TIOCGWINSZ (isatty, terminal size), FIONREAD, FIONBIO, FIONCLEX, FIOCLEX. Not TIOCSTI: it types for others.
+# TCGETS and TIOCGWINSZ (isatty, terminal size), FIONREAD, FIONBIO, FIONCLEX, FIOCLEX. TIOCSTI is refused, since it injects
+# terminal input.
 IOCTL = (0x5401, 0x5413, 0x541B, 0x5421, 0x5450, 0x5451)
 FAMILIES = (1, 2, 10)  # AF_UNIX, AF_INET, AF_INET6.
-_TIOCSTI, _TIOCLINUX = 0x5412, 0x541C  # Typing for others, on a terminal.
+_TIOCSTI, _TIOCLINUX = 0x5412, 0x541C  # These requests can inject input into a terminal.
 Instruction = tuple[int, int, int, int]  # code, jump if true, jump if false, operand
 
 
 def compiled(machine: str, own_pid: int) -> list[Instruction]:
-    """The filter for a process that sees itself as `own_pid`. Raises `KeyError` for a machine that has no table."""
+    """Return the filter for a sandboxed process whose own pid is `own_pid`. Raises `KeyError` for an unknown architecture."""
     judged = {number: list(_judgement(name, own_pid)) for name, number in conditional(machine).items()}
     return _program(machine, judged, ((allowed(machine), ALLOW), (fatal(machine), KILL)), REFUSE)
 
 
 def compiled_for_programs(machine: str) -> list[Instruction]:
-    """The filter for the commands of a workspace."""
+    """Return the filter for the commands of a workspace."""
     numbers = conditional(machine) | _numbers(_SOCKET, machine)
     judged = {
         numbers["clone"]: [(_LOAD, 0, 0, _ARGUMENTS), (_ANY_BIT, 0, 1, CLONE_NEW), *_answers(REFUSE, ALLOW)],
@@ -181,11 +183,11 @@ def compiled_for_programs(machine: str) -> list[Instruction]:
         numbers["socket"]: list(_one_of(0, FAMILIES)),
         numbers["prlimit64"]: list(
             _one_of(0, (0,))
-        ),  # Not those of the keeper, which may have the same user.
+        ),  # Allow only a process's own limits, since the keeper may run as the same user.
     }
     answers = (
         (allowed(machine) | _numbers(_PROGRAMS, machine), ALLOW),
-        (_numbers(_SETS_ATTRIBUTES, machine), UNSUPPORTED),  # They would not be stored.
+        (_numbers(_SETS_ATTRIBUTES, machine), UNSUPPORTED),  # Extended attributes would not be stored.
         (fatal(machine), REFUSE),
     )
     return _program(machine, judged, answers, UNKNOWN)
@@ -197,7 +199,7 @@ def _program(
     answers: Sequence[tuple[Mapping[str, int], int]],
     otherwise: int,
 ) -> list[Instruction]:
-    """The first that has a call's number decides: its own instructions, or the answer of a table."""
+    """Assemble a BPF program. A call is decided by its instructions in `judged`, or else by the first table that lists it."""
     program: list[Instruction] = [
         (_LOAD, 0, 0, _ARCHITECTURE),
         (_EQUAL, 1, 0, _ARCHITECTURES[machine]),
@@ -217,12 +219,12 @@ def _program(
 
 
 def packed(program: Sequence[Instruction]) -> bytes:
-    """The program as an array of `struct sock_filter`."""
+    """Encode the program as an array of `struct sock_filter`."""
     return b"".join(struct.pack("=HBBI", *instruction) for instruction in program)
 
 
 def _judgement(name: str, own_pid: int) -> Iterator[Instruction]:
-    """The instructions for one system call, by its arguments. Every path through them ends in an answer."""
+    """Yield the instructions that decide one system call by its arguments. Every path through them returns an action."""
     if name == "clone":
         yield (_LOAD, 0, 0, _ARGUMENTS)
         yield (_ANY_BIT, 0, 2, CLONE_THREAD)
@@ -230,7 +232,8 @@ def _judgement(name: str, own_pid: int) -> Iterator[Instruction]:
         yield (_RETURN, 0, 0, ALLOW)
         yield (_RETURN, 0, 0, REFUSE)
     elif name == "clone3":
-        yield (_RETURN, 0, 0, UNKNOWN)  # Its flags are behind a pointer, which a filter cannot follow.
+        # The flags of `clone3` are behind a pointer, which a filter cannot follow.
+        yield (_RETURN, 0, 0, UNKNOWN)
     elif name == "socketpair":
         yield from _one_of(0, (AF_UNIX,))
     elif name == "prctl":
@@ -248,7 +251,7 @@ def _judgement(name: str, own_pid: int) -> Iterator[Instruction]:
 def _one_of(
     argument: int, values: Sequence[int], then: int = ALLOW, otherwise: int = REFUSE
 ) -> Iterator[Instruction]:
-    """Answers by whether the argument, an `int` or an `unsigned int` of the kernel, is one of these."""
+    """Yield instructions that return `then` if a 32-bit argument is one of `values`, and `otherwise` if not."""
     yield (_LOAD, 0, 0, _ARGUMENTS + 8 * argument)
     for left, value in zip(range(len(values) - 1, -1, -1), values, strict=True):
         yield (_EQUAL, left + 1, 0, value)
@@ -266,7 +269,7 @@ _SCMP_ARCHITECTURES = {X86_64: "SCMP_ARCH_X86_64", AARCH64: "SCMP_ARCH_AARCH64"}
 
 
 def container_profile(machine: str) -> bytes:
-    """The profile in the form of OCI runtimes (`linux.seccomp`). Raises `KeyError` for a machine that has no table."""
+    """Return a container's OCI seccomp profile (`linux.seccomp`). Raises `KeyError` for an unknown architecture."""
     rules: list[dict[str, Any]] = [
         _rule(
             sorted(
@@ -276,7 +279,7 @@ def container_profile(machine: str) -> bytes:
         _rule(["clone"], _argument(0, "SCMP_CMP_MASKED_EQ", CLONE_NEW, 0)),
         _rule(["ioctl"], _argument(1, "SCMP_CMP_NE", _TIOCSTI), _argument(1, "SCMP_CMP_NE", _TIOCLINUX)),
         *(_rule(["socket"], _argument(0, "SCMP_CMP_EQ", family)) for family in FAMILIES),
-        # Its flags are behind a pointer, which a filter cannot follow: libc falls back to `clone`.
+        # A filter cannot follow the pointer to the flags of `clone3`, so return ENOSYS, and libc falls back to `clone`.
         {"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": errno.ENOSYS},
     ]
     return json.dumps(

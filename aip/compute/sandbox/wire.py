@@ -1,13 +1,13 @@
-"""The protocol between a sandboxed process and its parent: frames of MessagePack over one socket pair. Pure.
+"""The protocol between a sandboxed process and its parent: MessagePack frames over one socket pair. No I/O is done here.
 
     parent → child    Load · Begin · Cancel · Unwind · More · Act · Answer · Settle
     child → parent    Loaded · HostCall · Drop · Next · Acted · Progress · Log · Print · Part · Done · Settled · Noted ·
                       Ungoverned
 
-A frame is four bytes of length (big-endian) and one of these, as a tagged array. It holds agents' values as bytes, which its
-reader does not decode. The parent accepts only whole frames of the second row, within their bounds; anything else is a
-`BrokenFrame`, and the child is ended. Frames keep their order. Turns, host calls and parts have numbers, given by the side that
-begins them.
+A frame is a four-byte big-endian length and one of these types, as a tagged array. Agents' values are embedded as bytes, which
+the frame's reader does not decode. The parent accepts only complete child frames within their limits; anything else is a
+`BrokenFrame`, and the child is killed. Frames keep their order. Turns, host calls and parts are numbered by the side that
+starts them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ _LENGTH = struct.Struct(">I")
 HEADER_BYTES = _LENGTH.size
 
 Number = Annotated[int, Meta(ge=0, le=2**48)]
-RAISED = "aip.raised"  # A detail of an error for a playback: the packed exception, and whether it is only the cause.
+# In a replay, this error detail holds the encoded exception, and whether that is only the cause.
+RAISED = "aip.raised"
 Name = Annotated[str, Meta(max_length=256)]
 Line = Annotated[str, Meta(max_length=LOG_CHARS_MAX)]
 
@@ -36,7 +37,7 @@ Narrowed = Annotated[list[Name], Meta(min_length=1, max_length=PATTERNS_MAX)]
 
 
 class BrokenFrame(AIPError):
-    """A sandboxed process sent bytes that are no valid frame, so the rest of its output cannot be read."""
+    """A sandboxed process sent bytes that are not a valid frame, so the rest of its output cannot be read."""
 
     code = "sandbox.broken_frame"
 
@@ -49,8 +50,8 @@ class Load(Frame, frozen=True):
     """Import this agent class. Answered by `Loaded`."""
 
     entry: str
-    config: dict[str, Any] | None  # None: only read its manifest.
-    agent: str = ""  # Its address, in a sandbox that agents share. Then `Loaded` has no manifest.
+    config: dict[str, Any] | None  # None means that only the manifest is read.
+    agent: str = ""  # The agent's address, in a shared sandbox. `Loaded` then has no manifest.
 
 
 class About(msgspec.Struct, frozen=True, array_like=True):
@@ -70,16 +71,16 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     is_durable: bool = False
     state: StateRecords | None = None
     now_s: float = 0.0  # The platform's time.
-    is_older: bool = False  # As `Recorder.is_older`.
+    is_older: bool = False  # See `Recorder.is_older`.
     refuses_ungoverned: bool = False
     repeated_tools: tuple[str, ...] | None = None
-    ran_methods_in_place: bool = False  # As `Recorder.ran_methods_in_place`.
-    is_explicit: bool = False  # As `TurnKeys.is_explicit`.
-    for_model: bool = False  # As `Envelope.for_model`.
+    ran_methods_in_place: bool = False  # See `Recorder.ran_methods_in_place`.
+    is_explicit: bool = False  # See `TurnKeys.is_explicit`.
+    for_model: bool = False  # See `Envelope.for_model`.
 
 
 class Begin(Frame, frozen=True):
-    """A turn. `what` is start, stop, failure, call or stream."""
+    """Start a turn. `what` is start, stop, failure, call or stream."""
 
     turn: int
     what: str
@@ -91,25 +92,25 @@ class Begin(Frame, frozen=True):
 
 class Cancel(Frame, frozen=True):
     turn: int
-    is_waiting: bool = False  # The work goes on in a later attempt.
+    is_waiting: bool = False  # True if the work continues in a later attempt.
 
 
 class Unwind(Frame, frozen=True):
-    """Cancel the code of this durable turn, whose steps go on (`Branches.cancel`)."""
+    """Cancel the code of this durable turn, but let its steps continue (`Branches.cancel`)."""
 
     turn: int
     place: float
 
 
 class Noted(Frame, frozen=True):
-    """A note of the agent's attributes, for the records of this turn."""
+    """Carries a snapshot of the agent's attributes, which the parent adds to the turn's records."""
 
     turn: Number
     note: bytes
 
 
 class Ungoverned(Frame, frozen=True):
-    """The turn's code makes a request past the guard, or is refused one."""
+    """Reports that the turn's code made a request that bypasses the guard, or was refused such a request."""
 
     turn: Number
     what: Name
@@ -117,7 +118,7 @@ class Ungoverned(Frame, frozen=True):
 
 
 class Blocked(Frame, frozen=True):
-    """The code of a playback has tried to act by itself."""
+    """Reports that replayed code tried to cause a side effect directly, and was blocked."""
 
     turn: Number
     attempt: Line
@@ -130,10 +131,10 @@ class More(Frame, frozen=True):
 
 
 class Act(Frame, frozen=True):
-    """Perform this effect's action: its intent is durable."""
+    """Tells the child to run a host call's action. For an effect, the intent is already on disk."""
 
     call: int
-    behind: int = 0  # `Code.behind`.
+    behind: int = 0  # See `Code.behind`.
 
 
 class Settle(Frame, frozen=True):
@@ -149,14 +150,14 @@ class Settled(Frame, frozen=True):
 
 
 class Answer(Frame, frozen=True):
-    """The answer to an `HostCall`. With `last` False it is one part of a stream, and the next follows a `Next`."""
+    """The response to a `HostCall`. If `last` is False, it is one part of a stream, and `Next` requests the following part."""
 
     call: int
     value: bytes | None = None
     error: ErrorRecord | None = None
     last: bool = True
-    place: float = 0  # Of a step's outcome in the records.
-    behind: int | None = None  # `Code.behind`, with the last answer.
+    place: float = 0  # The position of a step's outcome in the records.
+    behind: int | None = None  # The value of `Code.behind`, sent only with the last response.
 
 
 class Loaded(Frame, frozen=True):
@@ -165,7 +166,7 @@ class Loaded(Frame, frozen=True):
 
 
 class HostCall(Frame, frozen=True):
-    """A host call (`host_calls.py` has the verbs). `part` is 0, or a split-off budget; `only` has its narrowed capabilities."""
+    """A host call (see `host_calls.py`). `part` is 0 or the number of a split-off budget; `only` restricts the capabilities."""
 
     turn: Number
     number: Number
@@ -173,9 +174,10 @@ class HostCall(Frame, frozen=True):
     verb: Name
     arguments: bytes
     only: Annotated[list[Narrowed], Meta(max_length=CONDITIONS_MAX)] = []
-    scope: Annotated[str, Meta(max_length=1_024)] = ""  # With `single`, a `Scope` of `turn_keys.py`.
+    # Together with `single`, this forms a `Scope` of `turn_keys.py`.
+    scope: Annotated[str, Meta(max_length=1_024)] = ""
     single: bool = False
-    origin: Origin | None = None  # Of a step of durable work.
+    origin: Origin | None = None  # Set if the call is a step of durable work.
 
 
 class Drop(Frame, frozen=True):
@@ -258,7 +260,7 @@ def packed(frame: Frame) -> bytes:
 
 
 def length_of(header: bytes) -> int:
-    """The length of the body that follows. Raises `BrokenFrame` before memory of that size is allocated."""
+    """Return the body length from a frame's header. Raises `BrokenFrame` for an invalid length, before memory is allocated."""
     length: int = _LENGTH.unpack(header)[0]
     if not 0 < length <= FRAME_BYTES_MAX:
         raise BrokenFrame(f"invalid frame length: {length} bytes, allowed are 1 to {FRAME_BYTES_MAX}")
@@ -277,17 +279,17 @@ def from_child(body: bytes) -> ToParent:
 
 
 def line(text: str) -> str:
-    """A child's text as one line for a person or a log, without control characters."""
+    """Return a child's text as one line that is safe to show or log, with control characters replaced."""
     return "".join(
         character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text
     )
 
 
 def printed(text: str) -> str:
-    """A child's output without control characters, except for ends of lines and the `\\r` of progress bars."""
-    return "\n".join("\r".join(map(line, one.split("\r"))) for one in text.split("\n"))
+    """Return a child's output with control characters replaced, except for newlines and the `\\r` of progress bars."""
+    return "\n".join("\r".join(map(line, row.split("\r"))) for row in text.split("\n"))
 
 
 def cost_s(size_bytes: int, count: int = 1) -> float:
-    """The part of a second's allowance that frames of a child use up (`FRAMES_PER_S`, `BYTES_PER_S`)."""
+    """Return the fraction of a second's rate limit that a child's frames use (`FRAMES_PER_S`, `BYTES_PER_S`)."""
     return count / FRAMES_PER_S + size_bytes / BYTES_PER_S

@@ -1,4 +1,4 @@
-"""`Workspace`: the agent that has the files of one conversation or piece of work, and offers the tools on them."""
+"""The `Workspace` agent, which holds the files of one conversation or piece of work, and offers tools that work on them."""
 
 from __future__ import annotations
 
@@ -24,16 +24,19 @@ from .folders import folders_here, run_command
 from .stored import Skills, Stored
 from .tree import Changes, WrongCall, digest_of, entry_at, file_entry, listing, resolve, shown, with_parents
 
-CALL_S_MAX = 3_600.0  # A command's own limit comes first. The rest is for the wait behind others.
-COMMAND_BYTES_MAX = 120_000  # Linux takes 128 KiB as one argument.
+# The timeout of a tool call. It exceeds a command's own limit, to allow for waiting behind other calls.
+CALL_S_MAX = 3_600.0
+COMMAND_BYTES_MAX = 120_000  # Linux limits a single argument to 128 KiB.
 OUTPUT_BYTES_MAX = 2**20
-TRIES_MAX = 3  # Of a step. A second one follows the late step of an activation that was replaced.
-SKILLS_KEPT_MAX = 8  # Configurations whose skills one process keeps.
-SKILLS_CHANGED_NS = 1_600_000_000 * 10**9  # Any fixed time after 1980, with which ZIP files begin.
+# The most attempts at a step. A step is retried if a replaced instance of the agent appended a late step.
+TRIES_MAX = 3
+SKILLS_KEPT_MAX = 8  # The number of configurations whose skills one process caches.
+# The modification time of skill files. Any fixed time after 1980, the earliest date in ZIP files, works.
+SKILLS_CHANGED_NS = 1_600_000_000 * 10**9
 ATTACHMENTS = b"attachments/"
-FOR_PROGRAMS = ("timeout_s", "output_bytes_max", "base64")  # Parameters that a model is not offered.
+FOR_PROGRAMS = ("timeout_s", "output_bytes_max", "base64")  # These parameters are hidden from models.
 
-# The older of two attachments with one name has this number.
+# Matches the suffix, such as " (2)", that the older of two attachments with the same name gets.
 _NUMBER = re.compile(r" \(\d+\)(?=(\.[^.]*)?\Z)")
 _skills: dict[str, Skills] = {}
 
@@ -52,7 +55,9 @@ class Workspace(Agent):
         described = super().describe()
         for tool in described["capabilities"].values():
             offered = {
-                name: one for name, one in tool["input"]["properties"].items() if name not in FOR_PROGRAMS
+                name: schema
+                for name, schema in tool["input"]["properties"].items()
+                if name not in FOR_PROGRAMS
             }
             tool["input"] = {**tool["input"], "properties": offered}
         run, limits = described["capabilities"]["run"], self._limits
@@ -157,7 +162,7 @@ class Workspace(Agent):
         return stored
 
     async def _step(self, ctx: Context, step: Callable[[Stored], Awaitable[tuple[Any, Changes]]]) -> Any:
-        """The result of a call that may change the tree. It does so once for its idempotency key."""
+        """Run a step that may change the tree, and return its result. The change is applied once per idempotency key."""
         call = cell_turn(ctx).envelope
         key = digest_of(msgspec.msgpack.encode((ctx.idempotency_key, call.capability, call.payload)))
         for _ in range(TRIES_MAX):
@@ -169,11 +174,11 @@ class Workspace(Agent):
         raise AgentLost("other calls kept changing this workspace")
 
     async def _skills(self, ctx: Context) -> Skills:
-        """The configuration names the agent of each folder, with the digest of its contents."""
-        if (found := _skills.get(kind := repr(self.config.get("skills")))) is not None or not self.config.get(
-            "skills"
-        ):
-            return found or Skills()
+        """Return the configured skills, cached per process. The configuration maps each folder's agent to a content digest."""
+        if (
+            skills := _skills.get(kind := repr(self.config.get("skills")))
+        ) is not None or not self.config.get("skills"):
+            return skills or Skills()
         entries, chunks, served_by = dict[bytes, Entry](), dict[str, bytes](), dict[str, str]()
         for agent in self.config["skills"]:
             parts = dict[str, list[bytes]]()
@@ -183,17 +188,17 @@ class Workspace(Agent):
                         f"two folders of this plan have a skill {skill}", hint="rename one of them"
                     )
                 parts.setdefault(f"skills/{skill}/{name}", []).append(data)
-            for path, some in parts.items():
-                # A bundle does not keep the modes of its files.
-                entry, own = file_entry(
-                    b"".join(some), SKILLS_CHANGED_NS, 0o755 if some[0].startswith(b"#!") else 0o644
+            for path, pieces in parts.items():
+                # A bundle does not preserve file modes, so make scripts with a shebang executable.
+                entry, file_chunks = file_entry(
+                    b"".join(pieces), SKILLS_CHANGED_NS, 0o755 if pieces[0].startswith(b"#!") else 0o644
                 )
                 entries |= with_parents(entries, path.encode(), entry)
-                chunks |= own
-        _skills[kind] = found = Skills(entries, chunks)
+                chunks |= file_chunks
+        _skills[kind] = skills = Skills(entries, chunks)
         if len(_skills) > SKILLS_KEPT_MAX:
             del _skills[next(iter(_skills))]
-        return found
+        return skills
 
 
 Workspace.capabilities["attach"].offered_as = {"named_only": True}
@@ -227,21 +232,24 @@ async def _written(stored: Stored, place: bytes, data: bytes) -> Changes:
 
 
 async def _attached(stored: Stored, files: list[File]) -> tuple[list[str], Changes]:
-    """The first file of a name has that name, and the files of earlier calls come last."""
+    """Add files to /attachments, and return the names left out and the changes.
+
+    If names collide, the first file keeps the name. Attachments from earlier calls come last.
+    """
     before = {path: entry for path, entry in stored.tree.entries.items() if path.startswith(ATTACHMENTS)}
-    known = {entry.source: entry for entry in before.values()}
+    by_source = {entry.source: entry for entry in before.values()}
     names = [(file.sha256, file.name) for file in files]
-    given = set(names)
+    incoming = set(names)
     for path, old in before.items():
         name = shown(path).rpartition("/")[2]
-        if given.isdisjoint({(old.source, name), (old.source, _NUMBER.sub("", name))}):
+        if incoming.isdisjoint({(old.source, name), (old.source, _NUMBER.sub("", name))}):
             names.append((old.source, name))
     placed, left_out, room_bytes = dict[bytes, Entry](), [], stored.limits.workspace_bytes_max
     for sha256, name in names:
         try:
             entry, chunks = (
-                (known[sha256], {})
-                if sha256 in known
+                (by_source[sha256], {})
+                if sha256 in by_source
                 else file_entry(await stored.object(sha256), time.time_ns())
             )
         except NotFound:
@@ -253,6 +261,8 @@ async def _attached(stored: Stored, files: list[File]) -> tuple[list[str], Chang
         await stored.add(chunks.values())
         stem, suffix = posixpath.splitext(name)
         spellings = itertools.chain([name], (f"{stem} ({number}){suffix}" for number in itertools.count(2)))
-        path = next(one for spelled in spellings if (one := ATTACHMENTS + spelled.encode()) not in placed)
+        path = next(
+            candidate for spelled in spellings if (candidate := ATTACHMENTS + spelled.encode()) not in placed
+        )
         placed[path] = msgspec.structs.replace(entry, source=sha256)
     return left_out, {**dict.fromkeys(before), **placed}

@@ -1,4 +1,4 @@
-"""Runs a command on a tree, in a folder that one cell keeps between the commands of a workspace."""
+"""Runs a command on a stored tree, in a folder that the cell caches between a workspace's commands."""
 
 from __future__ import annotations
 
@@ -20,17 +20,18 @@ from .steps import BATCH_BYTES
 from .stored import Stored, WorkspaceFull, too_many_bytes
 from .tree import Changes, shown, used_by
 
-UNIT = "workspace_s"  # Of budgets.
-# A folder has more room than its limits. So a command that fills it is beyond them, and leaves no half-written file.
+UNIT = "workspace_s"  # The budget unit for the seconds that commands run.
+# A folder has more space than its limits allow. A command that fills it thus exceeds a limit and is undone, instead of leaving
+# a half-written file.
 SPARE_BYTES, SPARE_ENTRIES = 2**20, 64
-STORING_S = 2.0  # Of the caller's time, after a command.
-STOPPED = 137  # The exit code after SIGKILL, as a shell has it.
+STORING_S = 2.0  # The part of the caller's time that is reserved for storing a command's changes.
+STOPPED = 137  # The exit code that a shell reports after SIGKILL.
 
 _features = cache(probe)
 
 
 class Folders:
-    """The folders of one cell, by their agents. The one that has been idle for longest makes room for a new one."""
+    """A cell's cache of workspace folders, by agent. The folder that has been idle longest is evicted to make room."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -46,7 +47,7 @@ class Folders:
 
     @asynccontextmanager
     async def taken(self, agent: str, room: tuple[int, int]) -> AsyncIterator[Keeper]:
-        """The agent's folder, or an empty one. It is kept if the code within returns."""
+        """Yield the agent's cached folder, or a new empty one. The folder stays cached only if the block does not raise."""
         async with self._places:
             self._busy += 1
             keeper = self._idle.pop(agent, None)
@@ -79,7 +80,7 @@ def folders_here(limits: Limits) -> Folders:
 async def run_command(
     ctx: Context, stored: Stored, command: str, timeout_s: float | None, output_bytes_max: int
 ) -> tuple[dict[str, Any], Changes]:
-    """The result of a command, and its changes, whose chunks are added to the store."""
+    """Run a command, add the chunks of changed files to the store, and return the command's result and changes."""
     limits = stored.limits
     async with folders_here(limits).taken(ctx.agent, _room(stored)) as keeper:
         await _restore(keeper, stored)
@@ -118,18 +119,18 @@ async def run_command(
 
 
 def _room(stored: Stored) -> tuple[int, int]:
-    given_bytes, given = used_by(
+    read_only_bytes, read_only_count = used_by(
         entry for path, entry in stored.entries.items() if path.startswith(READ_ONLY)
     )
     (size_bytes, count), limits = stored.tree.used, stored.limits
     return (
-        max(size_bytes, limits.workspace_bytes_max) + given_bytes + SPARE_BYTES,
-        max(count, limits.workspace_files_max) + given + SPARE_ENTRIES,
+        max(size_bytes, limits.workspace_bytes_max) + read_only_bytes + SPARE_BYTES,
+        max(count, limits.workspace_files_max) + read_only_count + SPARE_ENTRIES,
     )
 
 
 async def _restore(keeper: Keeper, stored: Stored) -> None:
-    """Make the folder equal to the tree."""
+    """Update the folder so that it matches the stored tree."""
     has, wanted = keeper.entries, stored.entries
     if has == wanted:
         return
@@ -143,7 +144,7 @@ async def _restore(keeper: Keeper, stored: Stored) -> None:
     for path in sorted(path for path, entry in wanted.items() if has.get(path) != entry):
         for number, digest in enumerate(wanted[path].chunks):
             places[digest].append((path, wanted[path], number))
-        if not wanted[path].chunks:  # Folders come before their files.
+        if not wanted[path].chunks:  # Entries without content go first, so that folders precede their files.
             request.written.append((path, wanted[path], 0, b""))
     async for digest, data in stored.objects(places):
         for place in places[digest]:
@@ -155,7 +156,7 @@ async def _restore(keeper: Keeper, stored: Stored) -> None:
 
 
 async def _paid(ctx: Context, keeper: Keeper, run: Run) -> Ended:
-    """Run a command, and charge each second before it begins."""
+    """Run a command, and charge the budget for each second in advance."""
     await ctx.spend(**{UNIT: 1})
     running = asyncio.ensure_future(keeper.run(run))
     try:
@@ -168,15 +169,15 @@ async def _paid(ctx: Context, keeper: Keeper, run: Run) -> Ended:
 
 
 async def _store_chunks(keeper: Keeper, stored: Stored, changes: Changes) -> None:
-    """Only those that the tree does not have yet, so a file that is moved or copied is not sent again."""
-    known = (
+    """Store the changed files' chunks that the tree lacks, so that a moved or copied file is not sent again."""
+    digests = (
         {digest for entry in stored.tree.entries.values() for digest in entry.chunks} if changes else set()
     )
     wanted, size_bytes = [], 0
     for path, entry in changes.items():
         for number, digest in enumerate(entry.chunks if entry else ()):
-            if entry and digest not in known:
-                known.add(digest)
+            if entry and digest not in digests:
+                digests.add(digest)
                 wanted.append((path, number))
                 if (size_bytes := size_bytes + min(entry.size_bytes, CHUNK_BYTES)) >= BATCH_BYTES:
                     await stored.add(await keeper.get(wanted))

@@ -1,4 +1,4 @@
-"""The log of a workspace's steps, as the broker keeps it (`actors/broker/workspaces.py`), and a store in memory."""
+"""A workspace's step log, as the broker keeps it (`actors/broker/workspaces.py`), and an in-memory workspace store."""
 
 from __future__ import annotations
 
@@ -10,14 +10,18 @@ from typing import Protocol
 from ...errors import NotFound
 from ...runtime.envelope import Envelope
 
-# The label of a rehearsed turn, with the id of the recorded one: its workspace begins as that of the recorded one began.
+# This label of a rehearsed turn holds the recorded turn's id, so that its workspace starts from the same state as the recorded
+# turn's.
 BEFORE = "aip.workspace_before"
-BATCH_BYTES = 16 * 2**20  # A request or an answer ends with the object that passes this.
+BATCH_BYTES = 16 * 2**20  # A request or response ends with the first object that takes it over this size.
 BATCH_OBJECTS_MAX = 256
 
 
 class StepLog:
-    """Each step has a turn, a key, and the digest of its record. Outside chats all steps have the same turn."""
+    """The log of a workspace's steps.
+
+    Each step has a turn, a key and the digest of its record; outside chats there is one turn.
+    """
 
     def __init__(self, steps: Iterable[Sequence[str]] = ()) -> None:
         self._by_key: dict[str, str] = {}
@@ -27,42 +31,48 @@ class StepLog:
 
     @classmethod
     def of(cls, notes: Iterable[str]) -> StepLog:
-        """From its stored form, in which a step is three words."""
+        """Build the log from its stored form, in which each step is three words."""
         return cls(words for note in notes if len(words := note.split()) == 3)
 
     def add(self, turn: str, key: str, record: str) -> None:
         self._by_key[key] = self._last_of_turn[turn] = record
 
     def open(self, branch: Sequence[str], key: str) -> tuple[str, str]:
-        """As `Workspaces.open_workspace`. `branch` has the turns that lead to this one, and it last."""
+        """Return the branch's latest record and the record for `key`, as `Workspaces.open_workspace` does.
+
+        `branch` lists the turns that lead to the current turn, which comes last.
+        """
         last = next((self._last_of_turn[turn] for turn in reversed(branch) if turn in self._last_of_turn), "")
         return last, self._by_key.get(key, "")
 
     def admits(self, branch: Sequence[str], key: str, base: str) -> bool:
-        """Whether a step may be added that has begun at the record `base`."""
+        """Return whether a step that started from the record `base` may be appended."""
         return self.open(branch, key) == (base, "")
 
 
 class Earlier(Protocol):
-    """A store that is only read."""
+    """A read-only store of workspaces."""
 
     async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]: ...
     async def read_workspace(self, work: Envelope, digests: list[str]) -> list[bytes]: ...
 
 
 class MemoryWorkspaces:
-    """`Workspaces` for tests and rehearsals. Each begins as `earlier` has it, and only the latest `kept_max` are kept."""
+    """In-memory `Workspaces` for tests and rehearsals.
+
+    Each workspace starts from its state in `earlier`, and only the latest `kept_max` workspaces are kept.
+    """
 
     def __init__(self, earlier: Earlier, kept_max: int | None = None) -> None:
         self._earlier, self._kept_max = earlier, kept_max
         self._kept: OrderedDict[str, tuple[StepLog, dict[str, bytes]]] = OrderedDict()
 
     def _of(self, work: Envelope) -> tuple[StepLog, dict[str, bytes]]:
-        found = self._kept.setdefault(work.recipient, (StepLog(), {}))
+        workspace = self._kept.setdefault(work.recipient, (StepLog(), {}))
         self._kept.move_to_end(work.recipient)
         if self._kept_max is not None and len(self._kept) > self._kept_max:
             self._kept.popitem(last=False)
-        return found
+        return workspace
 
     async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]:
         last, done = self._of(work)[0].open([""], key)
@@ -72,15 +82,15 @@ class MemoryWorkspaces:
         objects = self._of(work)[1]
         if digests[0] in objects:
             return [objects[digests[0]]]
-        ends = next((at for at, one in enumerate(digests) if one in objects), None)
+        ends = next((at for at, digest in enumerate(digests) if digest in objects), None)
         return await self._earlier.read_workspace(work, digests[:ends])
 
     async def write_workspace(self, work: Envelope, objects: list[bytes], key: str, base: str) -> bool:
         if key and await self.open_workspace(work, key) != (base, ""):
             return False
-        log, kept = self._of(work)
+        log, stored = self._of(work)
         digests = [hashlib.sha256(data).hexdigest() for data in objects]
-        kept.update(zip(digests, objects, strict=True))
+        stored.update(zip(digests, objects, strict=True))
         if key:
             log.add("", key, digests[-1])
         return True

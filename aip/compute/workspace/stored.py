@@ -1,4 +1,4 @@
-"""A workspace's tree with its store, for the time of one call."""
+"""Loads and commits a workspace's tree for the duration of one call."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .tree import Changes, Entries, Record, Tree, WrongCall, decode_record, dige
 
 
 class WorkspaceFull(WrongCall):
-    """A change would take a workspace beyond its limit on bytes or files, and is not made."""
+    """A change was refused because it would exceed a workspace's limit on bytes or files."""
 
     code = "user.usage.workspace.full"
     default_hint = "remove files; the operator sets limits.workspace_bytes_max and limits.workspace_files_max"
@@ -33,14 +33,14 @@ def too_many_files(limits: Limits) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Skills:
-    """The entries below /skills, and their chunks. They are not stored: each command has those of today's plan."""
+    """The entries under /skills, and their chunks. They are not stored, so each command gets the current plan's skills."""
 
     entries: Entries = field(default_factory=dict)
     chunks: Mapping[str, bytes] = field(default_factory=dict)
 
 
 class Stored:
-    """`tree` is that of the record `base`. Those of an earlier call save reading them again."""
+    """A workspace's `tree` as of the record `base`. Passing an earlier call's instance as `before` avoids reloading the tree."""
 
     def __init__(
         self, store: Workspaces, work: Envelope, limits: Limits, before: Stored | None, skills: Skills
@@ -56,7 +56,7 @@ class Stored:
         return {**self.tree.entries, **self._skills.entries} if self._skills.entries else self.tree.entries
 
     async def open(self, key: str) -> Record | None:
-        """Load the tree that this work has now; or return the step that it has made with this key."""
+        """Return the recorded step for `key` if there is one. Otherwise load the work's current tree and return None."""
         last, done = await self._store.open_workspace(self._work, key)
         if done:
             return decode_record(await self.object(done))
@@ -70,25 +70,25 @@ class Stored:
         return (await self._store.read_workspace(self._work, [digest]))[0]
 
     async def objects(self, digests: Iterable[str]) -> AsyncIterator[tuple[str, bytes]]:
-        """Each of these once, in any order."""
-        wanted, own = [], self._skills.chunks
+        """Yield each of these objects once with its digest, in any order."""
+        wanted, skill_chunks = [], self._skills.chunks
         for digest in dict.fromkeys(digests):
-            if digest in own:
-                yield digest, own[digest]
+            if digest in skill_chunks:
+                yield digest, skill_chunks[digest]
             else:
                 wanted.append(digest)
         while wanted:
-            found = await self._store.read_workspace(self._work, wanted[:BATCH_OBJECTS_MAX])
-            for pair in zip(wanted, found, strict=False):
+            batch = await self._store.read_workspace(self._work, wanted[:BATCH_OBJECTS_MAX])
+            for pair in zip(wanted, batch, strict=False):
                 yield pair
-            del wanted[: len(found)]
+            del wanted[: len(batch)]
 
     async def content(self, entry: Entry) -> bytes:
         chunks = {digest: data async for digest, data in self.objects(entry.chunks)}
         return b"".join(chunks[digest] for digest in entry.chunks)
 
     def check(self, changes: Changes) -> None:
-        """Raise `WorkspaceFull`. A tree that is beyond a limit, because that was lowered, may stay as large as it is."""
+        """Raise `WorkspaceFull` if the changes exceed a limit. A tree already over a lowered limit may keep its size."""
         size_bytes, count = before = self.tree.used
         for path, entry in changes.items():
             old = self.tree.entries.get(path)
@@ -108,10 +108,10 @@ class Stored:
             self._unsent_bytes += len(data)
 
     async def commit(self, key: str, changes: Changes, result: Any) -> bool:
-        """Append a step. Returns False if another has come first, so that this one has to begin again."""
+        """Append a step to the log. Returns False if another step was appended first, in which case this step must be redone."""
         tree, parts = self.tree.changed(changes)
         if tree.digests == self.tree.digests:
-            return True  # Its repetition would change nothing either.
+            return True  # A step without changes needs no record, since repeating it changes nothing.
         record = msgspec.msgpack.encode(Record(tuple(map(bytes.fromhex, tree.digests)), result))
         await self.add([*parts, record])
         if is_added := await self._send(key):

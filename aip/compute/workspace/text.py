@@ -1,4 +1,4 @@
-"""The tools `read` and `edit` on the bytes of a file."""
+"""Implements the `read` and `edit` tools on the bytes of a file."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from ... import documents
 from ...models.input.model_tools import PICTURE_MIMES, mime_of
 from .tree import WrongCall
 
-CHARS_MAX = 16_000  # Of one result: within what a model reads of any tool's.
-PICTURE_BYTES_MAX = 3_750_000  # The least that a vendor takes.
+CHARS_MAX = 16_000  # The length limit of one result, which is within what a model reads of any tool's result.
+PICTURE_BYTES_MAX = 3_750_000  # The lowest image size limit among model vendors.
 
 
 def as_text(data: bytes) -> str | None:
@@ -21,7 +21,10 @@ def as_text(data: bytes) -> str | None:
 
 
 def readable(data: bytes, name: str, line: int) -> Any:
-    """A picture as a part, or else text from a line on. Blocks for the parser of a document. Raises `Unreadable`."""
+    """Return a picture as an image part, or else the text from `line` on.
+
+    Blocks while a document is parsed. Raises `Unreadable`.
+    """
     if (text := as_text(data)) is not None and not text.startswith(("%PDF-", "{\\rtf")):
         return page(text, line)
     if (mime := mime_of(data)) in PICTURE_MIMES:
@@ -31,35 +34,35 @@ def readable(data: bytes, name: str, line: int) -> Any:
             )
         return {"type": "image", "mime": mime, "data": base64.b64encode(data).decode()}
     document = documents.read(data, name)
-    gaps = "".join(f"[{one}]\n" for one in document.left_out)
+    gaps = "".join(f"[{gap}]\n" for gap in document.left_out)
     return gaps[: CHARS_MAX // 8] + page("\n\n".join(document.pages), line)
 
 
 def page(text: str, first: int) -> str:
-    """As many lines as fit, with a note on the rest."""
+    """Return as many lines from `first` on as fit, with a note on how to read the rest."""
     lines = text.removesuffix("\n").split("\n")
     if not text or not 1 <= first <= len(lines):
         return f"[no such line: the file has {len(lines):,}]" if text else "[the file is empty]"
     last, chars = first, len(lines[first - 1])
     while last < len(lines) and (chars := chars + len(lines[last]) + 1) <= CHARS_MAX:
         last += 1
-    found = "\n".join(lines[first - 1 : last])
-    if len(found) > CHARS_MAX:
-        found = f"{found[:CHARS_MAX]}\n[this line has {len(found) - CHARS_MAX:,} more characters: read them with a command]"
+    excerpt = "\n".join(lines[first - 1 : last])
+    if len(excerpt) > CHARS_MAX:
+        excerpt = f"{excerpt[:CHARS_MAX]}\n[this line has {len(excerpt) - CHARS_MAX:,} more characters: read them with a command]"
     if last < len(lines):
-        return f"{found}\n[lines {first} to {last} of {len(lines)}; read on with line={last + 1}]"
-    return found + "\n" * text.endswith("\n")
+        return f"{excerpt}\n[lines {first} to {last} of {len(lines)}; read on with line={last + 1}]"
+    return excerpt + "\n" * text.endswith("\n")
 
 
 def edited(data: bytes, name: str, old: str, new: str, replace_all: bool) -> tuple[bytes, int]:
-    """The content with `old` replaced, and how often it was. Raises `WrongCall`."""
+    """Return the content with `old` replaced by `new`, and the number of replacements. Raises `WrongCall`."""
     if (text := as_text(data)) is None:
         raise WrongCall(f"{name} is not text in UTF-8: change it with a command")
     if not old:
         raise WrongCall("`old` is empty: use `write` for a whole file")
     if (
         "\r" not in old + new and text.count("\r\n") == text.count("\n") > 0
-    ):  # Models write no carriage returns.
+    ):  # Models do not write carriage returns, so add them for a file with CRLF line endings.
         old, new = old.replace("\n", "\r\n"), new.replace("\n", "\r\n")
     if not (count := text.count(old)):
         raise WrongCall(f"{name} does not have the text of `old`: read it, and copy that part exactly")

@@ -1,7 +1,7 @@
-"""A tree of files, and its stored form. Pure.
+"""An immutable tree of files, and its stored form. No I/O is done here.
 
-Paths are spread over `PARTS` parts by their hash, and each part is one stored object. So a change of one file stores that
-file, one part and a list of the parts, however the folders are arranged.
+Paths are hashed into `PARTS` parts, and each part is one stored object. Changing one file therefore stores that file, one part
+and the list of parts, however the folders are arranged.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ...errors import NotFound, UsageError
 from ..sandbox.commands.wire import CHUNK_BYTES, PATH_BYTES_MAX, READ_ONLY, WRITABLE, Entry
 
 PARTS = 64
-NAME_BYTES_MAX = 255  # Of Linux, as is the next.
+NAME_BYTES_MAX = 255  # This limit and the next are those of Linux.
 LINKS_MAX = 40
 FOLDER = Entry("folder")
 
@@ -29,13 +29,13 @@ Changes = Mapping[bytes, Entry | None]
 
 
 class WrongCall(UsageError):
-    """A tool of a workspace cannot do what it was asked. The model reads why, and nothing has changed."""
+    """A workspace tool cannot carry out a call. The model gets the reason, and nothing has changed."""
 
     code = "user.usage.workspace"
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """A step: the tree after it, as the digest of each part or no bytes, and the result of its call."""
+    """The record of one step: the resulting tree, as a digest for each part (empty for an empty part), and the call's result."""
 
     parts: tuple[bytes, ...]
     result: Any
@@ -54,7 +54,7 @@ def digest_of(data: bytes) -> str:
 
 
 def file_entry(data: bytes, changed_ns: int, mode: int = 0o644) -> tuple[Entry, dict[str, bytes]]:
-    """The entry of a file with this content, and its chunks by their digests."""
+    """Return the entry for a file with this content, and the file's chunks by digest."""
     chunks = [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
     digests = tuple(map(digest_of, chunks))
     return Entry("file", mode, changed_ns, len(data), digests), dict(zip(digests, chunks, strict=True))
@@ -65,7 +65,7 @@ def shown(path: bytes) -> str:
 
 
 class Tree:
-    """Never changed. The parent of each entry is a folder of the tree, or one below the root."""
+    """An immutable tree of files. Each entry's parent is a folder in the tree, or a top-level folder such as /workspace."""
 
     def __init__(
         self, digests: Sequence[str] = ("",) * PARTS, parts: Sequence[Entries] = ({},) * PARTS
@@ -78,23 +78,23 @@ class Tree:
 
     @cached_property
     def used(self) -> tuple[int, int]:
-        """The bytes and the number of the entries that commands can change."""
+        """The total size and the number of the entries that commands can change."""
         return used_by(entry for path, entry in self.entries.items() if not path.startswith(READ_ONLY))
 
     def missing(self, digests: Sequence[str]) -> list[str]:
-        """The parts of another tree that this one does not have."""
+        """Return the digests of another tree's parts that this tree lacks."""
         return [new for new, old in zip(digests, self.digests, strict=True) if new and new != old]
 
     def loaded(self, digests: Sequence[str], objects: Mapping[str, bytes]) -> Tree:
-        """That other tree, from its `missing` parts."""
-        known = zip(digests, self.digests, self._parts, strict=True)
+        """Return the tree with these digests, built from this tree's parts and the `missing` parts in `objects`."""
+        triples = zip(digests, self.digests, self._parts, strict=True)
         return Tree(
             digests,
-            [part if new == old else _PART.decode(objects[new]) if new else {} for new, old, part in known],
+            [part if new == old else _PART.decode(objects[new]) if new else {} for new, old, part in triples],
         )
 
     def changed(self, changes: Changes) -> tuple[Tree, list[bytes]]:
-        """The tree after these changes, and its new parts for the store."""
+        """Return the tree after these changes, and the new parts that must be stored."""
         touched: dict[int, dict[bytes, Entry]] = {}
         for path, entry in changes.items():
             if (at := zlib.crc32(path) % PARTS) not in touched:
@@ -117,7 +117,7 @@ def used_by(entries: Iterable[Entry]) -> tuple[int, int]:
 
 
 def resolve(entries: Entries, given: str) -> bytes:
-    """The path that a model's spelling leads to, from /workspace and through the tree's links. Raises `WrongCall`."""
+    """Resolve a path given by a model, relative to /workspace and following the tree's links. Raises `WrongCall`."""
     if not given or "\0" in given:
         raise WrongCall(f"{given[:200]!r} is not a path")
     spelled = "/tmp" + given[1:] if given == "~" or given.startswith("~/") else given  # noqa: S108 - $HOME of commands
@@ -150,7 +150,7 @@ def resolve(entries: Entries, given: str) -> bytes:
 
 
 def entry_at(entries: Entries, path: bytes) -> Entry:
-    """Raises `NotFound`, which names some of the neighbours."""
+    """Return the entry at a path. Raises `NotFound`, with a message that lists some of the parent folder's entries."""
     if (entry := entries.get(path) if b"/" in path else FOLDER) is None:
         beside = ", ".join(listing(entries, parent := posixpath.dirname(path))[:20])
         raise NotFound(
@@ -165,7 +165,7 @@ def listing(entries: Entries, folder: bytes) -> list[str]:
 
 
 def with_parents(entries: Entries, path: bytes, entry: Entry) -> dict[bytes, Entry]:
-    """The changes that put an entry at a path."""
+    """Return the changes that put an entry at a path, including any missing parent folders."""
     changes = {path: entry}
     while b"/" in (path := posixpath.dirname(path)) and path not in entries:
         changes[path] = FOLDER

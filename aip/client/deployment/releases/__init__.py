@@ -1,14 +1,14 @@
-"""Signed releases of code, as a repository of The Update Framework (TUF): people sign, any web server serves, platforms verify.
+"""Signed code releases in a repository of The Update Framework (TUF): people sign, any web server serves, platforms verify.
 
-    metadata/N.root.json        whose signatures count. Platforms follow these versions one by one, so all of them stay.
+    metadata/N.root.json        the trusted keys. Platforms verify each version in turn, so all versions are kept.
     metadata/N.targets.json     the release: hash and length of the code, signed by enough signers
     metadata/N.snapshot.json    the number of the current release, signed by a publisher
-    metadata/timestamp.json     the number of the current snapshot, signed by a publisher again and again
+    metadata/timestamp.json     the number of the current snapshot, re-signed regularly by a publisher
     targets/SHA256.code.zip     the code
     draft/                      root.json and targets.json while they wait for signatures
 
-A platform begins with one version of the root, `AIP_HOME/releases/root.json`, which its owner has put there. It refuses, with a
-typed error and before any agent changes:
+A platform starts from one version of the root, `AIP_HOME/releases/root.json`, which its owner installs. It refuses the
+following with a typed error, before any agent changes:
 
     an older release than one that it has seen, or parts of different releases      ReleaseOlder
     one whose signatures have expired, so that a server cannot hide newer ones       ReleaseExpired
@@ -16,7 +16,8 @@ typed error and before any agent changes:
     changed or cut files                                                             ReleaseAltered
     files above the limits                                                           ReleaseTooLarge
 
-Guaranteed as long as fewer keys are stolen than have to sign. A stolen key of a publisher can hide new releases, and mix none.
+This holds as long as fewer keys are stolen than the signing threshold. A stolen publisher key can hide new releases, but cannot
+mix parts of different releases.
 
 Source: https://theupdateframework.github.io/specification/latest/. `repository.py` writes, `client.py` reads.
 """
@@ -32,7 +33,7 @@ from ....storage import stores
 from ....storage.settings import DEFAULT_LIMITS, Home
 
 CODE = "code.zip"
-# Packing adds names, and a little to data that is compressed already.
+# The archive can be larger than the bundle: it adds file names, and data that is already compressed grows slightly.
 ARCHIVE_BYTES_MAX = DEFAULT_LIMITS.bundle_bytes_max * 5 // 4
 
 
@@ -43,7 +44,7 @@ class ReleaseRefused(AIPError):
 
 
 class ReleaseOlder(ReleaseRefused):
-    """The release is older than one that this platform has seen, or mixes parts of two."""
+    """The release is older than a release that this platform has already seen, or mixes parts of two releases."""
 
     code = "release.older"
     default_hint = (
@@ -52,7 +53,7 @@ class ReleaseOlder(ReleaseRefused):
 
 
 class ReleaseExpired(ReleaseRefused):
-    """The release was not renewed in time, or the server hides newer ones."""
+    """The release was not renewed in time, or the server is hiding newer releases."""
 
     code = "release.expired"
     default_hint = "its publisher renews it: aip release publish FOLDER --key FILE"
@@ -73,15 +74,16 @@ class ReleaseAltered(ReleaseRefused):
 
 
 class ReleaseTooLarge(ReleaseRefused):
-    """The release is longer than its signed length, or than 40 MiB."""
+    """The release is larger than its signed length, or larger than 40 MiB."""
 
     code = "release.too_large"
     default_hint = "no release is that large: ask its publisher what the server sends"
 
 
 class ReleaseUnreachable(ReleaseRefused):
-    """The release cannot be fetched: no answer, more than five redirects or one to plain http, or more than ten minutes for a
-    file.
+    """The release cannot be fetched.
+
+    The server did not answer, redirected more than five times or to plain HTTP, or took more than ten minutes for a file.
     """
 
     code = "release.unreachable"
@@ -90,7 +92,7 @@ class ReleaseUnreachable(ReleaseRefused):
 
 
 def url_of(source: str) -> str:
-    """The URL of a repository, which may be given as a folder. Raises `UsageError`."""
+    """Return the URL of a release repository, given as a URL or a folder. Raises `UsageError`."""
     if "://" not in source:
         if not Path(source).is_dir():
             raise UsageError(f"there is no folder {source}", hint="name a folder, or a URL such as https://…")
@@ -109,12 +111,12 @@ def url_of(source: str) -> str:
 
 
 def root_file(home: Home) -> Path:
-    """The root that a platform begins with. Where it lies, `aip upgrade` takes signed releases only."""
+    """Return the path of the platform's initial trusted root. If that file exists, `aip upgrade` accepts only signed releases."""
     return stores.RELEASES.at(home) / "root.json"
 
 
 def require_tuf() -> None:
-    """Raise `Unavailable` if the library is missing."""
+    """Raise `Unavailable` if the `tuf` library is not installed."""
     if find_spec("tuf") is None:
         raise Unavailable(
             "signed releases need the library of The Update Framework",

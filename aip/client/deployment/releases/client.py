@@ -1,8 +1,9 @@
-"""Takes a release from a web server or a folder, if enough keys have signed it. `tuf.ngclient` verifies, in the order that TUF
-demands; this module has the way to the server and its limits.
+"""Downloads a release from a web server or a folder, if enough keys have signed it.
 
-`AIP_HOME/releases/known` keeps what was verified, so that an older release is refused, and one that is already here is not
-fetched again.
+`tuf.ngclient` does the verification, in the order that TUF requires; this module provides the transport and its limits.
+
+`AIP_HOME/releases/known` stores what has been verified, so that an older release is refused and a cached release is not
+downloaded again.
 """
 
 from __future__ import annotations
@@ -38,13 +39,15 @@ from . import (
 )
 
 CONNECT_S = 10.0
-READ_S = 30.0  # Between two pieces of a file.
-FILE_S = 600.0  # The largest release over a line of 600 kbit/s. A server that sends slowly for ever must not block upgrades.
-REDIRECTS_MAX = 5  # Of one file. Hosts of releases send each to a store of their own, in one or two steps.
+READ_S = 30.0  # The timeout between two chunks of a file.
+# The time limit per file: enough for the largest release at 600 kbit/s. A slow server must not block upgrades.
+FILE_S = 600.0
+# The limit per file. Release hosts usually redirect once or twice, to their storage servers.
+REDIRECTS_MAX = 5
 FILE_CHUNK_BYTES = 2**18
-ROOT_BYTES_MAX = 512_000  # As in `UpdaterConfig`, whose limits apply to all other metadata.
+ROOT_BYTES_MAX = 512_000  # The same limit as in `UpdaterConfig`, whose defaults apply to all other metadata.
 
-# The first that fits counts.
+# Maps errors of `tuf` to refusals. The first matching entry wins.
 _REFUSALS: tuple[tuple[type[Exception], type[ReleaseRefused]], ...] = (
     (tuf.UnsignedMetadataError, ReleaseUnsigned),
     (tuf.ExpiredMetadataError, ReleaseExpired),
@@ -52,15 +55,16 @@ _REFUSALS: tuple[tuple[type[Exception], type[ReleaseRefused]], ...] = (
     (tuf.DownloadLengthMismatchError, ReleaseTooLarge),
     (tuf.RepositoryError, ReleaseAltered),
     (tuf.DownloadError, ReleaseUnreachable),
-    (OSError, ReleaseUnreachable),  # It cannot be stored here, such as on a full disk.
+    # The release cannot be stored locally, for example because the disk is full.
+    (OSError, ReleaseUnreachable),
 )
 
 
 @contextmanager
 def release(home: Home, source: str) -> Iterator[Path]:
-    """A folder with the code of the current release at a URL or in a folder, while the block runs.
+    """Yield a temporary folder with the code of the current release in `source`, a URL or a folder.
 
-    Raises `ReleaseRefused`, and `NotFound` if this home has no root to begin with.
+    Raises `ReleaseRefused`, or `NotFound` if the data directory has no trusted root.
     """
     url = url_of(source)
     try:
@@ -72,8 +76,8 @@ def release(home: Home, source: str) -> Iterator[Path]:
             hint="copy metadata/1.root.json of the repository there, from somebody you trust",
         ) from None
     known = root_file(home).with_name("known")
-    with updater(known, root, f"{url}/metadata", known, f"{url}/targets") as found:
-        archive = download(found, CODE).read_bytes()
+    with updater(known, root, f"{url}/metadata", known, f"{url}/targets") as client:
+        archive = download(client, CODE).read_bytes()
     with tempfile.TemporaryDirectory(prefix="aip-release-") as folder:
         unpack(archive, Path(folder))
         yield Path(folder)
@@ -83,8 +87,10 @@ def release(home: Home, source: str) -> Iterator[Path]:
 def updater(
     known: Path, root: bytes, metadata_url: str, targets: Path, targets_url: str = ""
 ) -> Iterator[Updater]:
-    """A client of one repository, whose errors are `ReleaseRefused`. `known` is the folder of verified metadata, `targets` that
-    of verified files."""
+    """Yield a TUF client for one repository, and convert its errors to `ReleaseRefused`.
+
+    `known` is the folder for verified metadata, and `targets` the folder for verified files.
+    """
     known.mkdir(mode=0o700, parents=True, exist_ok=True)
     limits = httpx2.Timeout(READ_S, connect=CONNECT_S)
     with held(known), httpx2.Client(timeout=limits, follow_redirects=False) as http:
@@ -108,17 +114,17 @@ def updater(
 
 
 def download(updater: Updater, name: str) -> Path:
-    """A verified file of the repository. It is fetched only if it has changed."""
-    found = updater.get_targetinfo(name)
-    if found is None:
+    """Return the path of a verified file from the repository, downloading the file only if it has changed."""
+    target = updater.get_targetinfo(name)
+    if target is None:
         raise ReleaseAltered(f"this repository has no {name}", hint="`aip release make` writes one")
-    if found.length > ARCHIVE_BYTES_MAX:
-        raise ReleaseTooLarge(f"{name} has {found.length} bytes, the limit is {ARCHIVE_BYTES_MAX}")
-    return Path(updater.find_cached_target(found) or updater.download_target(found))
+    if target.length > ARCHIVE_BYTES_MAX:
+        raise ReleaseTooLarge(f"{name} has {target.length} bytes, the limit is {ARCHIVE_BYTES_MAX}")
+    return Path(updater.find_cached_target(target) or updater.download_target(target))
 
 
 class Fetcher(FetcherInterface):
-    """Reads files over HTTP or from a folder. `tuf` counts their bytes, and ends the transfer at the limit of each file."""
+    """Reads files over HTTP or from a folder. `tuf` counts the bytes, and aborts a transfer at the file's size limit."""
 
     def __init__(self, http: httpx2.Client) -> None:
         self._http = http
@@ -144,19 +150,24 @@ class Fetcher(FetcherInterface):
             raise tuf.DownloadError(f"{url}: {error}") from error
 
     def _followed(self, url: str) -> httpx2.Response:
-        """The answer behind redirects to https, whose body is not read yet. Signatures vouch for it, wherever it is from."""
+        """Follow HTTPS redirects and return the response with its body unread.
+
+        Any host is acceptable, since the files are signed.
+        """
         place = httpx2.URL(url)
         for _ in range(REDIRECTS_MAX + 1):
-            # Uncompressed, because the limits apply to the bytes that are signed.
+            # Request no compression, because the size limits apply to the signed bytes.
             request = self._http.build_request("GET", place, headers={"Accept-Encoding": "identity"})
             response = self._http.send(request, stream=True)
             if response.next_request is None:
                 return response
-            response.close()  # Unread: the client's own way to follow reads a body of any size.
+            # Close without reading. The HTTP client's own redirect handling would read a body of any size.
+            response.close()
             place = response.next_request.url
             if place.scheme != "https":
-                shown = str(place.copy_with(query=None, fragment=None))[:200]  # A query may have a token.
-                raise tuf.DownloadError(f"{url} redirects to {shown}, which is not https: give that address")
+                # Drop the query, which may contain a token.
+                target = str(place.copy_with(query=None, fragment=None))[:200]
+                raise tuf.DownloadError(f"{url} redirects to {target}, which is not https: give that address")
         raise tuf.DownloadError(f"{url} redirects more than {REDIRECTS_MAX} times")
 
 

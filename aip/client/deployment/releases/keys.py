@@ -1,4 +1,4 @@
-"""The keys of signers and publishers. In a root each has the name of its file, so that people see who may sign."""
+"""Loads the keys of signers and publishers. The root labels each key with its file name, so that people can see who may sign."""
 
 from __future__ import annotations
 
@@ -15,49 +15,49 @@ from ....errors import Denied, NotFound, UsageError
 from ....storage.crypto.key_pair import name_of
 
 FILE_BYTES_MAX = 16 * 2**10
-NAME = "x-aip-name"  # The specification lets a key have further fields.
+NAME = "x-aip-name"  # The TUF specification allows custom fields in a key.
 
 
 def label(key: Key) -> str:
-    """The name and the first digits of the id, since two keys may have one name."""
+    """Return a key's name with the first digits of its id, since two keys may have the same name."""
     return f"{str(key.unrecognized_fields.get(NAME, 'key'))[:64]}:{key.keyid[:8]}"
 
 
 def public_key(path: Path) -> Key:
-    """The key in a file such as ada.pub.pem. Raises `NotFound` and `UsageError`."""
+    """Load the public key from a file such as ada.pub.pem. Raises `NotFound` or `UsageError`."""
     data = _read(path)
     try:
-        found = load_pem_public_key(data)
+        key = load_pem_public_key(data)
     except (ValueError, UnsupportedAlgorithm):
         raise UsageError(
             f"{path} has no public key",
             hint=f"give {name_of(path)}.pub.pem, and keep the private key to yourself",
         ) from None
-    if not isinstance(found, Ed25519PublicKey):
+    if not isinstance(key, Ed25519PublicKey):
         raise UsageError(f"{path} has no Ed25519 key", hint="aip release key FILE")
-    return _named(found, path)
+    return _named(key, path)
 
 
 def signer(path: Path, passphrase: Callable[[], str]) -> CryptoSigner:
-    """The private key in a file such as ada.pem. `passphrase` is asked if it is encrypted."""
+    """Load the private key from a file such as ada.pem. `passphrase` is called only if the key is encrypted."""
     data = _read(path)
     if is_exposed(path):
         raise Denied(f"others can read {path}, so it is refused for signing", hint=f"chmod 600 {path}")
     try:
         encrypted = b"ENCRYPTED PRIVATE KEY" in data
-        found = load_pem_private_key(data, passphrase().encode() if encrypted else None)
+        key = load_pem_private_key(data, passphrase().encode() if encrypted else None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
         why = "has another passphrase" if encrypted else "has no private key"
         raise UsageError(f"{path} {why}", hint="aip release key FILE creates a key") from None
-    if not isinstance(found, Ed25519PrivateKey):
+    if not isinstance(key, Ed25519PrivateKey):
         raise UsageError(f"{path} has no Ed25519 key", hint="aip release key FILE")
-    return CryptoSigner(found, _named(found.public_key(), path))
+    return CryptoSigner(key, _named(key.public_key(), path))
 
 
 def _named(key: Ed25519PublicKey, path: Path) -> SSlibKey:
-    found = SSlibKey.from_crypto(key)
-    found.unrecognized_fields[NAME] = name_of(path)
-    return found
+    named = SSlibKey.from_crypto(key)
+    named.unrecognized_fields[NAME] = name_of(path)
+    return named
 
 
 def _read(path: Path) -> bytes:

@@ -1,9 +1,9 @@
-"""Writes a repository of releases: drafts that people sign, and what a publisher makes of them.
+"""Writes a release repository: the drafts that signers sign, and the metadata that a publisher creates from them.
 
-A draft is published when enough signers have signed it. Each signer makes the release from a checkout of their own, and
-signs only if it has the same code as the draft. The old root decides about a new one, together with the new signers.
+A draft is published when enough signers have signed it. Each signer builds the release from their own checkout, and signs only
+if it has the same code as the draft. A new root needs signatures from both the old root's signers and its own.
 
-A publication is in force with the last file that it writes, `timestamp.json`. One that was interrupted is completed by the next.
+A publication takes effect when its last file, `timestamp.json`, is written. The next publication completes an interrupted one.
 """
 
 from __future__ import annotations
@@ -51,29 +51,33 @@ from . import (
 )
 from .keys import label
 
-SIGNED_FOR = timedelta(days=365)  # Of a root and a release: people come back to them once a year.
-# Of a publication. A server can hide a newer release for as long, and a publisher that is ill delays nobody before.
+# The default validity of a root or a release, so signers renew them once a year.
+SIGNED_FOR = timedelta(days=365)
+# The default validity of a publication. A server can hide a newer release for this long, and a publisher can be absent for this
+# long.
 PUBLISHED_FOR = timedelta(days=30)
-SIGNED_FOR_MAX = timedelta(days=3_660)  # Ten years. Nobody comes back to what is signed for longer.
-CLOCKS_DIFFER = timedelta(days=1)  # Between the machines of two signers.
-METADATA_BYTES_MAX = 512_000  # The limit of clients for a root; the other files are smaller.
+# The maximum validity is ten years, since a longer signature would never be reviewed.
+SIGNED_FOR_MAX = timedelta(days=3_660)
+CLOCKS_DIFFER = timedelta(days=1)  # The clock skew allowed between the machines of two signers.
+# The size limit that clients apply to a root. The other metadata files are smaller.
+METADATA_BYTES_MAX = 512_000
 
 Json = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """The keys of a new root. Those that are not given stay; first of all, signers do everything."""
+    """The keys for a new root. Omitted keys stay unchanged; in a new repository, the signers hold every role."""
 
-    signers: Sequence[Key] = ()  # Of releases.
-    threshold: int = 0  # Of signers. 0: more than half, and no fewer than before.
+    signers: Sequence[Key] = ()  # The keys that sign releases.
+    threshold: int = 0  # The number of signatures required. 0 means a majority, and no fewer than before.
     root_signers: Sequence[Key] = ()
     publishers: Sequence[Key] = ()
 
 
 @contextmanager
 def repository(folder: Path, now: datetime, *, new: bool = False) -> Iterator[Repository]:
-    """The repository in a folder, without other writers meanwhile. `new`: the folder is made if it is missing."""
+    """Open the repository in a folder, locked against other writers. If `new` is set, a missing folder is created."""
     try:
         if new:
             folder.mkdir(parents=True, exist_ok=True)
@@ -105,7 +109,10 @@ class Repository:
         *,
         replace: bool = False,
     ) -> None:
-        """Draft a root with these keys, or renew the present one, and sign it. Without a change, a draft is signed as it is."""
+        """Draft and sign a root with the keys in `change`.
+
+        Without a change, sign the existing draft, or else renew the current root.
+        """
         if change is None and self._root_draft is not None:
             wanted = self._root_draft.signed
         else:
@@ -119,14 +126,15 @@ class Repository:
     ) -> None:
         """Draft a release with the code of a folder, or sign the draft if it has the same code.
 
-        In a new repository the signer becomes the only one.
+        In a new repository, this signer becomes the only signer.
         """
         archive = self._archive(code)
         if self._newest_root is None:
             self.sign_root(signer, Keys((signer.public_key,)), valid)
         drafted = self._release_draft and self._archived(self._release_draft.signed)
         if drafted and _content(drafted) == _content(archive):
-            archive = drafted  # Another version of zlib packs the same files to other bytes.
+            # Reuse the draft's archive, since zlib versions may compress the same files differently.
+            archive = drafted
         file = TargetFile.from_data(CODE, archive, ["sha256"])
         version = self._release.signed.version + 1 if self._release else 1
         wanted = Targets(version, None, self._until(valid), {CODE: file})
@@ -143,15 +151,18 @@ class Repository:
         allowed: Iterable[Key],
         replace: bool,
     ) -> Metadata[T]:
-        """What is wanted, with one more signature. A draft that others have signed keeps theirs, and has to say the same."""
+        """Return a draft of `wanted` with the signer's signature added.
+
+        A draft that others have signed is kept, and must match `wanted`.
+        """
         keys = {key.keyid: key for key in allowed}
-        own = signer.public_key.keyid if signer else ""
-        if signer is not None and own not in keys:
+        own_id = signer.public_key.keyid if signer else ""
+        if signer is not None and own_id not in keys:
             raise Denied(
                 f"{label(signer.public_key)} does not sign this; these do: {_labels(keys.values())}",
                 hint=f"aip release root {self.folder} --signer … changes that",
             )
-        others = [key for key in _signed_by(draft, keys) if key.keyid != own] if draft else []
+        others = [key for key in _signed_by(draft, keys) if key.keyid != own_id] if draft else []
         if draft is None or replace or not others:
             draft = Metadata(wanted)
         elif not self._says(draft.signed, wanted):
@@ -164,7 +175,7 @@ class Repository:
         return draft
 
     def _says(self, draft: Signed, wanted: Signed) -> bool:
-        """Whether a draft has the wanted content, and expires neither now nor later than wanted."""
+        """Return whether a draft has the wanted content, has not expired, and expires no later than wanted."""
         alike = draft.to_dict() | {"expires": ""} == wanted.to_dict() | {"expires": ""}
         return alike and self._now < draft.expires <= wanted.expires + CLOCKS_DIFFER
 
@@ -175,7 +186,7 @@ class Repository:
             raise UsageError("a new repository needs a signer", hint="--signer ada.pub.pem")
 
         def chosen(given: Sequence[Key], role: str) -> list[Key]:
-            """Those of a role that had the same keys as the signers follow them."""
+            """Return a role's keys. By default, a role that had the same keys as the signers gets the new signers' keys."""
             follows = _ids(old[role]) == _ids(old[Targets.type])
             return _unique(given) or (signers if follows else old[role])
 
@@ -214,9 +225,10 @@ class Repository:
     # Publish --------------------------------------------------------------------------------------------------------
 
     def publish(self, publisher: Signer, valid: timedelta = PUBLISHED_FOR) -> str:
-        """Publish the drafts that enough people have signed, and renew what is published.
+        """Publish the drafts that have enough signatures, and renew the current publication.
 
-        Returns why a draft has to wait, else "". Raises the same as an error if nothing can be published.
+        Returns the reason why a draft cannot be published yet, or "". Raises that reason as an error if nothing can be
+        published.
         """
         waits: ReleaseRefused | Denied | None = None
         for root in filter(None, (self._root_draft, self._root)):
@@ -233,14 +245,16 @@ class Repository:
         )
 
     def _check(self, root: Metadata[Root], release: Metadata[Targets], publisher: Key) -> None:
-        """Raise the error that platforms would have with these two, and `Denied` for a wrong publisher."""
-        said = root.signed
+        """Raise the error that a platform would raise for this root and release, or `Denied` if the publisher is not
+        authorized.
+        """
+        content = root.signed
         if not self._is_signed_root(root):
             raise self._unsigned("root", root, _keys(self._root or root, Root.type), f"root {self.folder}")
-        if not said.get_verification_result(Targets.type, release.signed_bytes, release.signatures):
+        if not content.get_verification_result(Targets.type, release.signed_bytes, release.signatures):
             raise self._unsigned("release", release, _keys(root, Targets.type), f"make CODE {self.folder}")
         for part, signed, command in (
-            ("root", said, f"root {self.folder}"),
+            ("root", content, f"root {self.folder}"),
             ("release", release.signed, f"make CODE {self.folder}"),
         ):
             if signed.is_expired(self._now):
@@ -248,7 +262,7 @@ class Repository:
                     f"{part} {signed.version} has expired",
                     hint=f"sign it anew: aip release {command} --key FILE",
                 )
-        if publisher.keyid not in said.roles[Timestamp.type].keyids:
+        if publisher.keyid not in content.roles[Timestamp.type].keyids:
             raise Denied(
                 f"{label(publisher)} does not publish here; these do: {_labels(_keys(root, Timestamp.type))}",
                 hint=f"aip release root {self.folder} --publisher … changes that",
@@ -291,7 +305,7 @@ class Repository:
     # Read -----------------------------------------------------------------------------------------------------------
 
     def parts(self) -> list[Json]:
-        """What the repository has, and whose signatures it has and needs, by the newest root, even if that is a draft."""
+        """List the repository's parts with the signatures that each has and needs, according to the newest root, even a draft."""
         newest = self._newest_root
         rows: tuple[tuple[str, Metadata[Any] | None, Metadata[Root] | None, str], ...] = (
             ("root", self._root, self._root, Root.type),
@@ -325,18 +339,18 @@ class Repository:
         return self._root_draft or self._root
 
     def _published_root(self) -> Metadata[Root] | None:
-        """The newest root, after each has been verified with the one before, as platforms do."""
+        """Return the newest root, after verifying each version against the previous version, as platforms do."""
         last = None
         for version in count(1):
-            found = self._read(f"metadata/{version}.root.json", Root)
-            if found is None:
+            root = self._read(f"metadata/{version}.root.json", Root)
+            if root is None:
                 return last
-            if not _is_successor(found, last):
+            if not _is_successor(root, last):
                 raise ReleaseAltered(
                     f"{self.folder}/metadata/{version}.root.json is not signed by the root before it",
                     hint="restore the file: no platform takes it as it is",
                 )
-            last = found
+            last = root
         return last
 
     def _is_signed_root(self, root: Metadata[Root]) -> bool:
@@ -349,42 +363,49 @@ class Repository:
             f"metadata/{self._timestamp.signed.snapshot_meta.version}.snapshot.json", Snapshot
         )
         version = snapshot.signed.meta["targets.json"].version if snapshot else 0
-        found = self._read(f"metadata/{version}.targets.json", Targets)
-        if found is None:
+        release = self._read(f"metadata/{version}.targets.json", Targets)
+        if release is None:
             raise ReleaseAltered(
                 f"{self.folder}/metadata lacks files of the current release", hint="restore them"
             )
-        return found
+        return release
 
     def _draft(self, kind: type[T], published: Metadata[T] | None) -> Metadata[T] | None:
-        """The draft of the next version. An older one was published before its file could be removed."""
-        found = self._read(f"draft/{kind.type}.json", kind)
+        """Return the draft of the next version, if any.
+
+        A draft of an older version is a leftover from an interrupted publication.
+        """
+        draft = self._read(f"draft/{kind.type}.json", kind)
         following = published.signed.version + 1 if published else 1
-        return found if found is not None and found.signed.version == following else None
+        return draft if draft is not None and draft.signed.version == following else None
 
     def _read(self, name: str, kind: type[T]) -> Metadata[T] | None:
         path = self.folder / name
         try:
             with path.open("rb") as file:
-                found: Metadata[T] = Metadata.from_bytes(file.read(METADATA_BYTES_MAX))
+                metadata: Metadata[T] = Metadata.from_bytes(file.read(METADATA_BYTES_MAX))
         except FileNotFoundError:
             return None
         except (DeserializationError, OSError) as error:
             raise ReleaseAltered(f"{path} cannot be read: {error}", hint="restore the file") from None
-        if not isinstance(found.signed, kind):
+        if not isinstance(metadata.signed, kind):
             raise ReleaseAltered(f"{path} has no {kind.type}", hint="restore the file")
-        return found
+        return metadata
 
     def _write(self, name: str, content: Metadata[Any] | bytes) -> None:
         path = self.folder / name
         path.parent.mkdir(exist_ok=True)
         data = content if isinstance(content, bytes) else content.to_bytes(JSONSerializer())
-        write_private(path, data, replace=True, mode=0o644)  # For the web server, which is another user.
+        # The web server runs as another user and must read the file.
+        write_private(path, data, replace=True, mode=0o644)
 
     # Code -----------------------------------------------------------------------------------------------------------
 
     def _archive(self, code: Path) -> bytes:
-        """The code of a folder. Raises `UsageError` if something in it is not to be published."""
+        """Pack the code in a folder into an archive.
+
+        Raises `UsageError` if the folder contains something that must not be published.
+        """
         if not code.is_dir():
             raise UsageError(f"there is no folder {code}")
         if self.folder.resolve().is_relative_to(code.resolve()):
@@ -404,7 +425,7 @@ class Repository:
         return archive
 
     def _archived(self, release: Targets) -> bytes | None:
-        """The code of a release; None if it is missing or another."""
+        """Return a release's code archive, or None if it is missing or does not match the release's hash."""
         file = release.targets.get(CODE)
         if file is None or "sha256" not in file.hashes:
             return None
@@ -421,14 +442,14 @@ def _place(file: TargetFile) -> str:
 
 
 def _content(archive: bytes) -> str:
-    """The digest of the files, whatever way they are packed."""
+    """Return the digest of an archive's files, regardless of how they are compressed."""
     with tempfile.TemporaryDirectory(prefix="aip-release-") as folder:
         unpack(archive, Path(folder))
         return digest_of(Path(folder), files_of(Path(folder)))
 
 
 def _is_successor(root: Metadata[Root], last: Metadata[Root] | None) -> bool:
-    """Whether enough signers of both versions have signed the new one."""
+    """Return whether `root` is the version after `last`, and is signed by enough signers of both versions."""
     if root.signed.version != (last.signed.version + 1 if last else 1):
         return False
     before = last.signed if last else None
@@ -436,7 +457,7 @@ def _is_successor(root: Metadata[Root], last: Metadata[Root] | None) -> bool:
 
 
 def _signed_by(what: Metadata[Any], keys: Mapping[str, Key]) -> list[Key]:
-    """The keys whose signatures are valid."""
+    """Return the keys that have validly signed the metadata."""
 
     def is_valid(signature: Signature) -> bool:
         try:

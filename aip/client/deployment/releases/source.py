@@ -1,4 +1,4 @@
-"""The source of an upgrade's code: a folder, or a signed release."""
+"""Resolves the source of an upgrade's code, which is a folder or a signed release."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from . import require_tuf, root_file
 
 @contextmanager
 def code_of(home: Home, source: Path | str) -> Iterator[Path]:
-    """The folder with the code of an upgrade: `source` itself, or a copy of the signed release at a URL.
+    """Yield the folder with an upgrade's code: `source` itself, or a copy of the signed release if `source` is a URL.
 
-    Raises `ReleaseRefused`, and `Denied` for a folder if this platform takes signed releases only.
+    Raises `ReleaseRefused`, or `Denied` for a folder if this platform accepts only signed releases.
     """
     if "://" in str(source):
         require_tuf()

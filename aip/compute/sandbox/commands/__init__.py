@@ -1,13 +1,13 @@
-"""Runs confined shell commands in a folder that lies in memory. `aip/compute/workspace` keeps that folder equal to a stored tree.
+"""Runs confined shell commands in an in-memory folder. `aip/compute/workspace` keeps that folder in sync with a stored tree.
 
     cell ── launcher ── keeper ── bash ── its programs
 
-The *launcher* is started once for a cell, and sees no file of any person. It forks a *keeper* for each folder, into new
-namespaces. The keeper is the first process there, so the kernel ends all others with it, and it ends when its socket closes.
+The *launcher* is started once per cell, and sees no user's files. For each folder it forks a *keeper* into new namespaces. The
+keeper is PID 1 there, so the kernel kills all other processes when the keeper exits, which it does when its socket closes.
 
-The keeper is trusted, and a command is not: it has another user or no capabilities, and a filter of system calls. The keeper
-touches the folder only while no process of a command exists. It follows no link, and its root has no file of the host that a
-command could not read too.
+The keeper is trusted, but a command is not: it runs as another user or without capabilities, under a system call filter. The
+keeper touches the folder only while no command process exists. It follows no links, and its root contains no host file that a
+command could not also read.
 
     wire.py        the requests to a keeper, and the entries of a folder
     client.py      the cell's side

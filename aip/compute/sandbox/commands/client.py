@@ -1,4 +1,4 @@
-"""A cell's side of the launcher and of its keepers."""
+"""The client with which a cell starts the launcher of workspace commands, and talks to the keeper of each folder."""
 
 from __future__ import annotations
 
@@ -41,9 +41,11 @@ class KeeperLost(AgentLost):
 
 
 def require_commands(features: HostFeatures) -> None:
-    """Raise `HostFeatureMissing` where commands cannot be confined."""
+    """Raise `HostFeatureMissing` if this machine cannot confine commands."""
     require_linux("a workspace", "leave out `workspace`", HostFeatureMissing)
-    if missing := {one.value: features.why.get(one, "not there") for one in features.missing(Demand())}:
+    if missing := {
+        feature.value: features.why.get(feature, "not there") for feature in features.missing(Demand())
+    }:
         reasons = "; ".join(f"{feature} ({why})" for feature, why in missing.items())
         raise HostFeatureMissing(
             f"the commands of a workspace cannot be confined here: missing {reasons}",
@@ -51,7 +53,7 @@ def require_commands(features: HostFeatures) -> None:
             missing=missing,
         )
     home = Home.find().root.resolve()
-    for shown in (one for one in _view_and_environment()[0] if home.is_relative_to(Path(one).resolve())):
+    for shown in (path for path in _view_and_environment()[0] if home.is_relative_to(Path(path).resolve())):
         raise Unavailable(
             f"the commands of a workspace could read the data directory {home}, since it lies in {shown}",
             hint="move it, and set AIP_HOME",
@@ -59,14 +61,14 @@ def require_commands(features: HostFeatures) -> None:
 
 
 class Launcher:
-    """Its process starts with the first keeper, and again after `close` or its own end."""
+    """Forks keepers from a launcher process, which is started on first use, and again after it is closed or exits."""
 
     def __init__(self) -> None:
         self._socket: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
 
     def fork(self) -> socket.socket:
-        """A socket to a new keeper."""
+        """Fork a new keeper process and return a socket to it."""
         if self._socket is None or self._process is None or self._process.poll() is not None:
             self.close()
             self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -94,7 +96,10 @@ class Launcher:
 
 
 class Keeper:
-    """A folder, with the `entries` that it has. An error or a cancellation closes it, which ends all its processes."""
+    """A connection to the keeper process of one folder; `entries` mirrors the folder's contents.
+
+    An error or a cancellation closes the connection, which kills all of the keeper's processes.
+    """
 
     def __init__(self, talk: socket.socket, size_bytes: int, entries_max: int) -> None:
         self._socket = talk
@@ -102,13 +107,13 @@ class Keeper:
         self.entries: dict[bytes, Entry] = {}
         self.close = weakref.finalize(
             self, talk.close
-        )  # An activation that is fenced is dropped without `on_stop`.
+        )  # Use a finalizer, because a fenced agent is dropped without `on_stop`.
 
     @classmethod
     async def open(
         cls, launcher: Launcher, features: HostFeatures, size_bytes: int, entries_max: int
     ) -> Keeper:
-        """Raises `HostFeatureMissing`."""
+        """Start a keeper with an empty folder of the given capacity. Raises `HostFeatureMissing`."""
         require_commands(features)
         view, environment = _view_and_environment()
         launch = launch_spec(features, SandboxLimits(), "", -1, random.Random(os.urandom(16)), (view, []))
@@ -129,8 +134,8 @@ class Keeper:
         self.entries.update((path, entry) for path, entry, _, _ in request.written)
 
     async def get(self, chunks: list[tuple[bytes, int]]) -> list[bytes]:
-        found: list[bytes] = await self._answer(Get(chunks), list[bytes])
-        return found
+        data: list[bytes] = await self._answer(Get(chunks), list[bytes])
+        return data
 
     async def run(self, request: Run) -> Ended:
         ended: Ended = await self._answer(request, Ended)
@@ -164,7 +169,8 @@ class Keeper:
             raise
 
     def _hang_up(self) -> None:
-        if self.is_open:  # The loop must not watch a number that the next socket gets.
+        # Unregister first, or the loop would watch a descriptor number that the next socket reuses.
+        if self.is_open:
             loop = asyncio.get_running_loop()
             loop.remove_reader(self._socket)
             loop.remove_writer(self._socket)

@@ -1,7 +1,7 @@
-"""Runs one command in its keeper, watches its limits, and ends all its processes.
+"""Runs one command in its keeper process, enforces the command's limits, and kills all of its processes afterwards.
 
-Control groups are not available to most users. So the kernel limits each process, and the keeper adds up the memory and
-the threads of all of them ten times a second.
+Most users cannot use control groups. The kernel therefore limits each process, and the keeper sums the memory and threads of
+all processes ten times a second.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from . import root
 from .wire import Ended, Limit, Open, Run
 
 LOOK_EVERY_S = 0.1
-WRITTEN_BYTES_MAX = 64 * 2**20  # A command with more output is a loop.
+WRITTEN_BYTES_MAX = 64 * 2**20  # A command that writes more output is assumed to be in an endless loop.
 _READ_BYTES = 2**16
 
 
@@ -50,35 +50,34 @@ class Output:
 
 
 class Usage:
-    """Finds the keeper's descendants in the host's /proc, which `proc` has open."""
+    """Measures the resource usage of the keeper's descendants. `proc` is an open descriptor of the host's /proc."""
 
     def __init__(self, proc: int) -> None:
         self._proc = proc
         self._keeper = os.readlink("self", dir_fd=proc)
-        self._known: dict[str, bool] = {}  # By process id: whether it is one of them.
+        # Maps a process id to whether the process descends from the keeper.
+        self._known: dict[str, bool] = {}
 
     def passed(self, run: Run) -> Limit:
-        """The limit that they are beyond, if any."""
+        """Return the limit that the command's processes exceed, or ""."""
         listed = [name for name in os.listdir(self._proc) if name.isdigit()]
         self._known = {name: self._known[name] for name in listed if name in self._known}
-        own = [self._status(name) for name in listed if name != self._keeper and self._is_below(name)]
-        if sum(one.get(b"Threads", 0) for one in own) > run.processes_max:
+        statuses = [self._status(name) for name in listed if name != self._keeper and self._is_below(name)]
+        if sum(status.get(b"Threads", 0) for status in statuses) > run.processes_max:
             return "processes"
-        kib = sum(one.get(name, 0) for one in own for name in (b"RssAnon", b"RssShmem", b"VmSwap"))
+        kib = sum(status.get(name, 0) for status in statuses for name in (b"RssAnon", b"RssShmem", b"VmSwap"))
         return "memory" if kib * 1_024 > run.memory_bytes else ""
 
     def _is_below(self, pid: str) -> bool:
         chain = []
         while pid not in self._known and pid not in ("0", self._keeper):
             if (parent := self._status(pid).get(b"PPid")) is None or pid in chain:
-                return (
-                    False  # One of them has just ended. The next look finds the new parent of its children.
-                )
+                return False  # An ancestor has just exited. The next check finds its children's new parent.
             chain.append(pid)
             pid = str(parent)
-        found = self._known.get(pid, pid == self._keeper)
-        self._known |= dict.fromkeys(chain, found)
-        return found
+        is_descendant = self._known.get(pid, pid == self._keeper)
+        self._known |= dict.fromkeys(chain, is_descendant)
+        return is_descendant
 
     def _status(self, pid: str) -> dict[bytes, int]:
         try:
@@ -86,22 +85,25 @@ class Usage:
                 lines = [line.split() for line in file.read().split(b"\n")]
         except OSError:
             return {}
-        return {one[0].rstrip(b":"): int(one[1]) for one in lines if len(one) > 1 and one[1].isdigit()}
+        return {
+            words[0].rstrip(b":"): int(words[1]) for words in lines if len(words) > 1 and words[1].isdigit()
+        }
 
 
 def run_command(spec: Open, run: Run, calls: bytes, proc: int, cell: int) -> Ended:
-    """Exits if the socket `cell` closes meanwhile."""
+    """Run a command and return its result. The keeper process exits if the socket `cell` closes in the meantime."""
     if sys.platform != "linux":
         raise OSError("Linux only")
     reader, writer = os.pipe()
-    os.fchown(writer, spec.launch.uid, spec.launch.uid)  # Else /dev/stdout could not be opened.
+    # The command must own the pipe in order to open /dev/stdout.
+    os.fchown(writer, spec.launch.uid, spec.launch.uid)
     failure, failed = os.pipe()
     if (pid := os.fork()) == 0:
         _become_shell(spec, run, calls, writer, failed)
     os.close(writer)
     os.close(failed)
-    with open(failure, "rb") as told, open(reader, "rb", buffering=0) as pipe:
-        output, why = Output(run.output_bytes_max), told.read()
+    with open(failure, "rb") as errors, open(reader, "rb", buffering=0) as pipe:
+        output, why = Output(run.output_bytes_max), errors.read()
         limit: Limit = "start" if why else _watch(run, pid, reader, output, Usage(proc), cell)
         status, left_running = _end_all(pid)
         output.add(why + pipe.read())
@@ -110,9 +112,10 @@ def run_command(spec: Open, run: Run, calls: bytes, proc: int, cell: int) -> End
 
 
 def _become_shell(spec: Open, run: Run, calls: bytes, output: int, failed: int) -> NoReturn:
-    """All other descriptors of the keeper close when the shell starts."""
+    """Confine this process and replace it with the shell. The keeper's other descriptors close on exec."""
     try:
-        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # A program that asks gets no answer, and does not wait.
+        # A program that reads input gets end of file instead of blocking.
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(output, 1)
         os.dup2(output, 2)
         root.confine(spec, run, calls)
@@ -125,7 +128,7 @@ def _become_shell(spec: Open, run: Run, calls: bytes, output: int, failed: int) 
 
 
 def _watch(run: Run, pid: int, pipe: int, output: Output, usage: Usage, cell: int) -> Limit:
-    """Read the output until the shell ends, or a limit is passed."""
+    """Read the output until the shell exits or a limit is exceeded, and return the exceeded limit or ""."""
     if sys.platform != "linux":
         raise OSError("Linux only")
     shell, events, now = kernel.pidfd_open(pid), select.poll(), time.monotonic()
@@ -158,9 +161,9 @@ def _watch(run: Run, pid: int, pipe: int, output: Output, usage: Usage, cell: in
 def _reap_orphans(shell: int) -> None:
     if sys.platform == "linux":
         while (
-            found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        ) and found.si_pid != shell:
-            os.waitpid(found.si_pid, 0)
+            child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        ) and child.si_pid != shell:
+            os.waitpid(child.si_pid, 0)
 
 
 def _end_all(shell: int) -> tuple[int, int]:

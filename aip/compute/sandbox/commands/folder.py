@@ -1,8 +1,8 @@
-"""The keeper's folder, which is its current directory: writes entries, and finds those that a command has changed.
+"""Writes entries into the keeper's folder, which is its current directory, and finds the entries that a command has changed.
 
-A file is hashed again unless its inode, size and three times are as they were. The time of access is among them, because a
-write through `mmap` changes no other time in tmpfs. A time from the present tick of the kernel's clock proves nothing, since
-a later write could have the same one.
+A file is rehashed unless its inode, size and three timestamps are unchanged. The access time is included because a write
+through `mmap` changes no other timestamp in tmpfs. A timestamp from the current tick of the kernel's clock proves nothing,
+since a later write could get the same timestamp.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterator
 
 from .wire import CHUNK_BYTES, PATH_BYTES_MAX, WRITABLE, Ended, Entry, Get, Limit, Open, Put
 
-_COARSE_CLOCK = 5  # CLOCK_REALTIME_COARSE, from which files get their times.
+_COARSE_CLOCK = 5  # CLOCK_REALTIME_COARSE, the clock that sets file timestamps.
 _NO_ACCESS_TIME = getattr(os, "O_NOATIME", 0)
 
 Stamp = tuple[int, int, int, int, int]
@@ -28,12 +28,12 @@ class TooLarge(Exception):
 
 
 class Folder:
-    """`covered` are paths that lie under mounts, and are neither written nor read."""
+    """The keeper's folder. `covered` lists the paths hidden under mounts, which are neither written nor read."""
 
     def __init__(self, spec: Open, covered: Collection[bytes]) -> None:
         self._spec = spec
         self._covered = tuple(path + b"/" for path in covered)
-        self._entries: dict[bytes, Entry] = {}  # Below `WRITABLE`.
+        self._entries: dict[bytes, Entry] = {}  # The entries under the `WRITABLE` folders.
         self._stamps: dict[bytes, Stamp] = {}
         self._unstamped: set[bytes] = set()
 
@@ -78,31 +78,33 @@ class Folder:
         return [next(_chunks(path, number)) for path, number in request.chunks]
 
     def stamp(self) -> None:
-        """Note the times of the files that were written or hashed. Call it before a command."""
+        """Record the timestamps of the files that were written or hashed. Call this before running a command."""
         now_ns = time.clock_gettime_ns(_COARSE_CLOCK)
         for path in self._unstamped:
-            found = os.lstat(path)
-            if max(found.st_ctime_ns, found.st_atime_ns) < now_ns:
-                self._stamps[path] = _stamp_of(found)
+            status = os.lstat(path)
+            if max(status.st_ctime_ns, status.st_atime_ns) < now_ns:
+                self._stamps[path] = _stamp_of(status)
             else:
                 self._stamps.pop(path, None)
         self._unstamped.clear()
 
     def scan(self, ended: Ended) -> None:
-        """Enter the changes since the last scan. Raises `TooLarge`."""
-        known, seen, changes, size_bytes = self._entries, set(), dict[bytes, Entry | None](), 0
-        for path, found in self._walk():
-            kind, mode = stat.S_IFMT(found.st_mode), found.st_mode & 0o777
+        """Store the changes since the last scan in `ended`. Raises `TooLarge`."""
+        entries, seen, changes, size_bytes = self._entries, set(), dict[bytes, Entry | None](), 0
+        for path, status in self._walk():
+            kind, mode = stat.S_IFMT(status.st_mode), status.st_mode & 0o777
             if kind == stat.S_IFREG:
-                # Holes and hard links take no room here, but they would when they are stored.
-                if (size_bytes := size_bytes + found.st_size) > self._spec.size_bytes:
+                # Count the full size: holes and hard links take no space here, but do once they are stored.
+                if (size_bytes := size_bytes + status.st_size) > self._spec.size_bytes:
                     raise TooLarge("bytes")
-                ended.has_hard_links |= found.st_nlink > 1
-                if self._stamps.get(path) == _stamp_of(found):
+                ended.has_hard_links |= status.st_nlink > 1
+                if self._stamps.get(path) == _stamp_of(status):
                     seen.add(path)
                     continue
-                digests = tuple(hashlib.sha256(one).hexdigest() for one in _chunks(path))
-                entry = Entry("file", mode, max(0, min(found.st_mtime_ns, 2**63 - 1)), found.st_size, digests)
+                digests = tuple(hashlib.sha256(chunk).hexdigest() for chunk in _chunks(path))
+                entry = Entry(
+                    "file", mode, max(0, min(status.st_mtime_ns, 2**63 - 1)), status.st_size, digests
+                )
                 self._unstamped.add(path)
             elif kind == stat.S_IFDIR:
                 entry = Entry("folder", mode)
@@ -112,9 +114,9 @@ class Folder:
                 ended.special.append(path)
                 continue
             seen.add(path)
-            if known.get(path) != entry:
-                changes[path] = known[path] = entry
-        for path in known.keys() - seen:
+            if entries.get(path) != entry:
+                changes[path] = entries[path] = entry
+        for path in entries.keys() - seen:
             changes[path] = None
             self._forget(path)
         ended.changes = changes
@@ -123,14 +125,14 @@ class Folder:
         folders = list(WRITABLE)
         while folders:
             with os.scandir(folders.pop()) as listed:
-                for one in listed:
-                    if len(one.path) > PATH_BYTES_MAX:
+                for child in listed:
+                    if len(child.path) > PATH_BYTES_MAX:
                         raise TooLarge("path")
-                    if one.is_dir(follow_symlinks=False):
-                        if not self._is_own(one.path):
+                    if child.is_dir(follow_symlinks=False):
+                        if not self._is_own(child.path):
                             continue
-                        folders.append(one.path)
-                    yield one.path, one.stat(follow_symlinks=False)
+                        folders.append(child.path)
+                    yield child.path, child.stat(follow_symlinks=False)
 
 
 def _stamp_of(found: os.stat_result) -> Stamp:

@@ -1,4 +1,4 @@
-"""The launcher, which gets sockets on its standard input and forks a keeper for each; and the loop of a keeper."""
+"""The launcher process, which receives sockets on its standard input and forks a keeper for each, and the keeper's main loop."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def main() -> None:
     os.umask(0o022)
     signal.signal(
         signal.SIGINT, signal.SIG_DFL
-    )  # The first process of a namespace gets only signals that it handles.
+    )  # PID 1 of a namespace receives only signals that it has a handler for, so remove Python's handler.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel then reaps the keepers.
     kernel.adopt_orphans()
     calls = seccomp.packed(seccomp.compiled_for_programs(kernel.machine()))
@@ -49,10 +49,10 @@ def _become_keeper(cell: socket.socket, calls: bytes) -> NoReturn:
         spec = _OPEN.decode(_receive(cell))
         Path("/proc/self/oom_score_adj").write_text(
             "1000"
-        )  # If the machine runs out of memory, commands go first.
+        )  # If the machine runs out of memory, the kernel kills commands first.
         proc = os.open("/proc", os.O_RDONLY | os.O_DIRECTORY)
         confinement.enter(spec.launch)
-        if os.fork() == 0:  # Only a child is in the new namespace of processes.
+        if os.fork() == 0:  # Only a child enters the new PID namespace.
             folder = Folder(spec, root.build(spec))
             kernel.not_dumpable()
             cell.sendall(frame(""))
@@ -81,7 +81,7 @@ def _answer(request: Any, spec: Open, folder: Folder, calls: bytes, proc: int, c
 
 
 def _receive(cell: socket.socket) -> bytes:
-    """The next message; none once the cell has closed its socket."""
+    """Return the next message from the cell, or empty bytes once the cell has closed its socket."""
     if len(head := cell.recv(LENGTH.size, socket.MSG_WAITALL)) < LENGTH.size:
         return b""
     data, (size_bytes,) = bytearray(), LENGTH.unpack(head)

@@ -1,4 +1,4 @@
-"""The files that a command sees, and the steps that confine it (`../confinement.py` has their reasons).
+"""Builds the file system that a command sees, and confines the command. `../confinement.py` explains each step.
 
     /workspace, /tmp         the folder; only these are stored
     /attachments, /skills    the folder too, but read-only
@@ -6,7 +6,7 @@
     /dev                     devices without state, and an empty /dev/shm
     /proc                    the command's own processes; empty where a container hides parts of the host's
 
-A command gets no variable of the platform's environment.
+A command inherits none of the platform's environment variables.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from .wire import READ_ONLY, WRITABLE, Open, Run
 WORKSPACE = "/workspace"
 SHARED, SHARED_BYTES, SHARED_FILES_MAX = "/dev/shm", 64 * 2**20, 4_096  # noqa: S108 - a private one
 OPEN_FILES_MAX = 1_024
-# Beyond the limit on processes, so that the keeper sees it passed and can name it.
+# The kernel's limit is this much higher than the process limit, so that the keeper can see and report the excess.
 SPARE_PROCESSES = 8
-_PYTHON = "/.bin"  # Has `python` and `python3`, unless a virtual environment does.
+_PYTHON = "/.bin"  # This folder provides `python` and `python3` if there is no virtual environment.
 _FOLDER = "/.folder"
-# Not all of /usr and /etc: applications and their secrets are installed there too.
+# Expose only parts of /usr and /etc, because applications and their secrets are installed there too.
 _OF_THE_SYSTEM = (
     *("/bin", "/sbin", "/usr/bin", "/usr/sbin", "/usr/libexec", "/usr/share", "/usr/include"),
     *(
@@ -47,13 +47,13 @@ _IS_VIRTUAL = sys.prefix != sys.base_prefix
 
 
 def view_and_environment() -> tuple[list[str], dict[str, str]]:
-    """The trees of this host that a command may read, and its variables."""
+    """Return the host directories that a command may read, and the command's environment variables."""
     view, imports = interpreter_view()
     programs = os.path.dirname(sys.executable)
     python: tuple[str, ...] = (sys.executable, os.path.realpath(sys.executable), f"{sys.base_prefix}/bin")
     python += (programs, f"{sys.prefix}/pyvenv.cfg") if _IS_VIRTUAL else ()
-    # Without `site`, Python would not find the packages of `pip install --user`.
-    users = [one for one in imports if one.endswith("-packages") and not one.startswith(sys.prefix)]
+    # Put the packages of `pip install --user` on PYTHONPATH, or Python would not find them.
+    users = [path for path in imports if path.endswith("-packages") and not path.startswith(sys.prefix)]
     environment = {
         "PATH": f"{programs if _IS_VIRTUAL else _PYTHON}:/usr/local/bin:/usr/bin:/bin",
         **({"PYTHONPATH": ":".join(users)} if users else {}),
@@ -61,22 +61,22 @@ def view_and_environment() -> tuple[list[str], dict[str, str]]:
         "USER": "agent",
         "LANG": "C.UTF-8",
         "PYTHONDONTWRITEBYTECODE": "1",
-        "PYTHONUNBUFFERED": "1",  # So that a command that is stopped has shown its output.
+        "PYTHONUNBUFFERED": "1",  # Unbuffered, so that a killed command's output is not lost.
         "MPLBACKEND": "Agg",
         "OMP_NUM_THREADS": "1",
         "OPENBLAS_NUM_THREADS": "1",
     }
-    wanted = (*(one for one in view if one != str(PACKAGE)), *python, *_OF_THE_SYSTEM)
+    wanted = (*(path for path in view if path != str(PACKAGE)), *python, *_OF_THE_SYSTEM)
     return outermost(filter(os.path.exists, wanted)), environment
 
 
 def build(spec: Open) -> set[bytes]:
-    """Change to a new root, and into the folder, whose top no path leads to. Returns its paths that the view covers."""
+    """Switch to a new root and change into the folder, whose top level has no path. Return its paths that host mounts cover."""
     launch = spec.launch
     confinement.begin_root()
     os.mkdir(_FOLDER)
     options = f"size={spec.size_bytes},nr_inodes={spec.entries_max},mode=0700"
-    # `folder.py` needs every time of access.
+    # `folder.py` relies on access times being updated on every access.
     kernel.mount("aip", _FOLDER, "tmpfs", QUIET | kernel.MS_STRICTATIME, options)
     for name in map(os.fsdecode, (*WRITABLE, *READ_ONLY)):
         os.mkdir(f"{_FOLDER}/{name}")
@@ -103,10 +103,13 @@ def build(spec: Open) -> set[bytes]:
 
 
 def _show_host(view: Sequence[str]) -> set[bytes]:
-    """An installation below the host's /tmp or /workspace gets a file system of its own, so that the folder has no part of it."""
-    real = [os.path.realpath(HOST + one).removeprefix(HOST) for one in view]
-    parts = (Path(one).parts[1:3] for one in (*view, *real))
-    covered = {"/".join(one) for one in parts if one[0].encode() in (*WRITABLE, *READ_ONLY)}
+    """Mount the host's directories read-only, and return the paths of the folder that they cover.
+
+    An installation under the host's /tmp or /workspace gets its own file system, so that none of it ends up in the folder.
+    """
+    real = [os.path.realpath(HOST + path).removeprefix(HOST) for path in view]
+    parts = (Path(path).parts[1:3] for path in (*view, *real))
+    covered = {"/".join(top) for top in parts if top[0].encode() in (*WRITABLE, *READ_ONLY)}
     for path in covered:
         os.mkdir(f"{_FOLDER}/{path}")
         kernel.mount("aip", f"/{path}", "tmpfs", QUIET, "size=1m,mode=0755")
@@ -134,7 +137,7 @@ def _mount_shared(uid: int) -> None:
 
 
 def clear(uid: int) -> None:
-    """Undo what a command has changed beside the entries of the folder."""
+    """Undo a command's changes other than those to the folder's entries: empty /dev/shm, and reset the top-level modes."""
     if os.listdir(SHARED):
         kernel.unmount(SHARED)
         _mount_shared(uid)
@@ -143,24 +146,26 @@ def clear(uid: int) -> None:
 
 
 def confine(spec: Open, run: Run, calls: bytes) -> None:
-    """Confine the process that is about to become the shell. `calls` is its filter."""
+    """Confine the process that is about to become the shell. `calls` is its seccomp filter."""
     launch = spec.launch
     os.setsid()
     os.chdir(WORKSPACE)
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and programs would inherit that.
+    # Python ignores these signals, and programs would inherit that.
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     confinement.identity(launch)
     kernel.no_new_privs()
     confinement.set_limits(
         {
-            resource.RLIMIT_DATA: run.memory_bytes,  # Of each process, so that a large allocation fails at once.
+            # This applies per process, so that a large allocation fails at once.
+            resource.RLIMIT_DATA: run.memory_bytes,
             resource.RLIMIT_NPROC: run.processes_max + SPARE_PROCESSES,
             resource.RLIMIT_NOFILE: OPEN_FILES_MAX,
         }
     )
     if (
         HostFeature.LANDLOCK in launch.features and launch.landlock_abi > 1
-    ):  # The first one forbids moving files.
+    ):  # Landlock ABI 1 always forbids moving files between folders.
         writable = (WORKSPACE, TMP, SHARED)
         confinement.restrict(launch.landlock_abi, ["/"], confinement.DEVICES, writable, runs_programs=True)
     kernel.filter_calls(calls)

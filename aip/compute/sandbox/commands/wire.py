@@ -1,4 +1,4 @@
-"""The messages between a cell and a keeper, each in MessagePack behind its length."""
+"""The messages between a cell and a keeper process. Each is length-prefixed MessagePack."""
 
 from __future__ import annotations
 
@@ -9,55 +9,55 @@ import msgspec
 
 from ..confinement import LaunchSpec
 
-CHUNK_BYTES = 8 * 2**20  # Of a file, in one stored object.
+CHUNK_BYTES = 8 * 2**20  # Files are stored in chunks of this size.
 PATH_BYTES_MAX = 1_024
 PAGE_BYTES = 4_096
-WRITABLE = (b"workspace", b"tmp")  # The folders below the root.
+WRITABLE = (b"workspace", b"tmp")  # The writable top-level folders.
 READ_ONLY = (b"attachments", b"skills")
 LENGTH = struct.Struct("<I")
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """A file, folder or symbolic link. Its path is in bytes, without the first slash: `workspace/notes.txt`."""
+    """A file, folder or symbolic link. Its path is bytes without the leading slash, as in `workspace/notes.txt`."""
 
     kind: Literal["file", "folder", "link"]
     mode: int = 0o755
-    changed_ns: int = 0  # Of a file.
+    changed_ns: int = 0  # A file's modification time.
     size_bytes: int = 0
-    chunks: tuple[str, ...] = ()  # The SHA-256 of each part of the content.
-    target: bytes = b""  # Of a link.
-    source: str = ""  # Of an attachment: the SHA-256 in its link.
+    chunks: tuple[str, ...] = ()  # The SHA-256 of each chunk of a file's content.
+    target: bytes = b""  # A symbolic link's target.
+    source: str = ""  # For an attachment, the SHA-256 in its link.
 
     @property
     def used_bytes(self) -> int:
-        """Its size in a file system in memory, which gives out whole pages."""
+        """The space that the entry takes in tmpfs, which allocates whole pages."""
         return -(-(self.size_bytes + len(self.target)) // PAGE_BYTES) * PAGE_BYTES
 
 
 class Open(msgspec.Struct, frozen=True):
-    """The first message to a keeper. The answer is why it could not be confined, or ""."""
+    """The first request to a keeper. The response is "", or the reason why the keeper could not be confined."""
 
     launch: LaunchSpec
     environment: dict[str, str]
-    size_bytes: int  # Of the whole folder.
+    size_bytes: int  # The size limit of the entire folder.
     entries_max: int
 
 
 class Put(msgspec.Struct, frozen=True, tag=True):
-    """Remove paths, and then write entries: each with the number and the bytes of one chunk. The answer is None."""
+    """A request to remove paths and then write entries, each with the number and bytes of one chunk. The response is None."""
 
     removed: list[bytes]
     written: list[tuple[bytes, Entry, int, bytes]]
 
 
 class Get(msgspec.Struct, frozen=True, tag=True):
-    """Read chunks, by path and number. The answer is a list of their bytes."""
+    """A request to read chunks by path and number. The response is a list of their bytes."""
 
     chunks: list[tuple[bytes, int]]
 
 
 class Run(msgspec.Struct, frozen=True, tag=True):
-    """Run a command. The answer is `Ended`."""
+    """A request to run a command. The response is `Ended`."""
 
     command: str
     time_s: float
@@ -72,11 +72,11 @@ Limit = Literal["", "time", "memory", "processes", "output", "bytes", "path", "s
 class Ended(msgspec.Struct):
     exit_code: int
     output: bytes
-    cut_bytes: int = 0  # Missing in the middle of the output.
-    limit: Limit = ""  # With one, there are no changes, and the folder is of no further use.
-    left_running: int = 0  # Processes that were killed when the shell had ended.
+    cut_bytes: int = 0  # The number of bytes omitted from the middle of the output.
+    limit: Limit = ""  # The exceeded limit. If set, no changes are reported and the folder is unusable.
+    left_running: int = 0  # The number of processes that were killed after the shell exited.
     changes: dict[bytes, Entry | None] = {}
-    # A restored folder would differ from this one in these: pipes and sockets are not stored, and hard links become copies.
+    # These two fields report what a restore would lose: pipes and sockets are not stored, and hard links become copies.
     special: list[bytes] = []
     has_hard_links: bool = False
 

@@ -1,7 +1,8 @@
-"""The entry point of an agent's container, run by the image's own Python: makes `aip` importable, reports it, and runs the guest.
+"""The entry point of an agent's container, run by the image's Python. It imports `aip`, reports readiness, and runs the guest.
 
-Run as a file: `entrypoint.py TAG`. The packages beside it are built for the Python of that tag. An image with another Python
-must have packages of its own; if it has none, that is reported, and the container ends. No security depends on this code.
+Run it as a file: `entrypoint.py TAG`. The mounted packages are built for the Python with that ABI tag. An image with a
+different Python must provide its own packages; otherwise the failure is reported and the container exits. No security depends
+on this code.
 """
 
 import json

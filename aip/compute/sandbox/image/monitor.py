@@ -6,10 +6,10 @@ It gets a `ContainerSpec` and reports the same events:
     `failed`    at `podman` (with its output), `python` (that of the image does not fit) or `walls` (with the missing limits)
     `ended`     by an exit code or a signal
 
-When its input closes, the cell is gone or done: it ends the pause process, and with that the kernel ends the container.
+Its input closes when the cell has exited or finished. It then stops the pause process, and the kernel kills the container.
 
-podman may drop a limit that the machine cannot enforce, with a warning only. So `missing` checks the limits in /proc and in the
-control groups of the running process. A limit holds where the process's control group, or one above it, has it.
+podman may drop a limit that the machine cannot enforce, with only a warning. `missing` therefore checks the limits of the
+running process in /proc and in its control groups. A limit is in force if the process's control group or an ancestor has it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ from .podman import CONTROL_GROUPS, CONTROLLERS, PRESERVED, ContainerSpec, proce
 
 BOOT = "import sys; sys.path[:] = sys.argv[1:]; from aip.compute.sandbox.image.monitor import main; main()"
 STATUS_BYTES_MAX = 4_096
-END_S = 5.0  # How long podman may take once the container is gone: without conmon it would wait for ever.
+# How long to wait for podman after the container is gone. Without conmon, podman would wait forever.
+END_S = 5.0
 STARVED = "it was killed, probably for using more memory or processor time than allowed"
 _CREDENTIALS = struct.Struct("=iII")  # The kernel's pid, uid and gid of a message's sender.
 _TALK, _FREE = 3, 64
@@ -63,7 +64,7 @@ def main() -> None:
             os.close(descriptor)
         event = _follow(podman, reports, _Container(paused.stdin), spec.limits)
     else:
-        event = Event("failed", "podman")  # The reason is in our output.
+        event = Event("failed", "podman")  # podman has written the reason to our stderr.
     os.write(1, msgspec.json.encode(event) + b"\n")
 
 
@@ -82,7 +83,7 @@ def _place(*descriptors: int) -> None:
 
 
 def _start_pause(spec: ContainerSpec) -> subprocess.Popen[bytes]:
-    """Start the pause process. Where podman works in a user namespace, the container's pid namespace must belong to it."""
+    """Start the pause process. For rootless podman, start it in podman's user namespace, which must own the pid namespace."""
     within = [] if os.geteuid() == 0 else [spec.podman, "unshare"]
     return subprocess.Popen(  # noqa: S603 - our own interpreter and module
         [*within, sys.executable, "-I", "-S", "-B", pause.__file__],
@@ -114,7 +115,7 @@ def _start_podman(spec: ContainerSpec, first: int) -> subprocess.Popen[bytes]:
 
 
 class _Container:
-    """One container, which ends when its pause process loses its input."""
+    """A handle on one container, which is killed by closing the input of its pause process."""
 
     def __init__(self, lifeline: IO[bytes]) -> None:
         self._lifeline = lifeline
@@ -135,7 +136,7 @@ class _Container:
 def _follow(
     podman: subprocess.Popen[bytes], reports: socket.socket, container: _Container, limits: SandboxLimits
 ) -> Event:
-    """Report `ready`, then wait until the container has ended, by itself, by its cell or by us."""
+    """Report `ready`, then wait until the container exits or is stopped, and return the final event."""
     if sys.platform != "linux":
         raise OSError("Linux only")
     over = pidfd_open(podman.pid)
@@ -170,7 +171,7 @@ def _follow(
 
 
 def _read_status(reports: socket.socket, container: _Container, limits: SandboxLimits) -> Event:
-    """The first message of the image's Python, after a check of its sender's limits. `gone` where it ended without one."""
+    """Read the first message from the image's Python and check the sender's limits. Return `gone` if it exited without one."""
     if sys.platform != "linux":
         raise OSError("Linux only")
     data, about, _, _ = reports.recvmsg(STATUS_BYTES_MAX, socket.CMSG_SPACE(_CREDENTIALS.size))
@@ -196,24 +197,24 @@ def _read_status(reports: socket.socket, container: _Container, limits: SandboxL
 
 class Seen(msgspec.Struct, frozen=True):
     status: dict[str, str]  # /proc/PID/status
-    limits: dict[str, float]  # By controller; cores for `cpu`. An absent one has no limit.
+    limits: dict[str, float]  # Limits by controller, in cores for `cpu`. A missing controller has no limit.
 
 
 def missing(seen: Seen, limits: SandboxLimits, monitor_uid: int) -> list[str]:
-    """The limits and permissions that are not in force."""
+    """Return the required limits and restrictions that are not in force."""
     status = seen.status
     uids = {int(word) for word in status["Uid"].split()}
     capabilities = (status[f"Cap{name}"] for name in ("Inh", "Prm", "Eff", "Bnd", "Amb"))
     wanted = {"memory": limits.memory_bytes, "pids": IMAGE_PROCESSES_MAX, "cpu": IMAGE_CORES}
-    found = {
+    checks = {
         "a user of its own": not uids & {0, monitor_uid},
-        "no capabilities": not any(int(paused, 16) for paused in capabilities),
+        "no capabilities": not any(int(mask, 16) for mask in capabilities),
         "no new privileges": status["NoNewPrivs"] == "1",
         "a filter of system calls": status["Seccomp"] == _FILTERED,
     }
     for name, most in wanted.items():
-        found[f"a limit of {name}"] = seen.limits.get(name, float("inf")) <= most
-    return [limit for limit, holds in found.items() if not holds]
+        checks[f"a limit of {name}"] = seen.limits.get(name, float("inf")) <= most
+    return [limit for limit, holds in checks.items() if not holds]
 
 
 def read(pid: int, root: Path = CONTROL_GROUPS) -> Seen:
@@ -227,7 +228,7 @@ def read(pid: int, root: Path = CONTROL_GROUPS) -> Seen:
 
 
 def limits_of(controller: str, groups: str, root: Path) -> Iterator[float]:
-    """The limits of the process's control group and of those above it.
+    """Yield a controller's limits in the process's control group and in its ancestors.
 
     `groups` is /proc/PID/cgroup: `0::/path`, or `4:memory:/path`.
     """

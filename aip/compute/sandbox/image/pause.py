@@ -1,7 +1,7 @@
-"""The pause process: the first in a container's pid namespace. It ends with its input, and the kernel ends all others with it.
+"""The pause process is PID 1 of a container. It exits when its input closes, and the kernel then kills the whole container.
 
-The monitor runs this as a file. It prints the pid of the pause process on the host, and imports nothing of ours, to stay small.
-Orphaned processes of the container become children of the pause process, which discards them when they end.
+The monitor runs this module as a file. It prints the pause process's pid on the host, and imports nothing from AIP, to stay
+small. The container's orphaned processes become children of the pause process, and are reaped when they exit.
 """
 
 import ctypes

@@ -1,6 +1,6 @@
-"""podman: the command that runs an agent's container, the images on this machine, and containers that were left behind.
+"""Builds the podman command for an agent's container, checks for local images, and removes leftover containers.
 
-The command sets every limit and permission itself, whatever `containers.conf` has.
+The command sets every limit and permission explicitly, regardless of `containers.conf`.
 """
 
 from __future__ import annotations
@@ -22,20 +22,21 @@ from ..limits import IMAGE_CORES, IMAGE_FILES_MAX, IMAGE_PROCESSES_MAX, IMAGE_SH
 from ..wire import line
 
 CONTROL_GROUPS = Path("/sys/fs/cgroup")
-# controller -> files of version 2 and 1 that hold its limit.
+# Maps each controller to the files that hold its limit in cgroup v2 and v1.
 CONTROLLERS = {
     "memory": ("memory.max", "memory.limit_in_bytes"),
     "pids": ("pids.max", "pids.max"),
     "cpu": ("cpu.max", "cpu.cfs_quota_us"),
 }
-ASK_S = 20.0  # The time limit of one podman command; the first on a machine creates its store.
-REMOVALS_MAX = 2  # The first removal of a container whose conmon was killed only reports that.
-LABEL = "aip.keeper"  # Its value is the id of the container's monitor.
-PRESERVED = 2  # Descriptors 3 and 4: the agent's socket, and where it says that it is ready.
-OWN = "/aip/own"  # Holds the package `aip`.
-PACKAGES = "/aip/packages"  # Holds what it imports, built for this machine's Python.
+# The time limit of a podman command. The first command on a machine has to create podman's store.
+ASK_S = 20.0
+REMOVALS_MAX = 2  # If a container's conmon was killed, the first removal only reports that, so try twice.
+LABEL = "aip.keeper"  # The value of this container label is the id of the container's monitor.
+PRESERVED = 2  # Descriptors 3 and 4: the agent's socket, and the socket on which it reports readiness.
+OWN = "/aip/own"  # The mount point of the `aip` package.
+PACKAGES = "/aip/packages"  # The mount point of the dependencies of `aip`, built for this machine's Python.
 BOOT = f"{OWN}/aip/compute/sandbox/image/entrypoint.py"
-# The packages that `aip` imports in a container, with their own imports.
+# The packages that `aip` imports in a container, including indirect dependencies.
 IMPORTED = (
     "annotated_types",
     "msgspec",
@@ -44,8 +45,8 @@ IMPORTED = (
     "typing_extensions",
     "typing_inspection",
 )
-# Variables with which podman finds its store and the user's control groups. Its configuration is left out: it may add variables,
-# folders or devices to all containers of the user.
+# The variables that podman needs to find its store and the user's control groups. Its configuration is omitted, because that
+# may add variables, folders or devices to all of the user's containers.
 _KEPT = (
     "PATH",
     "HOME",
@@ -71,33 +72,33 @@ class ImageUnavailable(Unavailable):
 
 
 class ContainerSpec(msgspec.Struct, frozen=True):
-    """The order to the monitor: one line of JSON on its standard input."""
+    """The monitor's instructions, sent as one line of JSON on its standard input."""
 
     podman: str
-    runtime: str  # "" for podman's own choice.
-    environment: dict[str, str]  # podman's own, not that of its containers.
+    runtime: str  # The OCI runtime, or "" to let podman choose.
+    environment: dict[str, str]  # The environment of podman itself, not of the container.
     image: str
     uid: int
     socket: int  # The child's end of the socketpair.
-    code_root: str  # "" for none.
+    code_root: str  # The host folder with the agent's code, or "" for none.
     packages: dict[str, str]  # The packages that `aip` imports: name below PACKAGES -> path on the host.
     own: str  # The path of the package `aip`.
-    python: str  # The tag of extension modules that those packages are built for.
+    python: str  # The ABI tag of the Python that the packages are built for.
     limits: SandboxLimits
 
 
 def run_command(
     spec: ContainerSpec, monitor: str, pause: int, profile: str, files_hard_max: int
 ) -> list[str]:
-    """The command of podman.
+    """Return the `podman run` command for an agent's container.
 
-    `monitor` is that process's id, `pause` the pid of the first process in the container's namespace.
+    `monitor` is the id of the monitor process, and `pause` is the pid of the first process in the container's namespace.
     """
     limits = spec.limits
     files = min(IMAGE_FILES_MAX, files_hard_max)
-    shown = {f"{OWN}/aip": spec.own} | {f"{PACKAGES}/{name}": at for name, at in spec.packages.items()}
+    mounts = {f"{OWN}/aip": spec.own} | {f"{PACKAGES}/{name}": at for name, at in spec.packages.items()}
     if spec.code_root:
-        shown[CODE] = spec.code_root
+        mounts[CODE] = spec.code_root
     return [
         spec.podman,
         "--events-backend=none",
@@ -120,25 +121,26 @@ def run_command(
         "--cgroupns=private",
         # Files.
         "--read-only",
-        "--read-only-tmpfs=false",  # Else /run and /var/tmp can be filled without end.
-        "--image-volume=ignore",  # Else an image's VOLUME is a folder on the host's disk, without end too.
+        "--read-only-tmpfs=false",  # Otherwise /run and /var/tmp are writable without a size limit.
+        "--image-volume=ignore",  # Otherwise an image's VOLUME is an unlimited folder on the host's disk.
         f"--tmpfs={TMP}:rw,noexec,nosuid,nodev,size={limits.tmp_bytes},mode=1777,notmpcopyup",
         f"--shm-size={IMAGE_SHARED_BYTES}",
-        *(f"--volume={source}:{target}:ro,nosuid,nodev" for target, source in sorted(shown.items())),
+        *(f"--volume={source}:{target}:ro,nosuid,nodev" for target, source in sorted(mounts.items())),
         f"--workdir={TMP}",
-        "--http-proxy=false",  # Else the container learns the host's proxy, with its password.
+        "--http-proxy=false",  # Otherwise the container gets the host's proxy URL, including its password.
         f"--env=HOME={TMP}",
         f"--env=TMPDIR={TMP}",
         # Resources.
         f"--memory={limits.memory_bytes}",
-        f"--memory-swap={limits.memory_bytes}",  # Both together: no swap.
+        # This limits memory plus swap, so the same value disables swap.
+        f"--memory-swap={limits.memory_bytes}",
         f"--pids-limit={IMAGE_PROCESSES_MAX}",
         f"--cpus={IMAGE_CORES}",
         f"--ulimit=nofile={files}:{files}",
         f"--ulimit=nproc={IMAGE_PROCESSES_MAX}:{IMAGE_PROCESSES_MAX}",
         f"--ulimit=cpu={limits.cpu_s}:{limits.cpu_s}",
         "--ulimit=core=0:0",
-        # The program, and nothing beside it.
+        # Run only the entry point, without logging, health checks or systemd.
         "--log-driver=none",
         "--no-healthcheck",
         "--systemd=false",
@@ -157,22 +159,22 @@ def run_command(
 
 
 def environment(ours: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """The environment of podman itself."""
+    """Return the environment variables for podman itself."""
     return {name: ours[name] for name in _KEPT if name in ours} | {"CONTAINERS_CONF": os.devnull}
 
 
 class Podman(msgspec.Struct, frozen=True):
     version: str
     runtime: str
-    uncontrolled: tuple[str, ...] = ()  # Controllers of `CONTROLLERS` that its control groups cannot limit.
+    uncontrolled: tuple[str, ...] = ()  # The controllers in `CONTROLLERS` for which podman cannot set limits.
 
 
 def podman_here(podman: str) -> Podman:
-    """podman's version and runtime. Raises `ImageUnavailable` where it does not work for this user."""
-    asked = _asked(podman, "info", "--format=json")
-    if asked.returncode:
-        raise ImageUnavailable(_last_line(asked.stderr))
-    info = json.loads(asked.stdout)
+    """Return podman's version and runtime. Raises `ImageUnavailable` if podman does not work for this user."""
+    result = _asked(podman, "info", "--format=json")
+    if result.returncode:
+        raise ImageUnavailable(_last_line(result.stderr))
+    info = json.loads(result.stdout)
     host = info["host"]
     return Podman(
         version=info["version"]["Version"],
@@ -182,7 +184,7 @@ def podman_here(podman: str) -> Podman:
 
 
 def runtime_here() -> str:
-    """The OCI runtime that podman is told to use; "" for its own choice. crun knows version 2 of control groups only."""
+    """Return the OCI runtime for podman to use, or "" to let it choose. With cgroup v1 this is runc, since crun needs v2."""
     unified = (CONTROL_GROUPS / "cgroup.controllers").exists()
     return "runc" if not unified and shutil.which("runc") else ""
 
@@ -195,23 +197,23 @@ def require_image(podman: str, image: str) -> None:
             f"image: {image} cannot be used here: podman is not on this machine",
             hint="install podman (on Debian: apt install podman runc), or leave image out",
         )
-    asked = _asked(podman, "image", "exists", image)
-    if asked.returncode == 1:
+    result = _asked(podman, "image", "exists", image)
+    if result.returncode == 1:
         raise ImageUnavailable(
             f"image: {image} is not on this machine, and AIP downloads none", hint=f"podman pull {image}"
         )
-    if asked.returncode:
+    if result.returncode:
         raise ImageUnavailable(
-            f"image: {image} cannot be used here: podman says {_last_line(asked.stderr)}",
+            f"image: {image} cannot be used here: podman says {_last_line(result.stderr)}",
             hint="see what `podman info` says as the platform's user, or leave image out",
         )
 
 
 def remove_leftovers(podman: str) -> list[str]:
-    """Remove podman's records of containers whose monitor is gone. Their processes ended with it."""
+    """Remove podman's records of containers whose monitor has exited. Their processes have already died with the monitor."""
     listed = _asked(podman, "ps", "--all", f"--filter=label={LABEL}", "--format=json")
-    known: list[dict[str, Any]] = json.loads(listed.stdout or b"[]") if not listed.returncode else []
-    left = [str(one["Id"]) for one in known if not _lives(one["Labels"][LABEL])]
+    containers: list[dict[str, Any]] = json.loads(listed.stdout or b"[]") if not listed.returncode else []
+    left = [str(row["Id"]) for row in containers if not _lives(row["Labels"][LABEL])]
     for _ in range(REMOVALS_MAX if left else 0):
         if not _asked(podman, "rm", "--force", "--time=0", *left).returncode:
             break
@@ -219,7 +221,7 @@ def remove_leftovers(podman: str) -> list[str]:
 
 
 def process_id(pid: int) -> str:
-    """A unique id of a process: its pid, which can recur, with its start time in ticks. "" if there is no such process."""
+    """Return a unique id for a process, made of its reusable pid and its start time, or "" if there is no such process."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
